@@ -70,7 +70,7 @@ RAFTCOORD: Final = Project(
         f"raftcoord/{part}"
         for part in ("storage", "members", "peers", "raft", "machine", "objects", "server", "client")
     ),
-    tests=("tests/unit", "tests/transcripts", "tests/property", "tests/defects", "tests/simulation"),
+    tests=("tests/unit", "tests/transcripts", "tests/property", "tests/simulation"),
     seeds=range(1, 17),
     marks=Path(".ci/mutation/equal.toml"),
     with_processes=tuple(

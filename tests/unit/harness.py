@@ -1,4 +1,4 @@
-"""What a test of this folder needs: replicas in a world."""
+"""Replicas in a world whose messages and time a test moves by hand."""
 
 from __future__ import annotations
 
