@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from raftcoord.client.states import ClientState
     from raftcoord.local.local_cluster import LocalCluster, LocalClusterError
     from raftcoord.objects.store.names_handle import ObjectInfo
+    from raftcoord.objects.store.sync_pipeline import Pipeline
     from raftcoord.objects.store.sync_transaction import Transaction
     from raftcoord.objects.store.watch_handle import Change
     from raftcoord.objects.variable.handle import UNSET
@@ -116,6 +117,7 @@ __all__ = [
     "ObserveError",
     "OutcomeUnknown",
     "Overloaded",
+    "Pipeline",
     "Pub",
     "Queue",
     "QueueClosed",
@@ -175,6 +177,7 @@ _HOMES = {
     "MultiLock": "raftcoord.objects.lock.sync",
     "ObjectInfo": "raftcoord.objects.store.names_handle",
     "ObserveError": "raftcoord.admin.observer",
+    "Pipeline": "raftcoord.objects.store.sync_pipeline",
     "Pub": "raftcoord.objects.topic.sync",
     "Queue": "raftcoord.objects.queue.sync",
     "QueueItem": "raftcoord.objects.queue.listed_handle",

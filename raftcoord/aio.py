@@ -4,6 +4,7 @@ from raftcoord.client.client import Client, get_client
 from raftcoord.client.client_info import ClientInfo
 from raftcoord.client.states import ClientState
 from raftcoord.objects.store.names_handle import ObjectInfo
+from raftcoord.objects.store.pipeline_handle import Pipeline
 from raftcoord.objects.store.transaction_handle import Transaction
 from raftcoord.objects.store.watch_handle import Change
 from raftcoord.objects.variable.handle import UNSET
@@ -40,6 +41,7 @@ __all__ = [
     "Lock",
     "MultiLock",
     "ObjectInfo",
+    "Pipeline",
     "Pub",
     "Queue",
     "QueueItem",

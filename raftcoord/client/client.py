@@ -42,6 +42,7 @@ from raftcoord.runtime import Clock, Rng, Runtime
 
 if TYPE_CHECKING:
     from raftcoord.objects.store.names_handle import ObjectInfo
+    from raftcoord.objects.store.pipeline_handle import Pipeline
     from raftcoord.objects.store.transaction_handle import Transaction
     from raftcoord.objects.store.watch_handle import Change
 
@@ -286,6 +287,19 @@ class Client:
 
         deadline = Deadline(timeout, asyncio.get_running_loop().time, "a transaction")
         return await transact(self, function, deadline)
+
+    def pipeline(self, timeout: Timeout = None) -> Pipeline:
+        """Return a pipeline: writes that take effect in their order, and do not wait for their answers.
+
+        The end of its `async with` block waits for them, and raises the first error. It is no transaction.
+
+        Args:
+            timeout: how long a write may take once those before it are done. None takes the client's own
+                timeout, and waits for ever for room in a queue. 0 does not wait for room.
+        """
+        from raftcoord.objects.store.pipeline_handle import Pipeline
+
+        return Pipeline(self, timeout)
 
     # For the objects
 

@@ -24,6 +24,7 @@ from raftcoord.sync.loop_thread import call, is_left_behind, leave_threads_behin
 
 if TYPE_CHECKING:
     from raftcoord.objects.store.names_handle import ObjectInfo
+    from raftcoord.objects.store.sync_pipeline import Pipeline
     from raftcoord.objects.store.sync_transaction import Transaction
     from raftcoord.objects.store.watch_handle import Change
 
@@ -249,6 +250,19 @@ class Client:
         from raftcoord.objects.store.sync_transaction import transact
 
         return transact(self, function, timeout)
+
+    def pipeline(self, timeout: Timeout = None) -> Pipeline:
+        """Return a pipeline: writes that take effect in their order, and do not wait for their answers.
+
+        The end of its `with` block waits for them, and raises the first error. It is no transaction.
+
+        Args:
+            timeout: how long a write may take once those before it are done. None takes the client's own
+                timeout, and waits for ever for room in a queue. 0 does not wait for room.
+        """
+        from raftcoord.objects.store.sync_pipeline import Pipeline
+
+        return Pipeline(self, timeout)
 
     @overload
     def run(self, coroutine: Coroutine[Any, Any, _T], finish: None = None) -> _T: ...

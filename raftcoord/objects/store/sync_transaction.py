@@ -52,52 +52,52 @@ class Transaction:
         Raises:
             CallTimeout: the variable is unset, and there is no default.
         """
-        aio = _aio_of(variable, "get")
+        aio = aio_of(variable, "get")
         return variable._converted(self._client.run(self._aio.get(aio, default)))
 
     def require(self, variable: Variable[T], value: T | Unset) -> None:
         """Require that a variable has this value, or is `UNSET`. Otherwise `transact` raises `Conflict`."""
-        self._aio.require(_aio_of(variable, "require"), variable._stored(value))
+        self._aio.require(aio_of(variable, "require"), variable._stored(value))
 
     def hold(self, lease: SyncLeaseHandle) -> None:
         """Require that this thread still holds a lock, lease or claim. Else `transact` raises `LockLost`."""
         with on_behalf_of_this_thread():
-            self._aio.hold(_aio_of(lease, "hold"))
+            self._aio.hold(aio_of(lease, "hold"))
 
     def set(self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
         """Set a variable; the arguments are those of `Variable.set`."""
-        self._aio.set(_aio_of(variable, "set"), variable._stored(value), ttl=ttl, ephemeral=ephemeral)
+        self._aio.set(aio_of(variable, "set"), variable._stored(value), ttl=ttl, ephemeral=ephemeral)
 
     def delete(self, variable: Variable[Any]) -> None:
         """Make a variable unset."""
-        self._aio.delete(_aio_of(variable, "delete"))
+        self._aio.delete(aio_of(variable, "delete"))
 
     def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
         """Append an item to a queue; the arguments are those of `Queue.put`. It must not be full."""
-        self._aio.put(_aio_of(queue, "put"), queue._stored(value), **item)
+        self._aio.put(aio_of(queue, "put"), queue._stored(value), **item)
 
     def ack(self, claim: Claim[Any]) -> None:
         """Acknowledge the item of a claim."""
         with on_behalf_of_this_thread():
-            self._aio.ack(_aio_of(claim, "ack"))
+            self._aio.ack(aio_of(claim, "ack"))
 
     def publish(self, topic: Pub[T], message: T) -> None:
         """Publish a message."""
-        self._aio.publish(_aio_of(topic, "publish"), topic._stored(message))
+        self._aio.publish(aio_of(topic, "publish"), topic._stored(message))
 
     def set_event(self, occasion: Event) -> None:
         """Set an event."""
-        self._aio.set_event(_aio_of(occasion, "set_event"))
+        self._aio.set_event(aio_of(occasion, "set_event"))
 
     def clear_event(self, occasion: Event) -> None:
         """Clear an event."""
-        self._aio.clear_event(_aio_of(occasion, "clear_event"))
+        self._aio.clear_event(aio_of(occasion, "clear_event"))
 
 
-def _aio_of(given: Any, method: str) -> Any:
+def aio_of(given: Any, method: str, of: str = "transaction") -> Any:
     """Return the asyncio object behind an object. Raises TypeError if the method is not about its kind."""
     aio = getattr(given, "_aio", None)
-    transaction_handle.check_part(aio, method, given, "raftcoord")
+    transaction_handle.check_part(aio, method, given, "raftcoord", of)
     return aio
 
 

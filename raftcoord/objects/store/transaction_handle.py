@@ -54,7 +54,7 @@ from raftcoord.protocol.operation import SEQUENCE_MAX
 _R = TypeVar("_R")
 _NOT_READ: Final = object()
 _KINDS: Final[Mapping[str, type[Handle]]] = {  # what each method is about
-    **dict.fromkeys(("get", "require", "set", "delete"), Variable),
+    **dict.fromkeys(("get", "require", "set", "add", "delete"), Variable),
     **dict.fromkeys(("set_event", "clear_event"), Event),
     "hold": LeaseHandle,
     "put": Queue,
@@ -333,7 +333,9 @@ class Transaction:
         part.handle._refuse(Code.NOT_HOLDER if isinstance(part.operation, Holds) else code, reason)
 
 
-def check_part(handle: object, method: str, given: object = None, module: str = "raftcoord.aio") -> None:
+def check_part(
+    handle: object, method: str, given: object = None, module: str = "raftcoord.aio", of: str = "transaction"
+) -> None:
     """Raise TypeError if a method was given something else than what it is about.
 
     Otherwise, it would change the object of the right kind that has the same name.
@@ -341,6 +343,7 @@ def check_part(handle: object, method: str, given: object = None, module: str = 
     Args:
         given: what the user has given, if that is not `handle`.
         module: where the class is that the user needs.
+        of: what has the method.
     """
     kind = _KINDS[method]
     if isinstance(handle, kind):
@@ -349,7 +352,7 @@ def check_part(handle: object, method: str, given: object = None, module: str = 
     is_name = isinstance(given, str | bytes | int | tuple) and kind not in (Claim, LeaseHandle)
     hint = f": write {kind.__name__}({given!r:.50})" if is_name else ""
     needed = "lock, lease or claim" if kind is LeaseHandle else f"{module}.{kind.__name__}"
-    raise TypeError(f"transaction.{method} takes a {needed}, not {_shown(given)}{hint}")
+    raise TypeError(f"{of}.{method} takes a {needed}, not {_shown(given)}{hint}")
 
 
 def _shown(given: object) -> str:

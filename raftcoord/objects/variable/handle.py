@@ -109,10 +109,7 @@ class Variable(TypedHandle[T]):
             CallTimeout: the call timed out, and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        if ephemeral not in (False, True):
-            raise TypeError(f"ephemeral is True or False, not {ephemeral!r:.50}")
-        blob = self._pack(value)
-        await self._call(Set(self._key, blob, ttl_ms_of(ttl), bool(ephemeral)), timeout)
+        await self._call(setting(self, value, ttl, ephemeral), timeout)
 
     @overload
     async def get(self, timeout: Timeout = None) -> T: ...
@@ -297,6 +294,13 @@ class Variable(TypedHandle[T]):
         """
         blob, revision = await self._call(Watch(self._key, checked_revision(seen_revision)), timeout)
         return Versioned(UNSET if blob is None else self._unpack(blob), revision)
+
+
+def setting(variable: Variable[T], value: T, ttl: Timeout, ephemeral: bool) -> Set:
+    """Return the operation that sets a variable. Raises TypeError or ValueError."""
+    if ephemeral not in (False, True):
+        raise TypeError(f"ephemeral is True or False, not {ephemeral!r:.50}")
+    return Set(variable._key, variable._pack(value), ttl_ms_of(ttl), bool(ephemeral))
 
 
 def ttl_ms_of(ttl: Timeout) -> int:

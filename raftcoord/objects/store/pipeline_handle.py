@@ -1,0 +1,117 @@
+"""Pipelines for asyncio: writes that do not wait for their answers. `backlog_handle.py` sends them."""
+
+from __future__ import annotations
+
+import asyncio
+from types import TracebackType
+from typing import Any, Self, Unpack, cast
+
+from raftcoord.client.client import Client
+from raftcoord.client.timeouts import Timeout, parse_timeout
+from raftcoord.client.typed_values import T
+from raftcoord.objects.queue.handle import Queue
+from raftcoord.objects.queue.options_handle import ItemOptions, putting
+from raftcoord.objects.store.backlog_handle import Backlog, Write
+from raftcoord.objects.store.transaction_handle import check_part
+from raftcoord.objects.topic.handle import Pub
+from raftcoord.objects.topic.operations import Publish
+from raftcoord.objects.variable.handle import Variable, checked_number, setting, ttl_ms_of
+from raftcoord.objects.variable.operations import Add, Delete
+from raftcoord.protocol.errors import RaftcoordError
+
+
+class Pipeline:
+    """Writes that do not wait for their answers; see `Client.pipeline`.
+
+    They take effect once, and in the order of the calls. After the first error no later one does: each call,
+    `flush` and the end of the block then raise that error. A call waits while 10 000 calls or 16 MiB are
+    unanswered.
+    """
+
+    def __init__(self, client: Client, timeout: Timeout = None) -> None:
+        self._backlog = Backlog(client, parse_timeout(timeout), lambda function: function())
+
+    def __repr__(self) -> str:
+        return f"<aio.Pipeline {self._backlog!r}>"
+
+    @property
+    def done(self) -> int:
+        """How many calls are known to have taken effect; they are the first ones."""
+        return self._backlog.here().done
+
+    async def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
+        """Append an item, as `Queue.put` does. While the queue is full, later calls stay behind this one."""
+        check_part(queue, "put", of="pipeline")
+        await self._add(write_of_put(queue, value, item))
+
+    async def publish(self, topic: Pub[T], message: T) -> None:
+        """Publish a message."""
+        check_part(topic, "publish", of="pipeline")
+        await self._add(write_of_publish(topic, message))
+
+    async def set(
+        self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False
+    ) -> None:
+        """Set a variable, as `Variable.set` does."""
+        check_part(variable, "set", of="pipeline")
+        await self._add(Write(setting(variable, value, ttl, ephemeral), variable))
+
+    async def add(self, variable: Variable[Any], n: float = 1, *, ttl: Timeout = None) -> None:
+        """Add a number to a variable, as `Variable.add` does."""
+        check_part(variable, "add", of="pipeline")
+        await self._add(write_of_add(variable, checked_number(n), ttl))
+
+    async def delete(self, variable: Variable[Any]) -> None:
+        """Make a variable unset."""
+        check_part(variable, "delete", of="pipeline")
+        await self._add(Write(Delete(variable._key), variable))
+
+    async def flush(self) -> None:
+        """Wait until all calls so far have taken effect. If this is cancelled, the pipeline goes on.
+
+        Raises:
+            RaftcoordError: what the first call that failed would have raised alone.
+        """
+        await self._backlog.here().flush()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await end_block(self._backlog.here(), error)
+
+    async def _add(self, write: Write) -> None:
+        while not self._backlog.here().add(write):
+            await self._backlog.here().room()
+
+
+def write_of_put(queue: Queue[T], value: T, item: ItemOptions) -> Write:
+    options = queue._named.__enter__()  # `Backlog` ends that, when the queue has answered
+    return Write(putting(queue._key, [queue._pack(value)], options, **item, wait=False), queue)
+
+
+def write_of_publish(topic: Pub[T], message: T) -> Write:
+    return Write(Publish(topic._key, *topic._retention, [topic._pack(message)]), topic)
+
+
+def write_of_add(variable: Variable[T], n: float, ttl: Timeout) -> Write:
+    return Write(Add(variable._key, variable._pack(cast(T, n)), ttl_ms_of(ttl)), variable)
+
+
+async def end_block(backlog: Backlog, error: BaseException | None) -> None:
+    """Wait for the writes of a block, which this error may have ended. After an interrupt, drop them."""
+    if error is not None and not isinstance(error, Exception):
+        backlog.drop()
+        return
+    try:
+        await backlog.flush()
+    except asyncio.CancelledError:
+        backlog.drop()
+        raise
+    except RaftcoordError as failure:
+        if error is None:
+            raise
+        if error.args != failure.args:
+            error.add_note(f"The pipeline has failed, too, after {backlog.done} calls: {failure!r}")

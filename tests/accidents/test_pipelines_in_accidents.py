@@ -1,0 +1,53 @@
+"""Whatever befalls a pipeline: its first writes take effect, once and in order, and `done` tells no lie."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import uuid
+from typing import Any, Final
+
+import pytest
+
+from raftcoord import Client, Queue, Variable, aio
+
+STEPS: Final = 60
+known: Final[dict[str, int]] = {}  # by attempt: how many writes were said to have taken effect
+
+
+def with_threads() -> None:
+    name = uuid.uuid4().hex
+    with Client(session_ttl="2s") as client, client.pipeline() as pipeline:
+        for number in range(STEPS):
+            known[name] = pipeline.done
+            pipeline.put(Queue(name), number)
+            pipeline.put(Queue(name), -number)
+            pipeline.set(Variable((name, number)), True)
+            time.sleep(0.1 * (number % 5 == 0))
+    known[name] = 3 * STEPS
+
+
+async def with_asyncio() -> None:
+    name = uuid.uuid4().hex
+    async with aio.Client(session_ttl="2s") as client, client.pipeline() as pipeline:
+        for number in range(STEPS):
+            known[name] = pipeline.done
+            await pipeline.put(aio.Queue(name), number)
+            await pipeline.put(aio.Queue(name), -number)
+            await pipeline.set(aio.Variable((name, number)), True)
+            await asyncio.sleep(0.1 * (number % 5 == 0))
+    known[name] = 3 * STEPS
+
+
+@pytest.mark.raftcoord_seeds(10)
+def test_writes_take_effect_once_and_without_a_gap(raftcoord_accidents: Any) -> None:
+    raftcoord_accidents.run(with_threads, with_asyncio)
+    time.sleep(30)  # what killed programs have sent has arrived
+    assert list(known.values()).count(3 * STEPS) >= 2
+    for name, done in known.items():
+        items = Queue(name).get(batch=True)
+        are_set = [Variable((name, number)).get(default=False) for number in range(STEPS)]
+        count = len(items) + sum(are_set)
+        assert items == [sign * number for number in range(STEPS) for sign in (1, -1)][: count - count // 3]
+        assert are_set == [number < count // 3 for number in range(STEPS)]
+        assert count >= done
