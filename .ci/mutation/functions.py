@@ -23,7 +23,7 @@ GENERATED: Final = "sync"  # modules that begin so are made from others
 # For people, and for the simulation, which asks whether all parts have come to rest.
 UNJUDGED: Final = frozenset({"__repr__", "__str__", "is_at_rest", "at_work"})
 ALSO_ASKED_BY_THE_PRODUCT: Final = frozenset(
-    {"Outbox.is_at_rest", "ReadRounds.is_at_rest", "CopyOnWrite.is_at_rest"}
+    {"Outbox.is_at_rest", "Rounds.is_at_rest", "CopyOnWrite.is_at_rest"}
 )
 WITHOUT_JUDGE: Final = "__main__.py"  # runs in processes of its own only
 

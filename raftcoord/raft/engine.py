@@ -48,7 +48,7 @@ from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.member_changes import MemberChanges
 from raftcoord.raft.outbox import Outbox
 from raftcoord.raft.participation import Participation
-from raftcoord.raft.read_index import Question, ReadIndex
+from raftcoord.raft.read_index import FollowerRounds, LeaderRounds
 from raftcoord.raft.recovery import own_contact, recover
 from raftcoord.raft.replication import Replication
 from raftcoord.raft.reports import RawReports
@@ -219,19 +219,21 @@ class RaftEngine:
             spawn=self._background.spawn,
         )
         self._reports = RawReports(self._outbox.put)
+        self._reads = LeaderRounds(self._core, found.journal, self._outbox, self._clock, self._replication)
         self._leadership = Leadership(
             *(self._core, found.journal, self._replication, self._participation, changes),
-            *(self._applier, self._reports, self._has_applied),
+            *(self._reads, self._applier, self._reports, self._has_applied),
         )
         self._build_handlers(contacts)
 
     def _build_handlers(self, contacts: Contacts) -> None:
         """Build what hands each message to the part that it is for."""
         found = self._recovered
-        self._read_index = ReadIndex(
-            *(self._core, found.journal, self._elections, self._outbox, self._clock),
+        self._questions = FollowerRounds(
+            *(self._core, found.journal, self._outbox, self._clock, self._elections),
             connected=self._replication.connected,
             knowing=contacts.witnesses,  # these messages came in the same release
+            start=found.lives.start,
         )
         self._handlers: dict[str, m.Handler] = {
             **self._elections.handlers,
@@ -240,7 +242,7 @@ class RaftEngine:
             **self._participation.handlers,
             m.REPORT: lambda peer, envelope, body: self._reports.arrived(peer, body["data"]),
             m.READ_INDEX: self._on_read_index,
-            m.READ_INDEX_REPLY: self._read_index.on_answer,
+            m.READ_INDEX_REPLY: self._questions.on_answer,
         }
 
     async def stop(self) -> None:
@@ -281,7 +283,7 @@ class RaftEngine:
         self._end_leadership()
         refused = [
             (token, False) for token, _ in self._happened.follower_reads
-        ] + self._read_index.refuse_all()
+        ] + self._questions.refuse_all()
         # Instead of unreported results.
         self._happened = Happened(leadership_lost=True, follower_reads=refused, failure=error)
         self._wake()
@@ -311,8 +313,8 @@ class RaftEngine:
                     self._release()
                 if self._tick_wanted:
                     self._tick()
-                if not self._read_index.is_at_rest:
-                    self._happened.follower_reads += self._read_index.take_ended()
+                if not self._questions.is_at_rest:
+                    self._happened.follower_reads += self._questions.take_ended()
             except Exception as error:
                 self.fail(error)
         happened, self._happened = self._happened, Happened()
@@ -332,7 +334,6 @@ class RaftEngine:
         self._participation.tick()
         if core.role is Role.LEADER:
             self._leadership.tick(happened)
-            happened.reads = self._read_index.answer_all(happened.reads)
         if journal.applied_index < journal.commit_index:
             self._tick_wanted = True
 
@@ -352,16 +353,21 @@ class RaftEngine:
         self._applier.proposed[index] = (self._core.term, token)
         return True
 
+    def expect_read(self) -> None:
+        """See `Engine.expect_read`."""
+        if not self._is_recovered or (self._reads.has_room and self._questions.has_room):
+            self._wake()
+
     def read_barrier(self, token: object) -> bool:
         """See `Engine.read_barrier`."""
         if not self.is_ready_leader:
             return False
-        self._leadership.reads.add(token)
+        self._reads.arrived.append(token)
         return True
 
     def read_at_follower(self, token: object) -> bool:
         """See `Engine.read_at_follower`."""
-        return self._running and self._read_index.add(token)
+        return self._running and self._questions.add(token)
 
     def end_turn(self) -> None:
         """See `Engine.end_turn`."""
@@ -373,7 +379,8 @@ class RaftEngine:
                     self._tick_wanted = True
             else:
                 self._reports.send(self._core.leader, self._replication.connected)
-                self._read_index.ask()
+                if self._questions.arrived:
+                    self._questions.begin()
             if self._outbox.waiting:
                 self._release()
             if self._journal.pending:
@@ -555,7 +562,7 @@ class RaftEngine:
         return {
             "syncs": self._sync_s.count,
             "sync_seconds": self._sync_s.total,
-            "read_rounds": self._leadership.reads.rounds,
+            "read_rounds": self._reads.begun,
             "pre_votes_started": self._elections.pre_votes_started,
             "peers_refused": self._transport.refused_count,
             "disk_checks": self._scrubber.rounds,
@@ -571,8 +578,8 @@ class RaftEngine:
             *self._background.tasks,
             *([] if transfer is None else [transfer]),
             *at_work(
-                self._leadership.reads,
-                self._read_index,
+                self._reads,
+                self._questions,
                 self._applier,
                 self._compaction,
                 self._leadership.changes,
@@ -599,8 +606,9 @@ class RaftEngine:
         self._recovered.members.disconnected(peer)
         self._replication.peer_down(peer)
         self._reports.disconnected(peer)
+        self._reads.forget_distance()
         if self._core.leader == peer:
-            self._happened.follower_reads += self._read_index.refuse_all()
+            self._happened.follower_reads += self._questions.refuse_all()
         transfer = self._leadership.transfer
         if transfer is not None and transfer.target == peer:
             transfer.end(succeeded=False)
@@ -639,12 +647,7 @@ class RaftEngine:
 
     def _on_read_index(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         """A follower asks up to where it must apply the log, before it answers reads."""
-        index = self._journal.commit_index if self.is_ready_leader else 0
-        question = Question(peer, body["number"], index)
-        if index:
-            self._leadership.reads.add(question)
-        else:
-            self._read_index.answer(question)
+        self._reads.on_question(peer, envelope["term"], body["number"], is_ready=self.is_ready_leader)
 
     def _changes_nothing(self, peer: str) -> bool:
         """Whether this follower's answer cannot change anything now, because all entries are committed."""
@@ -654,7 +657,7 @@ class RaftEngine:
             and journal.commit_index == journal.last_index == journal.applied_index
             and self._replication.match_index(peer) == journal.last_index
             and self._leadership.transfer is None
-            and self._leadership.reads.is_at_rest
+            and self._reads.is_at_rest
             and not self._outbox.waiting
             and not journal.pending
         )

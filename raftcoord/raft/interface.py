@@ -266,6 +266,9 @@ class Engine(Protocol):
         The caller may try again in a later turn.
         """
 
+    def expect_read(self) -> None:
+        """A read waits for a turn: ask for one, unless the read must wait for a round that is under way."""
+
     def read_barrier(self, token: object) -> bool:
         """Between the two halves of a turn: `token` comes back when a read is linearizable (invariant 3).
 

@@ -1,18 +1,12 @@
 """What a replica does only while it leads: open proposals, reads, changes of the members, a transfer.
 
 `engine.py` runs the turns, and asks this module for the leader's part of them. `replication.py` sends the
-log.
-
-Reads do not go through the log (ReadIndex: Ongaro's thesis, section 6.4). A read is answered once a majority
-has answered an append that was sent after the read arrived. So this replica was still leader at that time,
-and its commit index covered every acknowledged write.
+log, and `read_index.py` confirms reads.
 
 Invariants:
   1. When a leadership ends, nothing of it remains: no proposal, read, request or transfer.
   2. Clients are served only after an entry of the leader's own term is applied.
-  3. A read is confirmed only by appends with a number above the newest one sent when its round began. One
-     round is under way at a time; reads that arrive meanwhile share the next one.
-  4. Leadership is transferred only to a follower that has applied the log, and until there is one, the leader
+  3. Leadership is transferred only to a follower that has applied the log, and until there is one, the leader
      serves clients. A follower that was just started may hold the whole log, and need seconds to apply it. As
      leader, it would let all clients wait for so long.
 """
@@ -29,6 +23,7 @@ from raftcoord.raft.core import RaftCore
 from raftcoord.raft.interface import Happened
 from raftcoord.raft.member_changes import MemberChanges
 from raftcoord.raft.participation import Participation
+from raftcoord.raft.read_index import LeaderRounds
 from raftcoord.raft.replication import Replication
 from raftcoord.raft.reports import RawReports
 from raftcoord.storage.journal import Journal
@@ -38,46 +33,6 @@ logger = logging.getLogger(__name__)
 TRANSFER_TIMEOUT_S: Final = 2.0
 PATIENCE_S: Final = 5.0  # with followers that apply their log
 _LOOK_EVERY_S: Final = 0.05
-
-
-class ReadRounds:
-    """The reads of one leadership that wait for their round, by their tokens."""
-
-    def __init__(self) -> None:
-        self.arrived: list[object] = []
-        self.under_way: list[object] = []
-        self._number = 0
-        self._index = 0
-        self.rounds = 0
-
-    def __repr__(self) -> str:
-        return f"<ReadRounds arrived={len(self.arrived)} under_way={len(self.under_way)}>"
-
-    @property
-    def is_at_rest(self) -> bool:
-        """Whether no read waits."""
-        return not (self.arrived or self.under_way)
-
-    def add(self, token: object) -> None:
-        """Add a read to the next round."""
-        self.arrived.append(token)
-
-    def start(self, *, number_before: int, commit_index: int) -> None:
-        """Begin a round: appends above `number_before` count, and `commit_index` must be applied."""
-        self.under_way, self.arrived = self.arrived, []
-        self._number, self._index = number_before + 1, commit_index
-        self.rounds += 1
-
-    def take_confirmed(self, is_confirmed: Callable[[int], bool], applied_index: int) -> list[object]:
-        """Return the reads that may be answered now."""
-        if applied_index >= self._index and is_confirmed(self._number):
-            confirmed, self.under_way = self.under_way, []
-            return confirmed
-        return []
-
-    def clear(self) -> None:
-        """Leadership is lost: forget all waiting reads."""
-        self.arrived, self.under_way = [], []
 
 
 class LeadershipTransfer:
@@ -137,6 +92,7 @@ class Leadership:
         replication: Replication,
         participation: Participation,
         changes: MemberChanges,
+        reads: LeaderRounds,
         applier: Applier,
         reports: RawReports,
         has_applied: Callable[[bytes], bool],
@@ -146,7 +102,7 @@ class Leadership:
         self._reports, self._has_applied = reports, has_applied
         self.ready_term = 0
         self._ended = 0  # how many leaderships have
-        self.reads = ReadRounds()
+        self.reads = reads
         self.transfer: LeadershipTransfer | None = None
 
     def __repr__(self) -> str:
@@ -162,8 +118,7 @@ class Leadership:
             self.ready_term = happened.ready_term = self._core.term
             logger.info("leader_ready term=%d", self._core.term)
         if self.reads.under_way:
-            is_confirmed = self._replication.quorum_answered
-            happened.reads = self.reads.take_confirmed(is_confirmed, self._journal.applied_index)
+            happened.reads = self.reads.take_passed()
 
     def proceed(self) -> bool:
         """As leader, send entries to the followers, and begin a round of reads.
@@ -175,8 +130,8 @@ class Leadership:
             self.transfer.proceed(replication, journal)
         elif self.ready_term and not changes.is_idle and changes.proceed():
             self._participation.follow_log()
-        if reads.arrived and not reads.under_way:
-            reads.start(number_before=replication.want_heartbeat(), commit_index=journal.commit_index)
+        if reads.arrived:
+            reads.begin()
         replication.send()
         # Without a follower to wait for, the next tick commits.
         has_more = bool(reads.under_way) or journal.commit_index < journal.last_index
@@ -204,7 +159,7 @@ class Leadership:
                 self.transfer = None
 
     async def _successor(self, wanted: Collection[str]) -> str | None:
-        """Return who of these can take over at once, as soon as there is one (invariant 4).
+        """Return who of these can take over at once, as soon as there is one (invariant 3).
 
         None: that takes too long, or this replica does not lead any more.
         """
@@ -222,7 +177,7 @@ class Leadership:
     def end(self) -> bool:
         """Leadership is lost: so are all open proposals and reads. Return whether clients were served."""
         self._applier.proposed.clear()
-        self.reads.clear()
+        self.reads.take_all()
         self.changes.end_leadership()
         if self.transfer is not None:
             self.transfer.end(succeeded=True)

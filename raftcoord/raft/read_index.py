@@ -1,19 +1,33 @@
-"""Linearizable reads at a follower: it asks its leader how far the log must be applied (ReadIndex).
+"""Linearizable reads without the log, at a leader and at a follower (ReadIndex: Ongaro's thesis, 6.4).
 
-    follower -> leader    read_index          a number
-    leader -> follower    read_index_reply    the same number, and the index; 0 if it does not lead
+A read needs an index that covers every write which was acknowledged before the read arrived. A leader's
+commit index does, unless a later leader was elected before that. It was not if a majority of the voters was
+still in the leader's term afterwards. No clock is trusted for that. Reads share a *round* that finds it out:
+
+    at the leader    it sends appends, and a majority answers them
+    at a follower    follower -> leader    read_index          a number
+                     leader -> follower    read_index_reply    the same number, and the index; or 0
+
+The question shows that the follower was in the leader's term after its reads arrived. So among two or three
+voters, the leader answers a voter at once, and a read takes one round trip there, too. Other questions wait
+for a round of the leader.
 
 Invariants:
-  1. A leader answers behind a round of its own reads that began after the question came. So a deposed one
-     never does, and the index covers every write that was acknowledged before the question.
-  2. A read is confirmed only by the answer to a question that was asked after the read arrived, and only once
-     that index is applied here. So it does not matter how late, or from which term, the answer is.
-  3. One question is under way at a time. Reads that arrive meanwhile share the next one.
-  4. Every read ends: if the answer can no longer come, or takes longer than `ANSWER_LIMIT_S`, it is refused.
+  1. A read is confirmed only by a round that began after it arrived, and only once the index of that round is
+     applied here. So it does not matter how late, or from which term, an answer is.
+  2. For a round of the leader, only appends count with a number above the newest one when the round began.
+  3. A leader answers a question at once only if it was asked in this term by a voter, with whom the leader is
+     a majority by its own log. Else it answers behind a round that began after the question came.
+  4. No two questions of a replica have the same number, also across its starts: an answer may be that late.
+  5. At most `ROUNDS_MAX` rounds are under way, and fewer the nearer the others are. Reads that arrive
+     meanwhile share the next one. Only this depends on a clock.
+  6. Every read at a follower ends: if the answer can no longer come, or takes longer than `ANSWER_LIMIT_S`,
+     it is refused.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection
 from typing import Any, Final
 
@@ -24,10 +38,14 @@ from raftcoord.raft.core import RaftCore
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.interface import Role
 from raftcoord.raft.outbox import Outbox
+from raftcoord.raft.replication import Replication
 from raftcoord.runtime import Clock
 from raftcoord.storage.journal import Journal
 
 ANSWER_LIMIT_S: Final = 0.5
+ROUNDS_MAX: Final = 16
+# A round costs the replicas about so much work. If it takes hardly longer, a second one only slows the first.
+ROUND_WORK_S: Final = 0.00025
 
 Ended = tuple[Any, bool]  # the token of a read, and whether the state may be read for it now
 
@@ -40,49 +58,151 @@ class Question(Struct, frozen=True):
     index: int  # up to where the log was committed when the question came; 0 if this replica does not lead
 
 
-class ReadIndex:
-    """The questions of one replica, and its answers.
+class Round(Struct):
+    """Reads that are confirmed together."""
+
+    tokens: list[Any]
+    number: int  # of the first append that counts, or of the question
+    index: int | None  # up to where the log must be applied; None until the leader has answered
+    began_at: float
+
+
+class Rounds:
+    """The reads that wait, by their tokens.
+
+    Attributes:
+        arrived: those without a round.
+        under_way: the rounds, oldest first.
+        begun: how many rounds there were.
+    """
+
+    def __init__(self, core: RaftCore, journal: Journal, outbox: Outbox, clock: Clock) -> None:
+        self._core, self._journal, self._outbox, self._clock = core, journal, outbox, clock
+        self.arrived: list[Any] = []
+        self.under_way: deque[Round] = deque()
+        self.begun = 0
+        self._width = 1
+        self._fastest_s = float("inf")  # the distance: slower rounds have waited for a processor or a disk
+
+    def __repr__(self) -> str:
+        rounds = f"{len(self.under_way)}/{self._width}"
+        return f"<{type(self).__name__} arrived={len(self.arrived)} under_way={rounds}>"
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether no read waits."""
+        return not (self.arrived or self.under_way)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another round may begin before one has ended (invariant 5)."""
+        return len(self.under_way) < self._width
+
+    def forget_distance(self) -> None:
+        """Other replicas answer from now on, which may be farther away."""
+        self._fastest_s = float("inf")
+
+    def _begin(self, number: int, index: int | None) -> None:
+        self.under_way.append(Round(self.arrived, number, index, self._clock.now()))
+        self.arrived = []
+        self.begun += 1
+
+    def _is_confirmed(self, oldest: Round) -> bool:
+        """Whether the others have confirmed a round, and its index is applied (invariant 1)."""
+        return bool(oldest.index and oldest.index <= self._journal.applied_index)
+
+    def _take_confirmed(self) -> list[Any]:
+        confirmed, under_way = [], self.under_way
+        while under_way and self._is_confirmed(under_way[0]):
+            ended = under_way.popleft()
+            confirmed += ended.tokens
+            if (took_s := self._clock.now() - ended.began_at) < self._fastest_s:
+                self._fastest_s = took_s
+                self._width = max(1, min(ROUNDS_MAX, int(took_s / ROUND_WORK_S)))
+        return confirmed
+
+    def take_all(self) -> list[Any]:
+        """No round can end any more: return all reads that wait."""
+        waiting = [token for each in self.under_way for token in each.tokens] + self.arrived
+        self.under_way.clear()
+        self.arrived = []
+        self.forget_distance()
+        return waiting
+
+
+class LeaderRounds(Rounds):
+    """The reads of a leader, and the questions of its followers."""
+
+    def __init__(
+        self, core: RaftCore, journal: Journal, outbox: Outbox, clock: Clock, replication: Replication
+    ) -> None:
+        super().__init__(core, journal, outbox, clock)
+        self._replication = replication
+
+    def begin(self) -> None:
+        """Begin a round for the reads that have arrived, if there is room (invariant 2)."""
+        if self.has_room:
+            self._begin(self._replication.want_heartbeat() + 1, self._journal.commit_index)
+
+    def _is_confirmed(self, oldest: Round) -> bool:
+        return self._replication.quorum_answered(oldest.number) and super()._is_confirmed(oldest)
+
+    def take_passed(self) -> list[Any]:
+        """Answer the questions whose round has ended; return the other reads of such rounds."""
+        passed = []
+        for token in self._take_confirmed():
+            if type(token) is Question:
+                self._answer(token)
+            else:
+                passed.append(token)
+        return passed
+
+    def on_question(self, peer: str, term: int, number: int, *, is_ready: bool) -> None:
+        """A follower in a term asks up to where it must apply the log (invariant 3)."""
+        question = Question(peer, number, self._journal.commit_index if is_ready else 0)
+        if not is_ready:
+            self._answer(question)
+        elif term == self._core.term and self._replication.is_majority_with(peer):
+            self._replication.tell_commit(peer)  # else it would learn that with the next heartbeat
+            self._answer(question)
+        else:
+            self.arrived.append(question)
+
+    def _answer(self, question: Question) -> None:
+        body = {"type": m.READ_INDEX_REPLY, "number": question.number, "index": question.index}
+        self._outbox.put(question.peer, body)
+
+
+class FollowerRounds(Rounds):
+    """The reads of a follower, and its questions.
 
     Args:
         connected: the replicas that are connected now.
         knowing: those that know these messages; release 0.1.0 does not.
+        start: the random number of this start, in hexadecimal digits.
     """
 
     def __init__(
         self,
         core: RaftCore,
         journal: Journal,
-        elections: Elections,
         outbox: Outbox,
         clock: Clock,
+        elections: Elections,
         *,
         connected: Collection[str],
         knowing: Collection[str],
+        start: str,
     ) -> None:
-        self._core, self._journal, self._elections = core, journal, elections
-        self._outbox, self._clock = outbox, clock
-        self._connected, self._knowing = connected, knowing
-        self._arrived: list[Any] = []  # without a question
-        self._asked: list[Any] = []
-        self._number = 0  # of the newest question
+        super().__init__(core, journal, outbox, clock)
+        self._elections, self._connected, self._knowing = elections, connected, knowing
+        self._first_number = int(start, 16) % (m.INDEX_MAX // 2)  # invariant 4
         self._asked_whom: tuple[str | None, int] = None, 0  # and in which term
-        self._asked_at = 0.0
-        self._index: int | None = None  # the answer
-
-    def __repr__(self) -> str:
-        return f"<ReadIndex arrived={len(self._arrived)} asked={len(self._asked)} index={self._index}>"
-
-    @property
-    def is_at_rest(self) -> bool:
-        """Whether no read waits."""
-        return not (self._arrived or self._asked)
-
-    # The follower.
 
     def add(self, token: Any) -> bool:
         """Confirm a read later; return False if this replica knows that it cannot."""
         if self._may_ask():
-            self._arrived.append(token)
+            self.arrived.append(token)
             return True
         return False
 
@@ -96,49 +216,33 @@ class ReadIndex:
             and not self._elections.behind
         )
 
-    def ask(self) -> None:
-        """Send the next question, if reads wait for it."""
+    def begin(self) -> None:
+        """Ask the leader for the reads that have arrived, if there is room."""
         leader = self._core.leader
-        if self._arrived and not self._asked and leader is not None:
-            self._asked, self._arrived = self._arrived, []
-            self._number += 1
-            self._asked_whom, self._asked_at = (leader, self._core.term), self._clock.now()
-            self._index = None
-            self._outbox.put(leader, {"type": m.READ_INDEX, "number": self._number})
+        if self.has_room and leader is not None:
+            if self._asked_whom != (leader, self._core.term):
+                self._asked_whom = leader, self._core.term
+                self.forget_distance()
+            number = self._first_number + self.begun
+            self._begin(number, None)
+            self._outbox.put(leader, {"type": m.READ_INDEX, "number": number})
 
     def on_answer(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        """Handle an answer; one to an older question comes too late."""
-        if body["number"] == self._number:
-            self._index = body["index"]
+        """Handle an answer; one to a question that was given up comes too late."""
+        for each in self.under_way:
+            if each.number == body["number"]:
+                each.index = body["index"]
 
     def take_ended(self) -> list[Ended]:
-        """Return the reads that have ended (invariants 2 and 4)."""
-        if self._asked and self._index and self._journal.applied_index >= self._index:
-            asked, self._asked = self._asked, []
-            return [(token, True) for token in asked]
-        is_lost = self._asked and (
-            self._index == 0
+        """Return the reads that have ended (invariants 1 and 6)."""
+        ended = [(token, True) for token in self._take_confirmed()]
+        is_lost = self.under_way and (
+            self.under_way[0].index == 0
             or self._asked_whom != (self._core.leader, self._core.term)
-            or self._clock.now() - self._asked_at > ANSWER_LIMIT_S
+            or self._clock.now() - self.under_way[0].began_at > ANSWER_LIMIT_S
         )
-        return self.refuse_all() if is_lost or not self._may_ask() else []
+        return ended + self.refuse_all() if is_lost or not self._may_ask() else ended
 
     def refuse_all(self) -> list[Ended]:
         """No answer can come any more: return all reads that wait."""
-        waiting = self._asked + self._arrived
-        self._asked, self._arrived = [], []
-        return [(token, False) for token in waiting]
-
-    # The leader.
-
-    def answer(self, question: Question) -> None:
-        """Answer a follower; behind a round of reads, unless the index is 0."""
-        body = {"type": m.READ_INDEX_REPLY, "number": question.number, "index": question.index}
-        self._outbox.put(question.peer, body)
-
-    def answer_all(self, confirmed: list[Any]) -> list[Any]:
-        """Answer the questions among the reads that a round has confirmed; return the other reads."""
-        questions = [token for token in confirmed if type(token) is Question]
-        for question in questions:
-            self.answer(question)
-        return [token for token in confirmed if type(token) is not Question] if questions else confirmed
+        return [(token, False) for token in self.take_all()]

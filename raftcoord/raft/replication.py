@@ -129,6 +129,7 @@ class Progress(msgspec.Struct):
     answered_at: float  # or when it began to count
     state: State = State.PROBE
     match_index: int = 0  # up to there, its log is the leader's
+    told_commit: int = 0  # the commit index in the newest append
     unanswered: deque[tuple[int, int]] = msgspec.field(default_factory=deque)  # appends: number and bytes
     answered: int = 0  # newest append that the follower answered
     restarted_at: int = 0  # newest number sent when the follower last asked to start again
@@ -333,6 +334,11 @@ class Replication:
             if peer in self.connected and not self._send_to(peer) and heartbeat:
                 self._send_append(peer, [], self._heartbeat_position(peer))
 
+    def tell_commit(self, peer: str) -> None:
+        """Send a follower an empty append now, unless it was told how far the log is committed."""
+        if self._progress[peer].told_commit < self._journal.commit_index:
+            self._send_append(peer, [], self._heartbeat_position(peer))
+
     def hand_over(self, peer: str) -> None:
         """Have a follower that holds the whole log start an election at once."""
         self._outbox.put(peer, {"type": m.TIMEOUT_NOW, "term": self._core.term})
@@ -398,8 +404,9 @@ class Replication:
                 "entries": entries,
             },
         )
+        progress = self._progress[peer]
+        progress.told_commit = self._journal.commit_index
         if self._must_hold and previous > self._must_hold.get(peer, previous):
-            progress = self._progress[peer]
             progress.beyond = progress.beyond or number
         return number
 
@@ -523,6 +530,10 @@ class Replication:
         """Whether a majority, this replica included, answered an append with this number or a later one."""
         count = 1 + sum(self._progress[peer].answered >= number for peer in self._voters)
         return 2 * count > len(self._voters) + 1
+
+    def is_majority_with(self, peer: str) -> bool:
+        """Whether this replica and that one are a majority of the voters."""
+        return peer in self._voters and len(self._voters) <= 2
 
     def most_advanced(self, among: Collection[str]) -> str | None:
         """Return who of these voters holds most of the log, and is connected."""

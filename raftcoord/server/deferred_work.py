@@ -28,7 +28,7 @@ class DeferredWork:
     """Collects the work that arrives between two turns, so that one barrier serves all of it.
 
     Args:
-        wake: asks for a turn, in which the collected work gets a barrier.
+        wake: sees to a turn, in which the collected work gets a barrier.
 
     Attributes:
         collected: work without a barrier so far.
@@ -66,7 +66,7 @@ class DeferredWork:
             if self._of_tokens[connection.bearer] >= free:
                 return False
             self._of_tokens[connection.bearer] += 1
-        if not self._pending:  # else a turn is asked for, or the one that passes a barrier takes this along
+        if not self.collected:  # else that turn is to come
             self._wake()
         self.collected.append((function, connection, argument, is_read))
         self._pending += 1

@@ -117,7 +117,7 @@ class Gateway:
             store_bytes_fit=store_bytes_fit,
         )
         self._beginning = Beginning(engine, machine, self.care.reports, beginning, self.turns.ask)
-        self.barrier = DeferredWork(self.turns.ask)
+        self.barrier = DeferredWork(engine.expect_read)
         self.subscribers = Subscribers(machine=machine, in_touch=lambda: engine.is_in_touch, metrics=metrics)
         self.session_clock = SessionClock(batcher=self.batcher, clock=clock)
         self.expiry_clock = self._make_expiry_clock()
@@ -173,9 +173,7 @@ class Gateway:
         )
 
     def _make_hello(self, config: ServerConfig, rng: Rng) -> HelloHandler:
-        self.follower_reads = FollowerReads(
-            self._engine, self._machine, self._judge, self._metrics, self.turns.ask
-        )
+        self.follower_reads = FollowerReads(self._engine, self._machine, self._judge, self._metrics)
         requests = Requests(
             batcher=self.batcher,
             barrier=self.barrier,

@@ -12,7 +12,6 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final
 
 from raftcoord.machine import Machine
@@ -35,18 +34,13 @@ BY_CLOCK: Final = frozenset({Find, Items, List, TimeOfDay, Until})  # their answ
 class FollowerReads:
     """The reads that wait until this follower may answer them.
 
-    Args:
-        wake: asks for a turn.
-
     Attributes:
         operations: those that a follower answers.
     """
 
-    def __init__(
-        self, engine: Engine, machine: Machine, judge: Judge, metrics: Metrics, wake: Callable[[], None]
-    ) -> None:
+    def __init__(self, engine: Engine, machine: Machine, judge: Judge, metrics: Metrics) -> None:
         self._engine, self._machine, self._judge, self._metrics = engine, machine, judge, metrics
-        self._waiting = DeferredWork(wake)
+        self._waiting = DeferredWork(engine.expect_read)
         self.operations = machine.reads - BY_CLOCK
 
     def __repr__(self) -> str:

@@ -82,7 +82,7 @@ async def test_a_read_is_not_answered_by_an_older_question(
     reader.send([2, session, GET])
     await until(lambda: follower.gateway.follower_reads._waiting._pending == 2)
     follower.gateway.turns.ask()
-    await until(lambda: follower._engine._read_index._arrived)
+    await until(lambda: follower._engine._questions.arrived)
     handle(*held[0])
     leader.gateway.turns.ask()
     assert (await reader.receive())[:2] == [1, Code.UNSET]
@@ -123,7 +123,7 @@ async def test_reads_end_when_the_leader_is_lost(
     reader = await RawClient.observer(follower)
     monkeypatch.setitem(leader._engine._handlers, m.READ_INDEX, lambda *_: None)
     reader.send([1, client.session, GET])
-    await until(lambda: follower._engine._read_index._asked)
+    await until(lambda: follower._engine._questions.under_way)
     reader.send([2, client.session, GET])
     await until(lambda: follower.gateway.follower_reads._waiting._pending == 2)
     await leader.stop(graceful=False)
@@ -157,3 +157,64 @@ async def test_a_follower_asks_only_who_knows_the_question(servers: list[Replica
     _, follower, session, reader = await reading(servers)
     follower._engine._participation.contacts.witnesses.clear()  # as if all had release 0.1.0
     assert (await reader.ask([1, session, GET]))[:2] == [1, Code.NOT_LEADER]
+
+
+def hold(server: ReplicaServer, kind: str, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
+    """Have a replica put the messages of a kind aside from now on."""
+    held: list[tuple[Any, ...]] = []
+    monkeypatch.setitem(server._engine._handlers, kind, lambda *given: held.append(given))
+    return held
+
+
+async def test_among_three_the_question_completes_the_majority(servers: list[ReplicaServer]) -> None:
+    leader, (follower, _) = await leader_and_followers(servers)
+    client, reader = await RawClient.with_session(leader), await RawClient.observer(follower)
+    rounds, began_at = leader._engine._reads.begun, jumping_loop().time()
+    for number in range(1, 20):  # the follower holds each write, and has not heard that it is committed
+        await client.ask([number, number - 1, variable.Set(NAME, bytes((number,)))])
+        assert (await reader.ask([number, client.session, GET]))[2][0] == bytes((number,))
+    assert leader._engine._reads.begun == rounds
+    assert jumping_loop().time() - began_at < leader.config.heartbeat_ms / 1000
+
+
+async def test_a_leader_answers_at_once_only_when_ready_and_asked_in_its_term(
+    servers: list[ReplicaServer],
+) -> None:
+    leader, (follower, _) = await leader_and_followers(servers)
+    reads, outbox, status = leader._engine._reads, leader._engine._outbox, follower.engine_status()
+    reads.on_question(status.id, status.term, 1, is_ready=False)
+    reads.on_question(status.id, status.term + 1, 2, is_ready=True)
+    reads.on_question("a learner", status.term, 3, is_ready=True)
+    assert [each["body"] for _, each in outbox.waiting] == [
+        {"type": m.READ_INDEX_REPLY, "number": 1, "index": 0}
+    ]
+    assert [question.number for question in reads.arrived] == [2, 3]
+
+
+@pytest.mark.parametrize(("takes_s", "at_once"), [(0.0, 1), (0.4, read_index.ROUNDS_MAX)])
+async def test_reads_have_rounds_of_their_own_if_the_others_are_far(
+    servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch, takes_s: float, at_once: int
+) -> None:
+    leader, follower, session, reader = await reading(servers)
+    monkeypatch.setattr(read_index, "ROUND_WORK_S", 0.02)
+    handle = leader._engine._handlers[m.READ_INDEX]
+    held = hold(leader, m.READ_INDEX, monkeypatch)
+    reader.send([1, session, GET])
+    await until(lambda: held)
+    await let_pass(takes_s)
+    handle(*held.pop())
+    leader.gateway.turns.ask()
+    await reader.receive()
+    for sequence in range(2, 22):
+        reader.send([sequence, session, GET])
+        await let_pass(0.001)
+    assert len(held) == at_once
+    handle(*held[0])
+    leader.gateway.turns.ask()
+    assert (await reader.receive())[0] == 2
+    assert follower.gateway.follower_reads._waiting._pending == 19, "the answer says nothing of later reads"
+
+
+async def test_questions_of_another_start_have_other_numbers(servers: list[ReplicaServer]) -> None:
+    await leader_and_followers(servers)
+    assert len({server._engine._questions._first_number for server in servers}) == len(servers)

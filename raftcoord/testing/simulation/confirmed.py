@@ -10,6 +10,8 @@ Invariants of what is checked, for every process of a replica that leads:
      from the arrival of what is answered. Connections without a session promise nothing of the kind.
   3. It reads from no client that has as many unanswered requests as it may have.
   4. It ends no session before that has had its time to live, counted from the last bytes of its client.
+  5. It tells a follower an index to read at only when a majority has been heard of since that asked: the
+     leader, the follower by its question, and those who answered what left after the question came.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ class Confirmations:
         self._replicas = replicas
         self.has_majority: Callable[[Collection[str]], bool] | None = None
         self._answered: dict[str, int] = {}  # by peer: the newest of them that it answered
+        self._questions: dict[tuple[str, int], tuple[int, int]] = {}  # by peer and number: term, and `sent`
         self.heard: dict[int, float] = {}  # by session: when bytes of its client last arrived
 
     def __repr__(self) -> str:
@@ -70,17 +73,29 @@ class Confirmations:
         if envelope["body"]["type"] in _ASK_FOR_ANSWERS:
             self.sent = max(self.sent, envelope["number"])
 
+    def on_index_told(self, peer: str, envelope: m.Envelope) -> None:
+        """The replica answers the question of a follower. Raises Violation."""
+        term, since = self._questions.pop((peer, envelope["body"]["number"]))
+        if envelope["body"]["index"]:
+            self.require(since, f"tells {peer} an index", also=[peer] if term == envelope["term"] else [])
+
     def on_received(self, peer: str, envelope: m.Envelope) -> None:
         """A message of a peer arrives."""
         echo = envelope["echo"]
         if echo is not None:
             self._answered[peer] = max(self._answered.get(peer, 0), echo[1])
+        if envelope["body"]["type"] == m.READ_INDEX:
+            self._questions[peer, envelope["body"]["number"]] = envelope["term"], self.sent
 
-    def require(self, since: int, what: str) -> None:
-        """Check that a majority answered what has left since `sent` was `since`. Raises Violation."""
+    def require(self, since: int, what: str, also: Collection[str] = ()) -> None:
+        """Check that a majority answered what has left since `sent` was `since`. Raises Violation.
+
+        Args:
+            also: those who count without an answer.
+        """
         if not self.is_watching:
             return
-        answered = sorted(peer for peer, number in self._answered.items() if number > since)
+        answered = sorted({*also, *(peer for peer, number in self._answered.items() if number > since)})
         is_enough = 2 * (1 + len(answered)) > self._replicas
         if self.has_majority is not None:
             is_enough = self.has_majority(answered)

@@ -6,12 +6,15 @@ As in `directed.py`, which lists them, each leads into one corner again and agai
 from __future__ import annotations
 
 import random
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from raftcoord.testing.simulation.directed_clients import QUICK, anyone, writer
 from raftcoord.testing.simulation.scenario import ClientPlan, Fault, Scenario, Settings, Step, in_order
 from raftcoord.testing.world.scheduler import stream
+
+_CHANGES: Final = ("add", "remove", "transfer", "partition")
 
 
 def many_names(seed: int) -> Scenario:
@@ -70,12 +73,19 @@ def missed_folders(seed: int) -> Scenario:
 
 
 def followers_read(seed: int) -> Scenario:
-    """Followers that answer reads while they stand still or hear late, or with a leader that was deposed."""
+    """Followers that answer reads while they stand still or hear late, or with a leader that was deposed.
+
+    Or learners do, while the voters change and hand the leadership on.
+    """
     rng = stream(seed, "followers read")
-    if is_late := seed % 2 == 1:
+    if is_late := seed % 3 == 1:
         tuning = {"apply_slice": -1, "batch_commands": 1, "batches_in_flight": 9}
         settings = Settings(latency_ms=1, tuning=tuning)
         faults = [_moment(rng, at_ms) for at_ms in range(300, 2500, 70)]
+    elif seed % 3 == 0:
+        settings = replace(QUICK, spares=4, latency_ms=2, has_zones=True)
+        faults = [_change(rng, 200, "learner"), _change(rng, 300, "learner")]
+        faults += [_change(rng, at_ms, rng.choice(_CHANGES)) for at_ms in range(700, 2500, 300)]
     else:
         settings = Settings(replicas=5, latency_ms=1, election_timeout_ms=600, heartbeat_ms=100)
         options = {"shape": "pair", "clients": "some", "reset": True}
@@ -84,11 +94,23 @@ def followers_read(seed: int) -> Scenario:
             for at_ms in (500, 1600)
         ]
     reads = [
-        Step(kind="get", name=f"v{1 + number % 3}", think_ms=3, timeout_ms=3000) for number in range(120)
+        Step(kind="get", name=f"v{1 + number % 3}", think_ms=15 if settings.spares else 3, timeout_ms=3000)
+        for number in range(120)
     ]
     writes = writer(60, 5, threads=4 if is_late else 1).threads
     client = ClientPlan(ttl_ms=3000, threads=(*writes, *[tuple(reads)] * 2), reads_from_followers=True)
     return Scenario(seed=seed, settings=settings, clients=(client,) * 3, faults=tuple(faults), heal_ms=2700)
+
+
+def _change(rng: random.Random, at_ms: int, what: str) -> Fault:
+    """Return a change of the members, or of their leader."""
+    if what == "transfer":
+        return Fault(at_ms=at_ms, kind="transfer", target="leader")
+    if what == "partition":
+        options = {"shape": "pair", "clients": "some", "reset": True}
+        return Fault(at_ms=at_ms, kind="partition", target="leader", last_ms=400, options=options)
+    change: dict[str, Any] = {"action": "add", "learner": True} if what == "learner" else {"action": what}
+    return Fault(at_ms=at_ms, kind="members", target=rng.choice(("leader", "follower")), options=change)
 
 
 def _moment(rng: random.Random, at_ms: int) -> Fault:

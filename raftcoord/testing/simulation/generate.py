@@ -33,6 +33,7 @@ SLOW_ELECTIONS_SHARE: Final = 0.1
 LAGGARDS_SHARE: Final = 0.15
 SYNCHRONOUS_SHARE: Final = 0.25
 RECOVERED_SHARE: Final = 0.15
+ZONES_SHARE: Final = 0.4  # of those in which anything may happen
 SLOW_NETWORK_MS: Final = 25
 COMMANDS_PER_ROUND: Final = frozenset({"batch_bytes", "batch_commands", "batches_in_flight"})
 TUNING: Final[dict[str, tuple[int, ...]]] = {
@@ -110,7 +111,7 @@ PROFILES: Final[dict[str, Callable[[int], Scenario]]] = {
 
 def _with_steady_members(seed: int) -> Scenario:
     rng = stream(seed, "scenario")
-    settings = _settings(rng)
+    settings = msgspec.structs.replace(_settings(rng), has_zones=stream(seed, "zones").random() < ZONES_SHARE)
     heal_ms = rng.randrange(2500, 7000)
     profile = rng.random() if settings.replicas > 1 else 1.0
     if profile < DEPOSED_SHARE:

@@ -62,7 +62,12 @@ class JudgedWorld(World[JudgedHost]):
 
     def __init__(self, scenario: Scenario, tell: Callable[[float, str, Any], None] | None = None) -> None:
         seed, settings = scenario.seed, scenario.settings
-        super().__init__(seed, latency_s=settings.latency_ms / 1000, bytes_per_s=settings.bytes_per_s)
+        super().__init__(
+            seed,
+            latency_s=settings.latency_ms / 1000,
+            bytes_per_s=settings.bytes_per_s,
+            has_zones=settings.has_zones,
+        )
         self.scenario, scheduler = scenario, self.scheduler
         self._tell = tell
         heal_s = scenario.heal_ms / 1000

@@ -246,12 +246,15 @@ def watch_engine(
     )
     _watch_journal(view, journal, checks, check)
     _watch_barriers(view, confirmations, check, corners)
+    _watch_reads(view, checks, check)
     send, count_vote = view.engine._transport.send, view._core.count_vote
 
     def watched_send(peer: str, envelope: m.Envelope) -> None:
         check(checks.said, view, peer, envelope)
         if envelope["body"]["type"] == m.REMOVED:
             check(checks.electorate.check_told, view.name, peer, view.commit_index)
+        if envelope["body"]["type"] == m.READ_INDEX_REPLY:
+            check(confirmations.on_index_told, peer, envelope)
         confirmations.on_sent(envelope)
         on_message(view.name, peer, envelope)
         send(peer, envelope)
@@ -296,6 +299,29 @@ def _watch_barriers(
     setattr(engine, "read_barrier", watched_barrier)  # noqa: B010
     setattr(engine, "begin_turn", watched_begin)  # noqa: B010
     setattr(engine, "_receive", watched_message)  # noqa: B010
+
+
+def _watch_reads(view: EngineView, checks: RaftChecks, check: Callable[..., None]) -> None:
+    """Hold the state that a read may see against all that was committed when it came, by any leader."""
+    engine = view.engine
+    begin_turn = engine.begin_turn
+    committed: dict[int, tuple[object, int]] = {}  # by the identity of its token: the token, and that index
+
+    def watched(begin_read: Callable[[object], bool], token: object) -> bool:
+        committed[id(token)] = token, checks.commit_index
+        return begin_read(token)
+
+    def watched_begin() -> Happened:
+        happened = begin_turn()
+        for token, is_confirmed in (*happened.follower_reads, *((token, True) for token in happened.reads)):
+            _, index = committed.pop(id(token))
+            if is_confirmed:
+                check(checks.reads, view, index)
+        return happened
+
+    for name in ("read_barrier", "read_at_follower"):
+        setattr(engine, name, partial(watched, getattr(engine, name)))
+    setattr(engine, "begin_turn", watched_begin)  # noqa: B010
 
 
 def _require_answer(view: EngineView, peer: str) -> None:

@@ -115,9 +115,10 @@ PROMISES: Final[dict[str, str]] = {
     ),
     "transactions see one moment": "what a transaction reads was so at one moment, also if it fails",
     "lists are whole": "a list of a queue has all items that wait all the time, in the order of their turns",
+    "a read sees what was committed": "before it answers a read, a replica applies all that was committed",
     "confirmed since it was asked": (
         "a read is answered, and a session confirmed, only after a majority has answered a message that the"
-        " leader sent after the request arrived"
+        " leader sent after the request arrived. A follower that asks counts by its question"
     ),
     "a session has its time": (
         "no leader ends a session before its time to live has passed since the last bytes from its client. "

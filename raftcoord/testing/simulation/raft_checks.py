@@ -19,6 +19,7 @@ Invariants of what is checked (names as in `promises.py`):
  11. no replica removes a committed entry from its log but for a snapshot that covers it.
  12. nobody disturbs a leader: an election begins only after a majority agreed to one of that term, or if the
      leader asked for it.
+ 13. a read sees what was committed: all that any replica had committed when the read came is applied.
 
 Majorities are those of the members in force by the log of whoever counts (`electorate.py`).
 """
@@ -314,6 +315,14 @@ class RaftChecks:
             return  # it was checked when it was committed; others may count by now
         if index >= view.first_index and self.durable:
             self._require_durable(view, index, view.entry(index)[2])
+
+    def reads(self, view: ReplicaView, committed: int) -> None:
+        """A replica may read its state for a client; so far the log was committed when that asked."""
+        if view.applied_index < committed:
+            raise Violation(
+                "a read sees what was committed",
+                f"{view.name} reads at {view.applied_index}; {committed} was committed when it was asked",
+            )
 
     def _newly_committed(self, view: ReplicaView, index: int, term: int) -> None:
         if index != self.commit_index + 1 and self.commit_index:

@@ -163,7 +163,7 @@ def speak_as_first(server: ReplicaServer, fail: Callable[[Violation], None]) -> 
     setattr(handshake, "check_certificate", lambda *args, **options: None)  # noqa: B010
     setattr(engine, "peer_message", first_message)  # noqa: B010
     setattr(engine._participation.witnesses, "ask", lambda connected: None)  # noqa: B010
-    setattr(engine._read_index, "add", lambda token: False)  # noqa: B010
+    setattr(engine._questions, "add", lambda token: False)  # noqa: B010
 
 
 class ReleaseFaults:

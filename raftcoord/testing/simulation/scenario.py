@@ -22,7 +22,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     constants of production code other values: `tuning.py`. `spares` are machines without a replica, which may
     join. `has_http` is whether replicas answer over HTTP, at `OPS_PORT`. `of_first_release` is how many
     replicas begin with release 0.1.0. `has_recovery` is whether a cluster of its own is lost afterwards, and
-    recovered: `recoveries.py`.
+    recovered: `recoveries.py`. If it `has_zones`, `latency_ms` is the distance between them: `world.py`.
     """
 
     replicas: int = 3
@@ -36,6 +36,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     trailing_log_bytes: int = 4096
     snapshot_chunk_bytes: int = 1024
     latency_ms: float = 0.3
+    has_zones: bool = False
     bytes_per_s: int = 50_000_000
     sync_ms: float = 0.3
     verify_every_ms: int = 0

@@ -39,7 +39,7 @@ from raftcoord.objects.queue import state as queues
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
-from raftcoord.raft import applier, replication
+from raftcoord.raft import applier, read_index, replication
 from raftcoord.server import (
     backups,
     batcher,
@@ -79,6 +79,7 @@ BOUNDS: Final[dict[str, Bound]] = {
     # consensus and machine
     "append_window_bytes": Bound(replication, "WINDOW_BYTES_MAX", (1, 3000)),
     "append_entries": Bound(replication, "APPEND_ENTRIES", (1, 3)),
+    "read_rounds": Bound(read_index, "ROUNDS_MAX", (1, 2)),
     "addresses_told": Bound(contacts, "TOLD_MAX", (2,)),
     "apply_slice": Bound(applier, "SLICE_S", (-1,)),  # one entry in each
     "expiries_per_batch": Bound(machine, "EXPIRIES_PER_BATCH_MAX", (1, 2), (model,)),

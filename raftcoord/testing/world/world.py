@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from raftcoord.testing.world.hosts import CLIENT_PORT, ReplicaHost
 from raftcoord.testing.world.link_rules import LinkRules, Pace
@@ -10,6 +10,14 @@ from raftcoord.testing.world.network import SimNetwork
 from raftcoord.testing.world.scheduler import Scheduler, stream
 
 _Host = TypeVar("_Host", bound=ReplicaHost)
+
+ZONES: Final = 3
+NEAR_PART: Final = 0.05  # of the latency, within a zone
+
+
+def _zone_of(host: str) -> int:
+    """Return where a host stands: r1, r4 and c1 are in the same zone."""
+    return int("".join(filter(str.isdigit, host)) or 0) % ZONES
 
 
 class World(Generic[_Host]):
@@ -21,16 +29,20 @@ class World(Generic[_Host]):
     Args:
         seed: decides all that happens.
         latency_s: what a message takes from one host to another, on average.
+        has_zones: hosts stand in `ZONES` zones in turn, and only messages between two zones take so long.
     """
 
-    def __init__(self, seed: int, *, latency_s: float = 0.0003, bytes_per_s: int = 50_000_000) -> None:
+    def __init__(
+        self, seed: int, *, latency_s: float = 0.0003, bytes_per_s: int = 50_000_000, has_zones: bool = False
+    ) -> None:
         self.seed = seed
         self.scheduler = Scheduler()
         self.replicas: dict[str, _Host] = {}
         paces = stream(seed, "links")
 
-        def pace_of(_source: str, _target: str) -> Pace:
-            return Pace(latency_s * (0.5 + paces.random()), bytes_per_s)
+        def pace_of(source: str, target: str) -> Pace:
+            is_near = has_zones and _zone_of(source) == _zone_of(target)
+            return Pace(latency_s * (NEAR_PART if is_near else 1) * (0.5 + paces.random()), bytes_per_s)
 
         rules = LinkRules(stream(seed, "delays"), pace_of)
         self.network = SimNetwork(self.scheduler, rules, stream(seed, "network"))

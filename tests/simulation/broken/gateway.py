@@ -7,8 +7,7 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.raft.engine import RaftEngine
-from raftcoord.raft.leadership import ReadRounds
-from raftcoord.raft.read_index import Question, ReadIndex
+from raftcoord.raft.read_index import FollowerRounds, LeaderRounds, Rounds
 from raftcoord.raft.replication import Replication
 from raftcoord.server.attaching import HelloHandler
 from raftcoord.server.batcher import Batcher
@@ -76,41 +75,50 @@ def reads_without_quorum_round() -> Iterator[None]:
 @variant
 def reads_join_round_under_way() -> Iterator[None]:
     """A read is confirmed by a round that began before it arrived."""
-    add = ReadRounds.add
+    begin = Rounds._begin
 
-    def broken(self: Any, token: object) -> None:
-        if self.under_way:
-            self.under_way.append(token)
-        else:
-            add(self, token)
+    def broken(self: Any, number: int, index: int | None) -> None:
+        begin(self, self.under_way[-1].number if self.under_way else number, index)
 
-    with patched(ReadRounds, add=broken):
+    with patched(LeaderRounds, _begin=broken):
+        yield
+
+
+@variant
+def reads_join_question_under_way() -> Iterator[None]:
+    """At a follower, the answer to a question confirms the reads of later ones, too."""
+
+    def broken(self: Any, peer: str, envelope: Any, body: Any) -> None:
+        if self.under_way and self.under_way[0].number <= body["number"]:
+            for each in self.under_way:
+                each.index = each.index or body["index"]
+
+    with patched(FollowerRounds, on_answer=broken):
         yield
 
 
 @variant
 def read_index_without_quorum_round() -> Iterator[None]:
-    """A replica that takes itself for the leader tells followers its commit index without asking anybody."""
+    """A leader tells a voter its commit index without asking anybody, also if there are five voters."""
+    with patched(Replication, is_majority_with=lambda self, peer: peer in self._voters):
+        yield
 
-    def broken(engine: Any, peer: str, envelope: Any, body: Any) -> None:
-        index = engine._journal.commit_index if engine.is_ready_leader else 0
-        engine._read_index.answer(Question(peer, body["number"], index))
 
-    with patched(RaftEngine, _on_read_index=broken):
+@variant
+def question_of_a_learner_counts() -> Iterator[None]:
+    """Among three voters, a leader tells a learner its commit index without asking anybody."""
+
+    def broken(self: Any, peer: str) -> bool:
+        return peer in self._peers and len(self._voters) <= 2
+
+    with patched(Replication, is_majority_with=broken):
         yield
 
 
 @variant
 def follower_reads_before_it_has_applied() -> Iterator[None]:
     """A follower answers reads as soon as it knows up to where it must apply the log."""
-    take_ended = ReadIndex.take_ended
-
-    def broken(self: Any) -> Any:
-        if self._index:
-            self._index = 1
-        return take_ended(self)
-
-    with patched(ReadIndex, take_ended=broken):
+    with patched(FollowerRounds, _is_confirmed=lambda self, oldest: bool(oldest.index)):
         yield
 
 
@@ -213,9 +221,12 @@ def older_answers_confirm_reads() -> Iterator[None]:
     """A follower takes the late answer to a question that it gave up for that to the next one."""
 
     def broken(reads: Any, peer: str, envelope: Any, body: Any) -> None:
-        reads._index = body["index"]
+        for each in reads.under_way:
+            if each.index is None:
+                each.index = body["index"]
+                return
 
-    with patched(ReadIndex, on_answer=broken):
+    with patched(FollowerRounds, on_answer=broken):
         yield
 
 

@@ -163,7 +163,7 @@ def outcome_by_index_only() -> Iterator[None]:
         return taken
 
     def end(leadership: Any) -> bool:
-        leadership.reads.clear()
+        leadership.reads.take_all()
         leadership.ready_term = 0
         return False
 

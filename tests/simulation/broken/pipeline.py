@@ -1,0 +1,84 @@
+"""Broken variants: mistakes that show only while several batches are in flight."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from broken.registry import patched, variant
+from raftcoord.raft.engine import RaftEngine
+from raftcoord.server.batcher import Batcher
+
+
+@variant
+def own_copy_of_later_batches_counted() -> Iterator[None]:
+    """A leader counts its own copy of a batch without a sync, if another batch was in flight before it."""
+    propose, sync = RaftEngine.propose, RaftEngine._sync
+
+    def broken_propose(engine: Any, parts: Any, token: object) -> bool:
+        engine.is_later = bool(engine._applier.proposed)
+        return propose(engine, parts, token)
+
+    def broken_sync(engine: Any) -> None:
+        if not (engine.is_ready_leader and getattr(engine, "is_later", False)):
+            sync(engine)
+
+    with patched(RaftEngine, propose=broken_propose, _sync=broken_sync):
+        yield
+
+
+@variant
+def results_go_to_the_newest_batch() -> Iterator[None]:
+    """Of two batches in flight with as many commands, the later one gets the results of the earlier one."""
+    answer = Batcher.answer
+
+    def broken(batcher: Any, batch: Any, results: Any) -> None:
+        for _, later in batcher._engine._applier.proposed.values():
+            if len(later.submitted) == len(batch.submitted):
+                batch.submitted, later.submitted = later.submitted, batch.submitted
+        answer(batcher, batch, results)
+
+    with patched(Batcher, answer=broken):
+        yield
+
+
+@variant
+def later_batches_overtake() -> Iterator[None]:
+    """If there is room in flight, the newest batch takes it."""
+    propose = Batcher.propose
+
+    def broken(batcher: Any) -> None:
+        batcher._waiting.reverse()
+        propose(batcher)
+        batcher._waiting.reverse()
+
+    with patched(Batcher, propose=broken):
+        yield
+
+
+@variant
+def lost_batches_keep_their_room() -> Iterator[None]:
+    """The batches that were in flight when a leadership ended still count in the next one."""
+    stop_leading = Batcher.stop_leading
+
+    def broken(batcher: Any) -> None:
+        in_flight = batcher._in_flight
+        stop_leading(batcher)
+        batcher._in_flight = in_flight
+
+    with patched(Batcher, stop_leading=broken):
+        yield
+
+
+@variant
+def bytes_of_one_batch_freed() -> Iterator[None]:
+    """The bytes of a batch stay counted if it ends while another one is in flight."""
+    answer = Batcher.answer
+
+    def broken(batcher: Any, batch: Any, results: Any) -> None:
+        answer(batcher, batch, results)
+        if batcher._in_flight:
+            batcher.pending_bytes += batch.size_bytes
+
+    with patched(Batcher, answer=broken):
+        yield
