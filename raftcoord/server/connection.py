@@ -47,6 +47,8 @@ _ROOM_SHARE: Final = 16
 # Bound on the incomplete frames of all connections; beyond it, those with the largest ones are cut off.
 BUFFERED_BYTES_MAX: Final = 512 * 1024 * 1024
 BUFFERED_BYTES_FREE: Final = 64 * 1024
+TOO_MANY_REQUESTS: Final = "too many requests are unanswered; wait for answers"
+TOO_MUCH_WORK: Final = "this replica has too much work; try again later"
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _SHOWABLE: Final = frozenset({type(None), bool, int, float, str, bytes})

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeAlias
 
 from raftcoord.protocol.errors import Code, RequestImpossible
@@ -21,14 +21,19 @@ from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, name_of
 from raftcoord.protocol.requests import Operations, operation_converter, refusal_of
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.server.audit import loggable
-from raftcoord.server.connection import Connection, ConnectionState, ProtocolViolation, shown
+from raftcoord.server.connection import (
+    TOO_MANY_REQUESTS,
+    TOO_MUCH_WORK,
+    Connection,
+    ConnectionState,
+    ProtocolViolation,
+    shown,
+)
 from raftcoord.server.deferred_work import DeferredWork
 from raftcoord.server.judge import KNOWS_NOTHING, Judge
-from raftcoord.server.looks import Looks
 from raftcoord.server.operators import FREQUENT, Operators, checked_arguments
-from raftcoord.server.readers import Reader
+from raftcoord.server.reads import Reader
 from raftcoord.server.session_clock import SessionClock
-from raftcoord.server.subscribers import Subscribers
 from raftcoord.storage.errors import FatalError
 
 logger = logging.getLogger(__name__)
@@ -43,7 +48,7 @@ class Control:
 
     Args:
         is_serving: whether this replica leads, and work behind a barrier will run.
-        followed: the operations that subscribers may follow.
+        reads: by the name of a request: the operations that it may carry, and what answers them.
         status: returns the map that answers a status request.
         readers: returns the subscribers that the bearer of a token may see.
         operators: the requests that take a while.
@@ -56,9 +61,7 @@ class Control:
         is_serving: Callable[[], bool],
         barrier: DeferredWork,
         session_clock: SessionClock,
-        subscribers: Subscribers,
-        followed: Operations,
-        looks: Looks,
+        reads: Mapping[str, tuple[Operations, Callable[[Connection, int, Any], None]]],
         status: Callable[[], dict[str, Any]],
         readers: Callable[[str], list[Reader]],
         operators: Operators,
@@ -67,7 +70,7 @@ class Control:
         self._engine = engine
         self._is_serving, self._barrier = is_serving, barrier
         self._session_clock = session_clock
-        self._readers = {"follow": (followed, subscribers.add), "look": (looks.operations, looks.add)}
+        self._reads = reads
         self._status, self._subscribers_for = status, readers
         self._operators = operators
         self._judge = judge
@@ -79,7 +82,7 @@ class Control:
             "status": (self._answer_status, 0),
             "rights": (self._answer_rights, 0),
             "subscribers": (self._answer_subscribers, 0),
-            **{name: (functools.partial(self._read, name), 1) for name in self._readers},
+            **{name: (functools.partial(self._read, name), 1) for name in self._reads},
         }
 
     def __repr__(self) -> str:
@@ -113,7 +116,7 @@ class Control:
         if len(arguments) != argument_count:
             connection.answer(identifier, Code.MALFORMED, f"{name} takes {argument_count} arguments")
         elif not connection.accept(identifier):
-            connection.send((identifier, Code.BUSY, "too many requests are unanswered; wait for answers"))
+            connection.send((identifier, Code.BUSY, TOO_MANY_REQUESTS))
         else:
             function(connection, identifier, *arguments)
 
@@ -124,7 +127,7 @@ class Control:
         if connection.state is not ConnectionState.SESSION:
             connection.answer(identifier, Code.MALFORMED, "an observer has no session")
         elif not self._barrier.add(self._answer_keep_alive, connection, identifier):
-            connection.answer(identifier, Code.BUSY, "this replica has too much work; try again later")
+            connection.answer(identifier, Code.BUSY, TOO_MUCH_WORK)
 
     def _answer_keep_alive(self, connection: Connection, identifier: int) -> None:
         """Answer a keep-alive; behind a barrier only."""
@@ -159,7 +162,7 @@ class Control:
         """Answer a read from the state of this replica. `look` answers with [age in milliseconds, answer],
         also without a leader; the age is None if it is unknown. `follow` waits for a message of a topic.
         """
-        operations, answer = self._readers[name]
+        operations, answer = self._reads[name]
         refusal = refusal_of(read, operations)
         if refusal is not None:
             connection.answer(identifier, *refusal)
@@ -189,7 +192,7 @@ class Control:
         elif self._barrier.add(settle, connection, request):
             self._doubted[connection, identifier] = None
         else:
-            connection.answer(identifier, Code.BUSY, "this replica has too much work; try again later")
+            connection.answer(identifier, Code.BUSY, TOO_MUCH_WORK)
 
     def stop_leading(self) -> None:
         """Nothing runs behind a barrier any more: leave it to the next leader to refuse."""

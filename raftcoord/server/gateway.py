@@ -37,16 +37,13 @@ from raftcoord.server.deferred_work import DeferredWork
 from raftcoord.server.expiry_clock import ExpiryClock
 from raftcoord.server.judge import Judge
 from raftcoord.server.leader_log import LeaderLog
-from raftcoord.server.looks import Looks
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.open_files import Shares
 from raftcoord.server.operators import Operators
-from raftcoord.server.readers import readers_of
-from raftcoord.server.reads import FollowerReads
+from raftcoord.server.reads import Reads, Subscribers, readers_of
 from raftcoord.server.requests import Requests
 from raftcoord.server.schedule_clock import ScheduleClock
 from raftcoord.server.session_clock import SessionClock
-from raftcoord.server.subscribers import Subscribers
 from raftcoord.server.token_keys import TokenKeys
 from raftcoord.server.token_requests import TokenRequests
 
@@ -124,6 +121,7 @@ class Gateway:
         self.schedule_clock = self._make_schedule_clock(clock)
         self._token_keys = TokenKeys(machine, self.batcher, Sealer(config.client_secrets))
         self._judge = Judge(machine, config, is_of_program=is_of_program)
+        self.reads = Reads(engine, machine, self._judge, metrics)
         self._control = self._make_control(status)
         self._hello = self._make_hello(config, runtime.rng)
 
@@ -163,9 +161,10 @@ class Gateway:
             is_serving=lambda: self.is_serving,
             barrier=self.barrier,
             session_clock=self.session_clock,
-            subscribers=self.subscribers,
-            followed=self._machine.followed,
-            looks=Looks(self._machine, self._engine, self._metrics),
+            reads={
+                "follow": (self._machine.followed, self.subscribers.add),
+                "look": (self._machine.reads, self.reads.look),
+            },
             status=status,
             readers=lambda bearer: readers_of(self.connections, self._machine, self._judge, bearer),
             operators=Operators(self._engine, self.leader_log, self.care.requests, tokens.requests),
@@ -173,7 +172,6 @@ class Gateway:
         )
 
     def _make_hello(self, config: ServerConfig, rng: Rng) -> HelloHandler:
-        self.follower_reads = FollowerReads(self._engine, self._machine, self._judge, self._metrics)
         requests = Requests(
             batcher=self.batcher,
             barrier=self.barrier,
@@ -181,7 +179,7 @@ class Gateway:
             machine=self._machine,
             metrics=self._metrics,
             judge=self._judge,
-            follower_reads=self.follower_reads,
+            reads=self.reads,
         )
         return HelloHandler(
             server_name=config.name,
@@ -246,7 +244,7 @@ class Gateway:
             self._beginning,
             self.barrier,
             self.subscribers,
-            self.follower_reads,
+            self.reads.waiting,
             self.session_clock,
             self.expiry_clock,
             self.schedule_clock,
@@ -290,8 +288,8 @@ class Gateway:
         if happened.ready_term or self._beginning.is_waiting:
             self._lead()
         self._hello.look()
-        if happened.follower_reads or not self.follower_reads.is_at_rest:
-            self.follower_reads.serve(happened)
+        if happened.follower_reads or self.reads.waiting.collected:
+            self.reads.serve(happened)
         self.connections.flush()
         if happened.applied:
             self.expiry_clock.look()

@@ -1,4 +1,4 @@
-"""Checks requests on an open connection, and sends them to the log, behind a barrier, or to `control.py`.
+"""Checks requests on an open connection, and sends them to the log, to `reads.py`, or to `control.py`.
 
 Invariants:
   1. Every command in the log is an operation that clients may request, under the session of its connection.
@@ -9,10 +9,10 @@ Invariants:
 
 from __future__ import annotations
 
-from typing import Any, Final
+from functools import partial
+from typing import Any
 
 from raftcoord.machine import Machine
-from raftcoord.objects.topic.operations import Read
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.grants import needed_by
 from raftcoord.protocol.operation import SEQUENCE_MAX, Needs, Operation, name_of
@@ -23,15 +23,18 @@ from raftcoord.protocol.requests import (
     request_decoder,
 )
 from raftcoord.server.batcher import Batcher, OnResult
-from raftcoord.server.connection import Connection, ConnectionState, ProtocolViolation
+from raftcoord.server.connection import (
+    TOO_MANY_REQUESTS,
+    TOO_MUCH_WORK,
+    Connection,
+    ConnectionState,
+    ProtocolViolation,
+)
 from raftcoord.server.control import Control
 from raftcoord.server.deferred_work import DeferredWork
 from raftcoord.server.judge import Judge
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.readers import note_read
-from raftcoord.server.reads import FollowerReads
-
-_TOO_MUCH_WORK: Final = "this replica has too much work; try again later"
+from raftcoord.server.reads import Reads
 
 
 class Requests:
@@ -46,7 +49,7 @@ class Requests:
         machine: Machine,
         metrics: Metrics,
         judge: Judge,
-        follower_reads: FollowerReads,
+        reads: Reads,
     ) -> None:
         self._batcher = batcher
         self._barrier = barrier
@@ -54,7 +57,8 @@ class Requests:
         self._machine = machine
         self._metrics = metrics
         self._judge = judge
-        self._follower_reads = follower_reads
+        self._reads = reads
+        self._read = partial(reads.at_leader, self._log)
         self.decode = request_decoder(machine.requests)
 
     def __repr__(self) -> str:
@@ -67,10 +71,10 @@ class Requests:
             return
         sequence = message.sequence
         if not connection.accept(sequence):
-            connection.send((sequence, Code.BUSY, "too many requests are unanswered; wait for answers"))
+            connection.send((sequence, Code.BUSY, TOO_MANY_REQUESTS))
         elif self._judge.is_needed and self._judge.lack_for(connection.bearer, message.operation) is not None:
             if not self._barrier.add(self._refuse, connection, message):  # others may know of more grants
-                connection.answer(sequence, Code.BUSY, _TOO_MUCH_WORK)
+                connection.answer(sequence, Code.BUSY, TOO_MUCH_WORK)
         elif message.operation.is_read:
             self._read_later(connection, message)
         else:
@@ -78,7 +82,7 @@ class Requests:
 
     def _read_later(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         if not self._barrier.add(self._read, connection, request, is_read=True):
-            connection.answer(request.sequence, Code.BUSY, _TOO_MUCH_WORK)
+            connection.answer(request.sequence, Code.BUSY, TOO_MUCH_WORK)
 
     def _refuse(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         """Refuse what the token of the client does not permit; behind a barrier only."""
@@ -100,7 +104,7 @@ class Requests:
             answer = self._noting(connection, request.operation)
         packed = connection.session, request.packed
         if not self._batcher.submit(answer, request, packed, bearer=connection.bearer):
-            connection.answer(request.sequence, Code.BUSY, _TOO_MUCH_WORK)
+            connection.answer(request.sequence, Code.BUSY, TOO_MUCH_WORK)
 
     def _noting(self, connection: Connection, operation: Operation[Any]) -> OnResult:
         """Return what answers a change, and puts it into the audit log."""
@@ -129,7 +133,7 @@ class Requests:
     def handle_observer(self, connection: Connection, message: Any) -> None:
         """Handle a message of a connection without a session: only reads and connection-level requests."""
         if type(message) is ReceivedRequest:
-            self._follower_reads.add(connection, message)
+            self._reads.at_follower(connection, message)
             return
         if type(message) is Unreadable:
             connection.answer(message.number, *message.refusal)
@@ -139,26 +143,6 @@ class Requests:
             connection.answer(sequence, Code.MALFORMED, "an observer has no session")
         else:
             self._control.handle(connection, message)
-
-    def _read(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
-        """Answer a read from the state machine; behind a barrier only."""
-        if connection.state is not ConnectionState.SESSION:
-            return
-        sequence, operation = request.sequence, request.operation
-        if self._judge.is_needed and self._judge.has_lost_right(connection.bearer, operation):
-            return  # the client is told that its session has ended
-        if connection.is_congested:
-            connection.answer(sequence, Code.BUSY, "too many answers wait for the client to read them")
-            return
-        if type(operation) is Read:
-            note_read(connection, operation)
-        answer = self._machine.query(operation)
-        if answer is not None:
-            code, payload = answer
-            self._metrics.operations[type(operation), code] += 1
-            connection.answer_read(sequence, code, payload)
-        else:
-            self._log(connection, request)
 
 
 def _changes_objects(operation: Operation[Any]) -> bool:

@@ -52,7 +52,7 @@ async def test_a_follower_sees_every_write_that_was_answered_before(servers: lis
             answer = await reader.ask([number, client.session, GET])
             assert answer[:2] == [number, Code.OK]
             assert answer[2][0] == value
-    assert all(server.gateway.follower_reads.is_at_rest for server in servers)
+    assert all(server.gateway.reads.waiting.is_at_rest for server in servers)
 
 
 async def test_many_reads_share_few_questions(
@@ -80,14 +80,14 @@ async def test_a_read_is_not_answered_by_an_older_question(
     reader.send([1, session, GET])
     await until(lambda: len(held) == 1)
     reader.send([2, session, GET])
-    await until(lambda: follower.gateway.follower_reads._waiting._pending == 2)
+    await until(lambda: follower.gateway.reads.waiting._pending == 2)
     follower.gateway.turns.ask()
     await until(lambda: follower._engine._questions.arrived)
     handle(*held[0])
     leader.gateway.turns.ask()
     assert (await reader.receive())[:2] == [1, Code.UNSET]
     await until(lambda: len(held) == 2)
-    assert not follower.gateway.follower_reads.is_at_rest
+    assert not follower.gateway.reads.waiting.is_at_rest
     handle(*held[1])
     leader.gateway.turns.ask()
     assert (await reader.receive())[:2] == [2, Code.UNSET]
@@ -125,12 +125,12 @@ async def test_reads_end_when_the_leader_is_lost(
     reader.send([1, client.session, GET])
     await until(lambda: follower._engine._questions.under_way)
     reader.send([2, client.session, GET])
-    await until(lambda: follower.gateway.follower_reads._waiting._pending == 2)
+    await until(lambda: follower.gateway.reads.waiting._pending == 2)
     await leader.stop(graceful=False)
     await other.stop(graceful=False)
     assert [(await reader.receive())[:2] for _ in "12"] == [[1, Code.NOT_LEADER], [2, Code.NOT_LEADER]]
     assert (await reader.ask([3, client.session, GET]))[:2] == [3, Code.NOT_LEADER]
-    assert follower.gateway.follower_reads.is_at_rest
+    assert follower.gateway.reads.waiting.is_at_rest
 
 
 async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
@@ -148,7 +148,7 @@ async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
         await until(lambda: len(late) == 2)
         handle(*late[0])  # the answer to this one comes too late for anybody
         await let_pass(0.1)
-        assert not follower.gateway.follower_reads.is_at_rest
+        assert not follower.gateway.reads.waiting.is_at_rest
         handle(*late[1])
         assert (await reader.receive())[:2] == [2, Code.UNSET]
 
@@ -212,7 +212,7 @@ async def test_reads_have_rounds_of_their_own_if_the_others_are_far(
     handle(*held[0])
     leader.gateway.turns.ask()
     assert (await reader.receive())[0] == 2
-    assert follower.gateway.follower_reads._waiting._pending == 19, "the answer says nothing of later reads"
+    assert follower.gateway.reads.waiting._pending == 19, "the answer says nothing of later reads"
 
 
 async def test_questions_of_another_start_have_other_numbers(servers: list[ReplicaServer]) -> None:

@@ -11,7 +11,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import FOLLOW_HOLD_S, tag_of
 from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import Happened
-from raftcoord.server import connection, subscribers
+from raftcoord.server import connection, reads
 from raftcoord.server.replica import ReplicaServer
 
 READ = tag_of(topic.Read)
@@ -116,8 +116,8 @@ async def test_what_cannot_be_followed_is_refused(server: ReplicaServer) -> None
 async def test_waits_are_bounded_and_those_of_closed_connections_go(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscribers, "WAITS_MAX", 2)
-    monkeypatch.setattr(subscribers, "WAITS_IN_ALL_MAX", 3)
+    monkeypatch.setattr(reads, "WAITS_MAX", 2)
+    monkeypatch.setattr(reads, "WAITS_IN_ALL_MAX", 3)
     first, second = await RawClient.observer(server), await RawClient.observer(server)
     for identifier in (-1, -2):
         first.send([identifier, "follow", read(99)])

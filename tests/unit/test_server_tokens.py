@@ -38,7 +38,7 @@ from raftcoord.protocol.tokens import SECRET_BEARER
 from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import Happened
 from raftcoord.runtime import Runtime
-from raftcoord.server import connection, session_clock, subscribers
+from raftcoord.server import connection, reads, session_clock
 from raftcoord.server.attaching import HelloHandler
 from raftcoord.server.batcher import Batch, Batcher
 from raftcoord.server.config import ServerConfig
@@ -422,7 +422,7 @@ async def test_a_token_leaves_room_for_the_sessions_of_others(
 async def test_a_token_leaves_room_for_the_subscribers_of_others(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscribers, "WAITS_IN_ALL_MAX", 8)
+    monkeypatch.setattr(reads, "WAITS_IN_ALL_MAX", 8)
     await give_tokens(server)
     waiting = server.gateway.subscribers._waits
     greedy = [await administrator(server, "greedy") for _ in range(3)]

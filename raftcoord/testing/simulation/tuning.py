@@ -46,8 +46,8 @@ from raftcoord.server import (
     connection,
     deferred_work,
     pipeline,
+    reads,
     session_clock,
-    subscribers,
 )
 from raftcoord.server.config import Limits
 from raftcoord.storage import journal, snapshot_store
@@ -74,8 +74,8 @@ BOUNDS: Final[dict[str, Bound]] = {
     "reads_of_turn_bytes": Bound(connection, "READS_OF_TURN_BYTES_MAX", (1, 100)),
     "write_buffer_high_bytes": Bound(connection, "WRITE_BUFFER_HIGH_BYTES", (1, 1000)),
     "expiries_per_command": Bound(session_clock, "EXPIRIES_PER_COMMAND_MAX", (1,)),
-    "subscribers_per_connection": Bound(subscribers, "WAITS_MAX", (1, 2)),
-    "subscribers_in_all": Bound(subscribers, "WAITS_IN_ALL_MAX", (1, 3)),
+    "subscribers_per_connection": Bound(reads, "WAITS_MAX", (1, 2)),
+    "subscribers_in_all": Bound(reads, "WAITS_IN_ALL_MAX", (1, 3)),
     # consensus and machine
     "append_window_bytes": Bound(replication, "WINDOW_BYTES_MAX", (1, 3000)),
     "append_entries": Bound(replication, "APPEND_ENTRIES", (1, 3)),

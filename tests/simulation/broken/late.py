@@ -14,7 +14,7 @@ from raftcoord.client.session_state import SessionState
 from raftcoord.machine.outcome import BEHIND
 from raftcoord.peers import transport
 from raftcoord.server.expiry_clock import ExpiryClock
-from raftcoord.server.subscribers import Subscribers
+from raftcoord.server.reads import Subscribers
 
 # In clients.
 
