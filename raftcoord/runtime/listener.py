@@ -11,8 +11,9 @@ Invariants:
      after a failover would be busy with those who have come again.
   4. Once a plain connection is with its protocol, it is not dropped here. uvloop would close it without
      telling the protocol, which would keep it for ever.
-  5. At most `HANDSHAKES_OF_TURN` handshakes begin in one turn of the loop. Each takes up to five milliseconds
-     of CPU, and whatever else the process does must go on meanwhile. Addresses take turns.
+  5. A thread computes the handshakes: each takes milliseconds of CPU, or much more with a curve that a
+     stranger chooses, and OpenSSL lets the loop go on meanwhile. At most `HANDSHAKES_OF_TURN` begin in one
+     turn of the loop, and none while as many wait for the thread to begin. Addresses take turns.
   6. While `GREETED_LATER_MAX` clients of one address have begun their handshake, and have no answer to their
      hello, others from there wait. If all clients of a busy machine had their handshakes at once, none would
      say hello in time, and all would come again. After `PATIENCE_S`, or up to twice that, nobody counts any
@@ -31,7 +32,9 @@ import socket
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -41,6 +44,7 @@ from raftcoord.runtime.tls import Certificate, TlsError
 from raftcoord.runtime.tls_transport import TlsTransport
 
 logger = logging.getLogger(__name__)
+_T = TypeVar("_T")
 
 WAIT_S: Final = 5.0
 PATIENCE_S: Final = 0.5  # a client that has not gone on for so long may lose its place to another one
@@ -77,6 +81,7 @@ class _Waiting(msgspec.Struct, eq=False):
     task: asyncio.Task[None] | None = None
     is_handed_on: bool = False  # to a transport
     is_greeted_later: bool = False  # it counts for that bound
+    is_computed: bool = False  # the thread has got a step of its handshake
 
 
 class Listener(asyncio.AbstractServer):
@@ -105,6 +110,8 @@ class Listener(asyncio.AbstractServer):
         self._tasks: dict[asyncio.Task[None], _Waiting] = {}
         self._queues: dict[str, deque[_Waiting]] = {}  # for their handshakes, by host
         self._queue_handle: asyncio.Handle | None = None
+        self._thread = ThreadPoolExecutor(1, "raftcoord-handshakes")  # it starts with the first one
+        self._first_steps = 0  # of handshakes, which it has to do
         self._greeted_later: Counter[str] = Counter()  # by host
         self._timer: asyncio.TimerHandle | None = None
         self._is_accepting = False
@@ -136,6 +143,7 @@ class Listener(asyncio.AbstractServer):
             self._timer.cancel()
         for waiting in list(self._waiting):
             self._drop(waiting)
+        self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def wait_closed(self) -> None:
         """Return when the connections that are not made yet have ended."""
@@ -253,6 +261,8 @@ class Listener(asyncio.AbstractServer):
 
     def _begin_some(self) -> None:
         self._queue_handle = None
+        if self._first_steps >= HANDSHAKES_OF_TURN:
+            return  # until `_computed_first`
         for _ in range(HANDSHAKES_OF_TURN):
             later = self._greeted_later
             host = next((each for each in self._queues if later[each] < GREETED_LATER_MAX), None)
@@ -272,6 +282,22 @@ class Listener(asyncio.AbstractServer):
                 later[host] += 1
                 self._loop.call_later(counts_for_s, self._forget_greeting, waiting)
                 self._begin(waiting, is_encrypted=True)
+        self._begin_soon()
+
+    def _compute(self, waiting: _Waiting, step: Callable[[], _T]) -> asyncio.Future[_T]:
+        if self._sockets:
+            future = self._loop.run_in_executor(self._thread, step)
+        else:  # closed in this turn: the thread has gone, and the connection is about to
+            future = self._loop.create_future()
+            future.cancel()
+        if not waiting.is_computed:  # later steps do not count: who sends byte by byte would keep others out
+            waiting.is_computed = True
+            self._first_steps += 1
+            future.add_done_callback(self._computed_first)
+        return future
+
+    def _computed_first(self, _: object) -> None:
+        self._first_steps -= 1
         self._begin_soon()
 
     def _forget_greeting(self, waiting: _Waiting) -> None:
@@ -298,7 +324,8 @@ class Listener(asyncio.AbstractServer):
                 return
             await self._certificate.make()
             protocol = self._factory()
-            transport = TlsTransport(protocol, self._certificate.to_accept())
+            aside = partial(self._compute, waiting)
+            transport = TlsTransport(protocol, self._certificate.to_accept(), aside=aside)
             waiting.is_handed_on, waiting.is_queued, waiting.since = True, False, self._loop.time()
             await self._loop.connect_accepted_socket(lambda: transport, waiting.socket)
             await transport.shake_hands()

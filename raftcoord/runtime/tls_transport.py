@@ -12,6 +12,7 @@ Invariants:
   4. After `close` or `abort`, the protocol is told of the end of the connection, and of nothing else.
   5. A peer that sends much without any data is cut off. It may ask for new keys with 27 bytes each, and
      250 kB of these would keep the process busy for a quarter of a second.
+  6. While another thread computes a step of the handshake, nothing is read, and nothing here touches TLS.
 """
 
 from __future__ import annotations
@@ -19,12 +20,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from typing import Any, Final, cast
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias, cast
 
 _RECORD_BYTES_MAX: Final = 16 * 1024  # as TLS defines it: so each reading takes a whole record
 _RECORD_OVERHEAD_BYTES: Final = 22  # header, type and tag
 _IDLE_BYTES_MAX: Final = 32 * 1024  # in all: more than a record that is not complete, and many new keys
 _NOBODY: Final = asyncio.Protocol()  # in place of a protocol whose connection has ended
+
+# Calls a step of a handshake on another thread. The step returns what has stopped it, if anything.
+Aside: TypeAlias = Callable[[Callable[[], ssl.SSLError | None]], asyncio.Future[ssl.SSLError | None]]
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
@@ -32,10 +37,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     Args:
         host: the name of the other side, for the end that dials; None for the one that accepts.
+        aside: where the handshake is computed; None for here.
     """
 
     __slots__ = (
         "_above",
+        "_aside",
         "_below",
         "_context",
         "_idle_bytes",
@@ -45,17 +52,24 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         "_opened",
         "_outgoing",
         "_read",
+        "_step",
         "_tls",
         "_write",
     )
 
     def __init__(
-        self, protocol: asyncio.BaseProtocol, context: ssl.SSLContext, host: str | None = None
+        self,
+        protocol: asyncio.BaseProtocol,
+        context: ssl.SSLContext,
+        host: str | None = None,
+        *,
+        aside: Aside | None = None,
     ) -> None:
         super().__init__()
         self._above = cast(asyncio.Protocol, protocol)
         self._below: Any = None
-        self._context = context
+        self._context, self._aside = context, aside
+        self._step: asyncio.Future[ssl.SSLError | None] | None = None  # that is computed aside
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(
             self._incoming, self._outgoing, server_side=host is None, server_hostname=host
@@ -90,6 +104,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._go_on()
 
     def data_received(self, data: bytes) -> None:
+        if not self._is_open and self._aside is not None:
+            self._go_on_aside(self._aside, data)
+            return
         pieces: list[bytes] = []
         is_ended = is_wrong = False
         try:
@@ -135,14 +152,46 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _go_on(self) -> None:
         """Go on with the handshake."""
-        if self._opened.done():  # it failed, or nobody waits for it
+        if not self._opened.done():  # else it failed, or nobody waits for it
+            self._went_on(self._compute())
+
+    def _go_on_aside(self, aside: Aside, data: bytes) -> None:
+        if self._opened.done():
             return
+
+        def computed(step: asyncio.Future[ssl.SSLError | None]) -> None:
+            self._step = None
+            if step.cancelled() or self._is_closing or self._opened.done():
+                self.abort()
+                return
+            self._below.resume_reading()  # before the protocol can pause it
+            try:
+                self._went_on(step.result())
+                # What came behind the end of the handshake goes the usual way, with its bounds.
+                if self._is_open and not self._is_closing and self._incoming.pending:
+                    self.data_received(self._incoming.read())
+            except Exception:
+                self.abort()  # as the connection below does if `data_received` raises
+                raise
+
+        self._incoming.write(data)
+        self._below.pause_reading()
+        self._step = aside(self._compute)
+        self._step.add_done_callback(computed)
+
+    def _compute(self) -> ssl.SSLError | None:
+        """Make a step of the handshake; return None if it was the last one. Any thread may call this."""
         try:
             self._tls.do_handshake()
-        except ssl.SSLWantReadError:
+        except ssl.SSLError as error:
+            return error.with_traceback(None)
+        return None
+
+    def _went_on(self, error: ssl.SSLError | None) -> None:
+        if isinstance(error, ssl.SSLWantReadError):
             self._flush()
             return
-        except ssl.SSLError as error:
+        if error is not None:
             self._opened.set_result(error)
             self.close()  # with an alert that says why
             return
@@ -189,6 +238,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Write what was written, say that this was all, and close."""
+        if self._step is not None:
+            self.abort()
         if self._is_closing:
             return
         self._is_closing = True

@@ -7,7 +7,8 @@ import contextlib
 import resource
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -102,6 +103,84 @@ async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> No
         assert jumping_loop().time() - began < listener.PATIENCE_S
         assert begun == listener.GREETED_LATER_MAX
         assert await is_served(host, port, source="127.0.0.2", tls=True)
+
+
+class Stalling(Certificate):
+    """Its handshakes stand still until `go_on` is set; in the loop's own thread they would fail."""
+
+    def __init__(self) -> None:
+        super().__init__(NO_FILES, MonotonicClock())
+        self.go_on, self.begun = threading.Event(), 0
+        self.is_computing = asyncio.Event()
+
+    def to_accept(self) -> ssl.SSLContext:
+        loop, stalling = asyncio.get_running_loop(), self
+
+        class Stalled(ssl.SSLObject):
+            def do_handshake(self) -> None:
+                assert threading.current_thread() is not threading.main_thread()
+                loop.call_soon_threadsafe(stalling.is_computing.set)
+                stalling.go_on.wait()
+                super().do_handshake()
+
+        self.begun += 1
+        context = super().to_accept()
+        context.sslobject_class = Stalled
+        return context
+
+
+@pytest.fixture
+def stalling() -> Iterator[Stalling]:
+    certificate = Stalling()
+    yield certificate
+    certificate.go_on.set()
+
+
+async def test_others_are_served_while_handshakes_are_computed(stalling: Stalling) -> None:
+    async with listening(certificate=stalling) as (_, host, port):
+        first = asyncio.ensure_future(is_served(host, port, tls=True))
+        async with asyncio.timeout(WAIT_S):
+            await stalling.is_computing.wait()
+        more = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(24)]
+        for _ in range(20):
+            assert await is_served(host, port)
+        assert stalling.begun < 16, "the others wait in line, where they keep their places"
+        stalling.go_on.set()
+        assert all(await asyncio.gather(first, *more))
+
+
+async def test_a_listener_closes_while_a_handshake_is_computed(stalling: Stalling) -> None:
+    async with listening(certificate=stalling) as (_, host, port):
+        dialling = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(4)]
+        async with asyncio.timeout(WAIT_S):
+            await stalling.is_computing.wait()
+    for outcome in await asyncio.gather(*dialling, return_exceptions=True):
+        assert isinstance(outcome, ConnectionError)
+    stalling.go_on.set()
+    await let_pass(1)  # time stands still until the thread has finished
+
+
+@pytest.mark.parametrize("piece_bytes", [7, 10_000])
+async def test_a_handshake_may_come_in_any_pieces_with_data_behind_it(piece_bytes: int) -> None:
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = client_context().wrap_bio(incoming, outgoing)
+    async with listening() as (_, host, port):
+        reader, writer = await asyncio.open_connection(host, port)
+
+        async def repeat(step: Callable[[], Any]) -> Any:
+            while True:
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    return step()
+                while outgoing.pending:
+                    writer.write(outgoing.read(piece_bytes))
+                    await asyncio.sleep(0)
+                incoming.write(data := await reader.read(10_000))
+                assert data
+
+        await repeat(tls.do_handshake)
+        tls.write(b"hello")  # leaves together with the end of the handshake
+        assert await repeat(tls.read) == b"hello"
+        writer.close()
 
 
 async def test_one_port_serves_tls_and_plain_text() -> None:
