@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import argparse
-import datetime
 import signal
 import sys
 import tempfile
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from benchmarks import big_state, failover, pauses, report, side_by_side
-from benchmarks.figures import Figure
+from benchmarks import aims, big_state, failover, page, pauses, plot, report, round_trips, side_by_side
+from benchmarks.figures import OWN, Figure
 from benchmarks.host import describe
 from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import System
-from raftcoord.version import __version__
 
-RESULTS: Final = Path(__file__).resolve().parent / "results"
 SECTIONS: Final = {
     "sets": "throughput of sets of 256 B from 100 connections",
     "latency": "latency of sets of 256 B from one connection",
@@ -29,6 +26,8 @@ SECTIONS: Final = {
     "contention": "throughput of one lock, and of one number, that 10 clients change",
     "queues": "throughput of items that are put and taken, or put and claimed",
     "news": "time until a watcher, or 1, 10 and 100 subscribers, know something",
+    "zones": "sets, gets, locks and the failover with 0, 1 and 5 ms for a round trip between the servers",
+    "trips": "round trips of each call, to the leader and to the followers",
     "failover": "pause of a writing client when the leader is killed",
     "handover": "pause of a writing client when the leader is asked to stop",
     "restart": "time until three killed replicas with a store of 400 MB serve again",
@@ -49,7 +48,7 @@ def _arguments() -> argparse.Namespace:
         "sections", nargs="*", metavar="SECTION", help="what to measure (default: everything)"
     )
     parser.add_argument("--rounds", type=int, default=5, help="turns of each system (default %(default)s)")
-    parser.add_argument("--seconds", type=float, default=2.5, help="measured window (default %(default)s)")
+    parser.add_argument("--seconds", type=float, default=1.5, help="measured window (default %(default)s)")
     parser.add_argument(
         "--repetitions",
         type=int,
@@ -64,15 +63,17 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument(
         "--against",
-        default=",".join(name for name in SYSTEMS if name != side_by_side.OWN),
+        default=",".join(name for name in SYSTEMS if name != OWN),
         help="systems to compare with, with commas (default %(default)s)",
     )
     parser.add_argument(
         "--alone", "--without-etcd", action="store_true", help="measure raftcoord without other systems"
     )
-    parser.add_argument("--data-dir", type=Path, default=RESULTS, help="folder for the replicas' data")
-    parser.add_argument("--json", type=Path, help="file to write (default: benchmarks/results/TIME.json)")
-    parser.add_argument("--markdown", action="store_true", help="print the table as Markdown")
+    parser.add_argument("--data-dir", type=Path, default=report.RESULTS, help="folder for the replicas' data")
+    parser.add_argument(
+        "--json", type=Path, help="file to write (default: benchmarks/results/bench-TIME.json)"
+    )
+    parser.add_argument("--page", action="store_true", help="write the figures and the plot into the manual")
     options = parser.parse_args()
     if unknown := sorted(set(options.sections) - set(SECTIONS)):
         parser.error(f"unknown section {', '.join(unknown)}; there are {', '.join(SECTIONS)}")
@@ -85,7 +86,7 @@ def _arguments() -> argparse.Namespace:
 
 def _systems(options: argparse.Namespace) -> dict[str, System]:
     """Return what is installed of what is to be compared, and raftcoord, by name with the version."""
-    chosen = {side_by_side.OWN} if options.alone else {side_by_side.OWN, *options.against.split(",")}
+    chosen = {OWN} if options.alone else {OWN, *options.against.split(",")}
     found = {}
     for name in SYSTEMS:
         version = SYSTEMS[name].version() if name in chosen else None
@@ -109,6 +110,7 @@ def _measure(options: argparse.Namespace, systems: Iterable[System], folder: Pat
     figures += failover.measure(
         sections, repetitions=options.repetitions or failover.REPETITIONS, folder=folder, say=say
     )
+    figures += round_trips.measure(sections, folder=folder, say=say)
     figures += big_state.measure(sections, folder=folder, say=say)
     return figures + pauses.measure(
         sections,
@@ -124,23 +126,25 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     options = _arguments()
     options.data_dir.mkdir(parents=True, exist_ok=True)
-    about: dict[str, Any] = describe(options.data_dir) | {"raftcoord": __version__}
+    about = describe(options.data_dir)
     if about["file_system"] == "tmpfs":
         print(f"{options.data_dir} is in memory, where fsync costs nothing: choose a disk with --data-dir")
         return 2
     systems = _systems(options)
-    about["systems"] = list(systems)
     with tempfile.TemporaryDirectory(prefix="data-", dir=options.data_dir) as folder:
         figures = _measure(options, systems.values(), Path(folder).resolve())  # servers run elsewhere
-    now = datetime.datetime.now(datetime.UTC)
-    path = options.json or RESULTS / f"{now:%Y%m%dT%H%M%S}.json"
-    report.save(figures, about | {"measured_at": now.isoformat(timespec="seconds")}, path)
     title = (
         f"Fsync on ({about['file_system']}), {about['cores']} cores shared with the load generators, "
         f"Python {about['python']}; {', '.join(systems)}"
     )
-    print((report.markdown if options.markdown else report.text)(figures, title))
-    print(f"all numbers are in {path}")
+    print(report.text(figures, title), "", *aims.verdicts(figures), sep="\n")
+    path = report.keep(figures, "bench", options.data_dir, options.json, systems=list(systems))
+    if any(figure.section == "zones" for figure in figures):
+        plot.draw(figures, path.with_suffix(".svg"))
+        print(f"the plot is in {path.with_suffix('.svg')}")
+    if options.page:
+        page.write([path])
+        print(f"the figures are in {page.PAGE}")
     return 0
 
 

@@ -15,7 +15,9 @@ from typing import Final
 
 import uvloop
 
+from benchmarks import report
 from benchmarks.clusters import raftcoord_cluster
+from benchmarks.figures import Figure
 from raftcoord import aio
 
 AT_ONCE: Final = 500  # schedules that are stored at the same time
@@ -34,7 +36,8 @@ async def _longest_read_s(client: aio.Client, end: asyncio.Event) -> float:
     return longest_s
 
 
-async def _measure(address: str, count: int, rounds: int) -> None:
+async def _measure(address: str, count: int, rounds: int) -> list[Figure]:
+    times_s, reads_ms = [], []
     async with aio.Client(address) as client, aio.Client(address, set_as_default=False) as other:
         places, queue = asyncio.Semaphore(AT_ONCE), aio.Queue("due", client=client)
 
@@ -59,9 +62,18 @@ async def _measure(address: str, count: int, rounds: int) -> None:
                 size = await queue.qsize()
             took_s = time.time() - due_s
             end.set()
-            print(
-                f"{size:,} items after {took_s:.2f} s, longest read {await reading * 1000:.0f} ms", flush=True
-            )
+            times_s.append(took_s)
+            reads_ms.append(await reading * 1000)
+            print(f"{size:,} items after {took_s:.2f} s, longest read {reads_ms[-1]:.0f} ms", flush=True)
+            if size < count:
+                raise AssertionError(f"{count - size:,} items are missing")
+    name = f"{count:,} schedules are due in the same minute, until all items are in their queue"
+    return [
+        Figure(name=name, unit="s", section="schedules", values=tuple(times_s)),
+        Figure(
+            name="longest read of others meanwhile", unit="ms", section="schedules", values=tuple(reads_ms)
+        ),
+    ]
 
 
 def main() -> None:
@@ -71,7 +83,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, raftcoord_cluster(Path(folder)) as cluster:
-        uvloop.run(_measure(cluster.address, options.schedules, options.rounds))
+        figures = uvloop.run(_measure(cluster.address, options.schedules, options.rounds))
+    report.keep(figures, "schedules")
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 Plain values only: no clock, no processes, no printing.
 
 Invariants:
-  1. A figure names its unit and the command that measures it again.
+  1. A figure names its unit, and the section that measures it again.
   2. Ratios are taken round by round, between neighbours in time, before the median is: the speed of a
      shared machine drifts over minutes, and a ratio of two medians would contain that drift.
 """
@@ -13,9 +13,10 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
+OWN: Final = "raftcoord"
 _BUSY: Final = 0.85  # of a core: it is never used to the last tick
 
 
@@ -36,9 +37,11 @@ class Load:
     median_ms: float
     p99_ms: float
     generator_cpu: float
+    longest_ms: float = 0.0
     generator_cpu_max: float = 0.0  # of the busiest generator process
     cluster_cpu: float = 0.0  # of all servers together
     cluster_cpu_max: float = 0.0  # of the busiest server process
+    distance_cpu: float = 0.0  # of what delays the bytes between them
     others_cpu: float = 0.0  # of whatever else ran on the machine, other machines on its host too
 
     @property
@@ -47,7 +50,7 @@ class Load:
 
     def bound_by(self, cores: int) -> str:
         """Return in a few words what kept this load from being higher."""
-        if self.generator_cpu + self.cluster_cpu + self.others_cpu > _BUSY * cores:
+        if self.generator_cpu + self.cluster_cpu + self.distance_cpu + self.others_cpu > _BUSY * cores:
             share = self.generator_cpu / (self.generator_cpu + self.cluster_cpu)
             return f"all cores (client {share:.0%})"
         if self.generator_cpu_max > _BUSY:
@@ -64,6 +67,7 @@ class Load:
             seconds=max(part.seconds for part in parts),
             median_ms=max(part.median_ms for part in parts),
             p99_ms=max(part.p99_ms for part in parts),
+            longest_ms=max(part.longest_ms for part in parts),
             generator_cpu=sum(part.generator_cpu for part in parts),
             generator_cpu_max=max(part.generator_cpu for part in parts),
         )
@@ -96,17 +100,32 @@ class Figure:
     details: dict[str, Any] = field(default_factory=dict)
 
     @property
-    def command(self) -> str:
-        return f"make bench BENCH_ARGS={self.section}"
+    def value(self) -> float:
+        return self.systems[OWN].value
 
     @property
-    def value(self) -> float:
-        return Series(values=self.values, statistic=self.statistic).value
+    def systems(self) -> dict[str, Series]:
+        """What each system reached, raftcoord first."""
+        return {OWN: Series(values=self.values, statistic=self.statistic), **self.others}
+
+    def ratio(self, system: str) -> float:
+        """Return the median of `ratios`."""
+        return statistics.median(self.ratios(system))
 
     def ratios(self, system: str) -> tuple[float, ...]:
         """Return raftcoord divided by another system, round by round; infinite if that reached nothing."""
         pairs = zip(self.values, self.others[system].values, strict=True)
         return tuple(own / other if other else math.inf for own, other in pairs)
+
+    @classmethod
+    def from_map(cls, saved: Mapping[str, Any]) -> Figure:
+        """Return the figure of which `as_map` has made this."""
+
+        def of(kind: Any, found: Mapping[str, Any]) -> dict[str, Any]:
+            return {each.name: found[each.name] for each in fields(kind)} | {"values": tuple(found["values"])}
+
+        others = {name: Series(**of(Series, series)) for name, series in saved["others"].items()}
+        return cls(**of(cls, {**saved, "others": others}))
 
     def as_map(self) -> dict[str, Any]:
         """Return everything, derived numbers included, for the JSON file."""
@@ -115,8 +134,8 @@ class Figure:
                 **asdict(series),
                 "value": series.value,
                 "ratios": self.ratios(name),
-                "ratio": statistics.median(self.ratios(name)),
+                "ratio": self.ratio(name),
             }
             for name, series in self.others.items()
         }
-        return {**asdict(self), "value": self.value, "others": others, "command": self.command}
+        return {**asdict(self), "value": self.value, "others": others}

@@ -2,6 +2,9 @@
 
 A flood takes CPU time on this machine, whoever is flooded. So the same one goes to a listener that discards
 all it gets, in turns with the leader. Ratios are taken within each round.
+
+The floods go only to listeners that this program has started on loopback. Each has a fixed number of
+connections, and ends with its turn.
 """
 
 from __future__ import annotations
@@ -10,22 +13,23 @@ import argparse
 import asyncio
 import contextlib
 import multiprocessing
+import resource
 import selectors
 import socket
 import ssl
-import statistics
 import tempfile
 import time
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import uvloop
 
+from benchmarks import report
 from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
-from benchmarks.figures import percentile
+from benchmarks.figures import Figure, Series, percentile
 from raftcoord import Admin, aio
 from raftcoord.local.ports import reserve
 from raftcoord.protocol.addresses import parse_address
@@ -35,6 +39,7 @@ CONNECTIONS: Final = 600  # of a flood at a time; new ones come for those that a
 ASKERS: Final = 64  # that ask for a page, again and again
 HELD_S: Final = 5.0  # so long a listener waits for more
 SETTLES_S: Final = 1.0
+DISCARDED: Final = "discarded"
 
 
 def _client_hello() -> bytes:
@@ -46,8 +51,8 @@ def _client_hello() -> bytes:
     return outgoing.read()
 
 
-# What each connection says, how many there are, and at which port of the leader.
-FLOODS: Final = {
+Flood: TypeAlias = tuple[bytes, int, str]  # what each connection says, how many there are, and at which port
+KINDS: Final[dict[str, Flood]] = {
     "silent connections of clients": (b"", CONNECTIONS, "listen"),
     "silent connections of replicas": (b"", CONNECTIONS, "peer_listen"),
     "silent connections over HTTP": (b"", CONNECTIONS, "ops_listen"),
@@ -56,33 +61,35 @@ FLOODS: Final = {
     "half a request": (b"GET /metr", CONNECTIONS, "ops_listen"),
     "`/metrics` again and again": (b"GET /metrics HTTP/1.1\r\n\r\n", ASKERS, "ops_listen"),
 }
+FLOODS: Final = {name: [kind] for name, kind in KINDS.items()} | {"all of these together": [*KINDS.values()]}
 
 
-def _flood(address: str, said: bytes, count: int) -> None:
-    """Keep so many connections open, for ever."""
-    selector, target = selectors.DefaultSelector(), parse_address(address)
-    is_open = 0
+def _flood(floods: Sequence[Flood], doors: Mapping[str, str]) -> None:
+    """Keep the connections of these floods open, until the process is ended."""
+    selector = selectors.DefaultSelector()
+
+    def connect(said: bytes, door: str) -> None:
+        one = socket.socket()
+        one.setblocking(False)
+        one.connect_ex(parse_address(doors[door]))
+        selector.register(one, selectors.EVENT_READ | selectors.EVENT_WRITE, (said, door))
+
+    for said, count, door in floods:
+        for _ in range(count):
+            connect(said, door)
     while True:
-        while is_open < count:
-            one = socket.socket()
-            one.setblocking(False)
-            one.connect_ex(target)
-            selector.register(one, selectors.EVENT_READ | selectors.EVENT_WRITE)
-            is_open += 1
         for key, events in selector.select():
-            one = key.fileobj  # type: ignore[assignment]
-            try:
+            one: socket.socket = key.fileobj  # type: ignore[assignment]
+            with contextlib.suppress(OSError):
                 if events & selectors.EVENT_WRITE:
-                    one.send(said)
-                    selector.modify(one, selectors.EVENT_READ)
-                elif one.recv(1 << 20):
+                    one.send(key.data[0])
+                    selector.modify(one, selectors.EVENT_READ, key.data)
                     continue
-                else:
-                    raise ConnectionResetError
-            except OSError:
-                selector.unregister(one)
-                one.close()
-                is_open -= 1
+                if one.recv(1 << 20):
+                    continue
+            selector.unregister(one)
+            one.close()
+            connect(*key.data)
 
 
 class _Discarding(asyncio.Protocol):
@@ -97,10 +104,11 @@ class _Discarding(asyncio.Protocol):
             self._transport.close()
 
 
-def _discard(address: str) -> None:
+def _discard(addresses: Sequence[str]) -> None:
     async def serve() -> None:
-        server = await asyncio.get_running_loop().create_server(_Discarding, *parse_address(address))
-        await server.serve_forever()
+        loop = asyncio.get_running_loop()
+        servers = [await loop.create_server(_Discarding, *parse_address(each)) for each in addresses]
+        await servers[0].serve_forever()
 
     uvloop.run(serve())
 
@@ -129,11 +137,17 @@ async def _writes_ms(address: str, seconds: float) -> list[float]:
     return sorted(times)
 
 
-def _p99_ms(cluster: RaftcoordCluster, target: str, flood: str, seconds: float) -> float:
-    said, count, _ = FLOODS[flood]
-    with _running(_flood, target, said, count):
+def _p99_ms(cluster: RaftcoordCluster, doors: Mapping[str, str], flood: str, seconds: float) -> float:
+    with _running(_flood, FLOODS[flood], doors) as flooding:
         time.sleep(SETTLES_S)
-        return percentile(uvloop.run(_writes_ms(cluster.address, seconds)), 0.99)
+        times = uvloop.run(_writes_ms(cluster.address, seconds))
+        if not flooding.is_alive():
+            raise RuntimeError("the flood has ended early; its message is above")
+    return percentile(times, 0.99)
+
+
+def _terms(cluster: RaftcoordCluster) -> set[int]:
+    return {status["term"] for status in cluster.local.statuses().values()}
 
 
 def _lead_with_http(cluster: RaftcoordCluster, folder: Path, ops_listen: str) -> dict[str, str]:
@@ -157,28 +171,36 @@ def main() -> None:
     """Measure each flood, and print how much longer writes took than with the discarding listener."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=4.0)
+    parser.add_argument("--seconds", type=float, default=2.0)
     parser.add_argument("--only", default="", help="floods whose names contain this text")
     parser.add_argument("--data-dir", type=Path, default=Path(tempfile.gettempdir()))
     options = parser.parse_args()
-    ports = reserve([0, 0])
-    ops, discarding = (port.address for port in ports)
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # 1,024 are too few for all together
+    ports = reserve([0] * 4)
+    ops, *discarding = (port.address for port in ports)
+    figures = []
     with (
         tempfile.TemporaryDirectory(dir=options.data_dir) as folder,
         raftcoord_cluster(Path(folder)) as cluster,
         _running(_discard, discarding),
     ):
         leader = _lead_with_http(cluster, Path(folder), ops)
-        for flood, (_, _, door) in FLOODS.items():
-            if options.only not in flood:
-                continue
+        targets = dict(zip(leader, discarding, strict=True)), leader
+        cluster.local.wait_ready()
+        terms = _terms(cluster)
+        for flood in (name for name in FLOODS if options.only in name):
             pairs = [
-                [_p99_ms(cluster, target, flood, options.seconds) for target in (discarding, leader[door])]
+                [_p99_ms(cluster, doors, flood, options.seconds) for doors in targets]
                 for _ in range(options.rounds)
             ]
-            discarded_ms, flooded_ms = (statistics.median(column) for column in zip(*pairs, strict=True))
-            ratio = statistics.median(flooded / discarded for discarded, flooded in pairs)
-            print(f"{flood:36} {discarded_ms:7.2f} ms {flooded_ms:7.2f} ms   x {ratio:.2f}", flush=True)
+            discarded, flooded = zip(*pairs, strict=True)
+            others = {DISCARDED: Series(values=discarded)}
+            figures.append(Figure(name=flood, unit="ms", section="floods", values=flooded, others=others))
+            print(report.text(figures[-1:], "").strip(), flush=True)
+            if not _terms(cluster) <= terms:
+                raise AssertionError(f"the leader did not go on leading: {flood}")
+    report.keep(figures, "floods", options.data_dir)
     for port in ports:
         port.close()
 

@@ -48,7 +48,7 @@ class Job:
     connections: int
     in_flight: int = 1
     seconds: float
-    warmup_s: float = 1.0
+    warmup_s: float = 0.5
     value_bytes: int = 256
     key_prefix: str = "key"
     is_shared: bool = False
@@ -114,6 +114,7 @@ async def generate(job: Job) -> Load:
         seconds=job.seconds,
         median_ms=percentile(latencies, 0.5) * 1000,
         p99_ms=percentile(latencies, 0.99) * 1000,
+        longest_ms=latencies[-1] * 1000,
         generator_cpu=cpu,
     )
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import os
 import platform
+import statistics
+import tempfile
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+_SYNCS = 51
 
 
 def cpu_s(pids: Iterable[int]) -> float:
@@ -43,6 +47,18 @@ def file_system(folder: Path) -> str:
         if folder.resolve().is_relative_to(mount) and len(mount) >= len(str(best)):
             best, kind = Path(mount), name
     return kind
+
+
+def sync_ms(folder: Path) -> float:
+    """Return the median time that it takes to append 300 B to a file, and to sync them."""
+    times = []
+    with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+        for _ in range(_SYNCS):
+            began = time.perf_counter()
+            file.write(bytes(300))
+            os.fdatasync(file)
+            times.append(1000 * (time.perf_counter() - began))
+    return statistics.median(times)
 
 
 def describe(folder: Path) -> dict[str, str | int]:

@@ -22,7 +22,9 @@ from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
+from benchmarks import report
 from benchmarks.big_state import VARIABLES
+from benchmarks.figures import Figure
 from benchmarks.operating import TIMEOUT_S, Operator
 from benchmarks.requests import worst
 from raftcoord import aio
@@ -147,36 +149,40 @@ async def _measure(folder: Path, work: Callable[[Operator], None]) -> list[float
 
 
 WORK: Final = (
-    ("a backup", Operator.backup, VARIABLES),
-    ("a replica that joins", Operator.join, VARIABLES),
+    ("a backup of 200,000 variables", Operator.backup, VARIABLES),
+    ("a replica that joins, and has to get them", Operator.join, VARIABLES),
     ("a list of a million names", Operator.list_names, NAMES),
     ("the end of a session that holds 40,000 objects", Operator.end_session, BATCH),
 )
 
 
-def _print(what: str, steps: list[float]) -> None:
+def _longest(what: str, steps: list[float]) -> Figure:
     longest = ", ".join(f"{step:.1f}" for step in steps[:5])
     print(f"{what}: {len(steps):,} steps; the longest took {longest} ms of CPU time")
+    return Figure(name=what, unit="ms", section="steps", values=(steps[0],))
 
 
-def _print_requests(kinds: list[str]) -> None:
+def _longest_requests(kinds: list[str]) -> Iterator[Figure]:
     print(f"single requests, at the largest that they can be; the {SHOWN} that take longest:")
     for row in worst(kinds)[:SHOWN]:
         print(f"{row.ms:8.1f} ms  {row.operation:26} {row.circumstances}")
+        name = f"`{row.operation}`: {row.circumstances}".removesuffix(": ")
+        yield Figure(name=name, unit="ms", section="requests", values=(row.ms,))
 
 
 def main() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
-    _print_requests(sys.argv[1:])
+    figures = list(_longest_requests(sys.argv[1:]))
     if sys.argv[1:]:
         return
-    _print("the end of a session with 40,000 waits", _end_waits())
+    figures.append(_longest("the end of a session with 40,000 waits", _end_waits()))
     for what, work, variables in WORK:
         with tempfile.TemporaryDirectory() as folder:
             _fill(Path(folder, "data"), variables)
-            _print(what, asyncio.run(_measure(Path(folder), work)))
+            figures.append(_longest(what, asyncio.run(_measure(Path(folder), work))))
+    report.keep(figures, "steps")
 
 
 if __name__ == "__main__":

@@ -1,71 +1,58 @@
-"""The figures as a table for the terminal, as Markdown for the manual, and as JSON.
+"""The figures as a table for the terminal, and as JSON. `page.py` writes those of the manual.
 
 Formatting only; nothing is measured or computed here.
 """
 
 from __future__ import annotations
 
+import datetime
 import json
-import statistics
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.figures import Figure
+from benchmarks.figures import OWN, Figure
+from benchmarks.host import describe
+from raftcoord.version import __version__
 
-HEADINGS: Final = ("figure", "system", "value", "ratio", "ratio in each round", "bound by", "section")
-_IN_MARKDOWN: Final = (0, 1, 2, 3, 5, 6)
-
-
-def _number(value: float, unit: str) -> str:
-    text = f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-    return f"{text}/s" if unit == "/s" else f"{text} {unit}"
+RESULTS: Final = Path(__file__).resolve().parent / "results"
 
 
-def rows(figures: Sequence[Figure]) -> list[tuple[str, ...]]:
-    """Return a row of texts for each figure, and for each system next to it, in the order of `HEADINGS`."""
-    table: list[tuple[str, ...]] = []
-    for figure in figures:
-        own = _number(figure.value, figure.unit)
-        table.append((figure.name, "raftcoord", own, "", "", figure.bound_by, figure.section))
-        for name, series in figure.others.items():
-            ratios = figure.ratios(name)
-            table.append(
-                (
-                    "",
-                    name,
-                    _number(series.value, figure.unit),
-                    f"{statistics.median(ratios):.2f}",
-                    " ".join(f"{value:.2f}" for value in ratios),
-                    series.bound_by,
-                    "",
-                )
-            )
-    return table
+def number(value: float, unit: str) -> str:
+    """Return a figure as people read it."""
+    text = f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 3) + 0.0:.3g}"
+    return f"{text}/s" if unit == "/s" else f"{text} {unit}".rstrip()
 
 
 def text(figures: Sequence[Figure], title: str) -> str:
     """Return a table for the terminal: a line for each figure, and below it one for each system."""
     lines = [title]
-    for name, system, value, ratio, ratios, bound, section in rows(figures):
-        if name:
-            lines += ["", f"{name} ({section})"]
-        lines.append(f"  {system:10} {value:>11} {ratio:>6}  {bound:24} {ratios}".rstrip())
+    for figure in figures:
+        lines += ["", f"{figure.name} ({figure.section})"]
+        lines.append(f"  {OWN:10} {number(figure.value, figure.unit):>11} {'':6}  {figure.bound_by}".rstrip())
+        for name, series in figure.others.items():
+            value, ratio = number(series.value, figure.unit), figure.ratio(name)
+            rounds = " ".join(f"{each:.2f}" for each in figure.ratios(name))
+            lines.append(f"  {name:10} {value:>11} {ratio:6.2f}  {series.bound_by:24} {rounds}")
     return "\n".join(lines)
 
 
-def markdown(figures: Sequence[Figure], title: str) -> str:
-    """Return a Markdown table under a line that says where it was measured."""
-    lines = [
-        title,
-        "",
-        "| " + " | ".join(HEADINGS[column] for column in _IN_MARKDOWN) + " |",
-        "|---|---|---:|---:|---|---|",
-    ]
-    for *cells, section in rows(figures):
-        shown = [*cells, f"`{section}`" if section else ""]
-        lines.append("| " + " | ".join(shown[column] for column in _IN_MARKDOWN) + " |")
-    return "\n".join(lines)
+def keep(
+    figures: Sequence[Figure], name: str, folder: Path | None = None, path: Path | None = None, **more: Any
+) -> Path:
+    """Save figures with a description of the machine; say where, and return that.
+
+    Args:
+        name: how the name of the file begins, unless there is a `path`.
+        folder: where the data of the replicas was; None for the temporary one.
+    """
+    now = datetime.datetime.now(datetime.UTC)
+    about = describe(folder or Path(tempfile.gettempdir())) | {OWN: __version__} | more
+    path = path or RESULTS / f"{name}-{now:%Y%m%dT%H%M%S}.json"
+    save(figures, about | {"measured_at": now.isoformat(timespec="seconds")}, path)
+    print(f"all numbers are in {path}")
+    return path
 
 
 def save(figures: Sequence[Figure], about: dict[str, Any], path: Path) -> None:

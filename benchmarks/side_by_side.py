@@ -6,32 +6,45 @@ Invariants:
   2. Each turn starts a new cluster with empty data on the same disk, and does the same steps.
   3. Every system gets the number of generator processes and the event loop with which it is fastest, found
      before the first round.
+  4. At each distance the systems follow each other, so that a ratio is one of neighbours in time.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
+import signal
 import statistics
 import time
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from benchmarks.cases import CASES, Case
-from benchmarks.figures import Figure, Load, Series
+from benchmarks.cases import CASES, REAL_ROUND_TRIP, SYNC, Case, apart
+from benchmarks.figures import OWN, Figure, Load, Series
 from benchmarks.generator import Generator, Job
-from benchmarks.host import busy_s, cpu_s
+from benchmarks.host import busy_s, cpu_s, sync_ms
 from benchmarks.systems.system import RunningCluster, Setup, System
+from benchmarks.systems.zones import Zones, in_zones
 
 OTHERS_CPU_MAX: Final = 0.2  # cores; the disk work of the kernel alone takes about a tenth
-CALIBRATION_S: Final = 1.5
-CALIBRATION_WARMUP_S: Final = 0.5
+CALIBRATION_S: Final = 1.0
 CALIBRATION_CONNECTIONS_MAX: Final = 100
 CALIBRATION_PASSES: Final = 2  # in turns, so that a hiccup of the machine does not decide
-OWN: Final = "raftcoord"
+FAILOVER_S: Final = 1.0  # the leader is killed in the middle; the call that waits then may end much later
 
-Loads: TypeAlias = dict[tuple[str, str], list[Load]]  # by the name of the system and the title of the case
+Loads: TypeAlias = dict[tuple[str, Hashable], list[Load]]  # by the name of the system, and `Case.load`
+
+
+@dataclass(frozen=True, slots=True)
+class _Found:
+    """What the rounds have yielded so far. Round trips are kept by the one that was asked for."""
+
+    loads: Loads = field(default_factory=dict)
+    round_trips_ms: dict[float, list[float]] = field(default_factory=dict)
+    syncs_ms: list[float] = field(default_factory=list)
 
 
 def run_load(cluster: RunningCluster, job: Job, setup: Setup) -> Load:
@@ -46,31 +59,49 @@ def run_load(cluster: RunningCluster, job: Job, setup: Setup) -> Load:
             generators.append(Generator(part))
         for generator in generators:
             generator.wait_ready()
-        began, busy_before = time.perf_counter(), busy_s()
+        zones = cluster if isinstance(cluster, Zones) else None
+        victim = zones.leader_pid() if zones and job.measure == "failover" else None
+        distance = zones.distance_pids if zones else []
+        began, busy_before, distance_before = time.perf_counter(), busy_s(), cpu_s(distance)
         used_before = [cpu_s([pid]) for pid in cluster.pids]
         for generator in generators:
             generator.start()
+        if victim is not None:
+            time.sleep(job.seconds / 2)
+            os.kill(victim, signal.SIGKILL)  # its CPU time can be read until its parent has waited for it
         load = Load.joined([generator.result() for generator in generators])
         elapsed_s = time.perf_counter() - began
         used = [cpu_s([pid]) - before for pid, before in zip(cluster.pids, used_before, strict=True)]
+        distance_cpu = (cpu_s(distance) - distance_before) / elapsed_s
         busy_cpu = (busy_s() - busy_before) / elapsed_s
     finally:
         for generator in generators:
             generator.kill()
     cluster_cpu = sum(used) / elapsed_s
-    others_cpu = max(0.0, busy_cpu - cluster_cpu - load.generator_cpu)
     return replace(
-        load, cluster_cpu=cluster_cpu, cluster_cpu_max=max(used) / elapsed_s, others_cpu=others_cpu
+        load,
+        cluster_cpu=cluster_cpu,
+        cluster_cpu_max=max(used) / elapsed_s,
+        distance_cpu=distance_cpu,
+        others_cpu=max(0.0, busy_cpu - cluster_cpu - distance_cpu - load.generator_cpu),
     )
 
 
 def can_run(system: System, case: Case) -> bool:
     """Whether a system offers what a case measures."""
+    if case.section == "zones" and system.members is None:
+        return False
     return case.measure in system.measures and case.connections <= system.connections_max
 
 
+def _start(system: System, folder: Path, round_trip_ms: float) -> AbstractContextManager[RunningCluster]:
+    if system.members is None:
+        return system.start(folder)
+    return in_zones(system.name, system.members, folder, round_trip_ms)
+
+
 def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) -> Job:
-    return Job(
+    job = Job(
         system=system.name,
         address=cluster.address,
         measure=case.measure,
@@ -79,16 +110,16 @@ def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) ->
         listeners=case.listeners,
         seconds=seconds,
     )
+    return replace(job, warmup_s=0, seconds=FAILOVER_S) if case.measure == "failover" else job
 
 
-def fastest_setup(system: System, case: Case, folder: Path) -> Setup:
+def fastest_setup(system: System, case: Case, folder: Path, seconds: float) -> Setup:
     """Try each way to drive a system, and return the best one."""
     speeds = dict.fromkeys(system.setups, 0.0)
     with system.start(folder) as cluster:
         job = replace(
-            _job(system, cluster, case, CALIBRATION_S),
+            _job(system, cluster, case, min(seconds, CALIBRATION_S)),
             connections=min(case.connections, CALIBRATION_CONNECTIONS_MAX),
-            warmup_s=CALIBRATION_WARMUP_S,
         )
         for setup in [*speeds] * CALIBRATION_PASSES:
             speeds[setup] += run_load(cluster, job, setup).per_second
@@ -112,33 +143,52 @@ def measure(
     for system, own_cases in turns:
         # The first of those with many connections: there, the way to drive it matters most.
         hardest = max(own_cases, key=lambda case: min(case.connections, CALIBRATION_CONNECTIONS_MAX))
-        setups[system.name] = fastest_setup(system, hardest, folder)
+        setups[system.name] = fastest_setup(system, hardest, folder, seconds)
         say(f"{system.name} is driven by {setups[system.name]}")
-    loads: Loads = {}
-    for number in range(rounds):
-        for system, own_cases in turns:
-            with system.start(folder) as cluster:
-                for case in own_cases:
-                    load = run_load(cluster, _job(system, cluster, case, seconds), setups[system.name])
-                    loads.setdefault((system.name, case.title), []).append(load)
-                    say(f"round {number + 1}/{rounds} {system.name}, {case.title}: {_shown(load)}")
-    if loads:
-        others_cpu = statistics.median(load.others_cpu for series in loads.values() for load in series)
+    found = _Found()
+    distances = sorted({case.round_trip_ms for case in cases})
+    for number, round_trip_ms, (system, own_cases) in itertools.product(range(rounds), distances, turns):
+        here = {case.load: case for case in own_cases if case.round_trip_ms == round_trip_ms}
+        if not here:
+            continue
+        found.syncs_ms.append(sync_ms(folder))
+        with _start(system, folder, round_trip_ms) as cluster:
+            if isinstance(cluster, Zones):
+                found.round_trips_ms.setdefault(round_trip_ms, []).append(cluster.round_trip_ms)
+            for case in here.values():
+                load = run_load(cluster, _job(system, cluster, case, seconds), setups[system.name])
+                found.loads.setdefault((system.name, case.load), []).append(load)
+                say(f"round {number + 1}/{rounds} {system.name}, {case.title}: {_shown(load)}")
+    if found.loads:
+        others_cpu = statistics.median(load.others_cpu for series in found.loads.values() for load in series)
         if others_cpu > OTHERS_CPU_MAX:
             say(f"other programs used {others_cpu:.2f} cores meanwhile: repeat this on an idle machine")
-    return [figure for case in cases for figure in _figures(case, loads, setups)]
+    figures = [figure for case in cases for figure in _figures(case, found.loads, setups)]
+    return figures + (_of_the_machine(found) if "zones" in sections else [])
+
+
+def _of_the_machine(found: _Found) -> list[Figure]:
+    """Return what a write cannot do without."""
+    times = {apart(asked, REAL_ROUND_TRIP): real for asked, real in found.round_trips_ms.items()}
+    return [
+        Figure(name=name, unit="ms", section="zones", values=tuple(values))
+        for name, values in (times | {SYNC: found.syncs_ms}).items()
+    ]
 
 
 def _shown(load: Load) -> str:
     return (
-        f"{load.per_second:,.0f}/s, median {load.median_ms:.2f} ms, p99 {load.p99_ms:.2f} ms; CPU of "
-        f"generators {load.generator_cpu:.2f}, servers {load.cluster_cpu:.2f}, others {load.others_cpu:.2f}"
+        f"{load.per_second:,.0f}/s, median {load.median_ms:.2f} ms, p99 {load.p99_ms:.2f} ms, longest "
+        f"{load.longest_ms:.0f} ms; CPU of generators {load.generator_cpu:.2f}, servers "
+        f"{load.cluster_cpu:.2f}, distance {load.distance_cpu:.2f}, others {load.others_cpu:.2f}"
     )
 
 
 def _figures(case: Case, loads: Loads, setups: dict[str, Setup]) -> Iterator[Figure]:
-    by_system = {name: series for (name, title), series in loads.items() if title == case.title}
+    by_system = {name: series for (name, load), series in loads.items() if load == case.load}
     bounds = {name: _usual(series).bound_by(os.cpu_count() or 1) for name, series in by_system.items()}
+    if case.measure == "failover":  # its load is not meant to be high
+        bounds = dict.fromkeys(bounds, "")
     for what, unit, number in case.readings:
         found = {
             name: Series(values=tuple(map(number, series)), bound_by=bounds[name])
@@ -157,6 +207,7 @@ def _figures(case: Case, loads: Loads, setups: dict[str, Setup]) -> Iterator[Fig
                     "driven_by": str(setups[name]),
                     "generator_cpu": [load.generator_cpu for load in series],
                     "cluster_cpu": [load.cluster_cpu for load in series],
+                    "distance_cpu": [load.distance_cpu for load in series],
                     "others_cpu": [load.others_cpu for load in series],
                 }
                 for name, series in by_system.items()

@@ -22,6 +22,7 @@ import tempfile
 import time
 import venv
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -136,7 +137,9 @@ def _measure(
                 turns[system].append(turn)
                 all_others_cpu.append(others_cpu)
                 say(f"round {number + 1}/{options.rounds} {name} {system}, CPU of others: {others_cpu:.2f}")
-        figures += section.compared(turns["raftcoord"], turns["dask"])
+        figures += [
+            replace(each, section=name) for each in section.compared(turns["raftcoord"], turns["dask"])
+        ]
     if (others_cpu := statistics.median(all_others_cpu)) > OTHERS_CPU_MAX:
         say(f"other programs used {others_cpu:.2f} cores meanwhile: repeat this on an idle machine")
     return figures, all_others_cpu

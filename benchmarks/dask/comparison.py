@@ -30,6 +30,7 @@ class Comparison:
     unit: str
     values: tuple[float, ...]
     dask_values: tuple[float, ...]
+    section: str = ""
     ratio_max: float | None = None
     ratio_min: float | None = None
     value_max: float | None = None

@@ -13,6 +13,7 @@ import grpc.aio
 
 from benchmarks.systems.protobuf import decode, encode
 
+RpcError: type[Exception] = grpc.aio.AioRpcError
 _EQUAL, _VALUE = 0, 3  # of a comparison: what it must be, and of what
 
 

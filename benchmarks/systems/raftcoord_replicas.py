@@ -2,13 +2,51 @@
 
 from __future__ import annotations
 
+import secrets
+import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
-from benchmarks.clusters import raftcoord_cluster
+from benchmarks.systems.servers import Servers
 from benchmarks.systems.system import Step, System
+from benchmarks.systems.zones import Addresses, Members, in_zones
 from raftcoord import aio
+from raftcoord.admin.clusters import leader_in
+from raftcoord.admin.observer import ObserveError, observe
+from raftcoord.local.toml_text import toml_text
 from raftcoord.version import __version__
+
+
+def _run_replicas(servers: Servers, clients: Addresses, peers: Addresses, far: Addresses) -> None:
+    secret = secrets.token_hex(16)
+    for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
+        settings = {
+            "name": f"r{number}",
+            "data_dir": str(servers.folder / f"r{number}"),
+            "listen": client,
+            "peer_listen": peer,
+            "ops_listen": "",
+            "secret": secret,
+            "found": True,
+            "peers": {f"r{other}": address for other, address in enumerate(far)},
+        }
+        config = servers.folder / f"r{number}.toml"
+        config.touch(0o600)
+        config.write_text(toml_text(settings), encoding="utf-8")
+        servers.run(sys.executable, "-m", "raftcoord.server", "--config", config)
+
+
+def _leader_of(clients: Addresses) -> str | None:
+    """Return the replica that leads, once all follow it."""
+    try:
+        statuses = {number: observe(address, 1.0) for number, address in enumerate(clients)}
+    except ObserveError:
+        return None
+    leader = leader_in(statuses)
+    if leader is None or any(status["leader"] != statuses[leader]["name"] for status in statuses.values()):
+        return None
+    return clients[leader]
 
 
 class RaftcoordDriver:
@@ -24,9 +62,9 @@ class RaftcoordDriver:
         client = self._client
         variable, lock = aio.Variable(key, client=client), aio.Lock(key, client=client)
         items = aio.Queue(key, client=client)
-        if measure in ("set", "get"):
+        if measure in ("set", "get", "failover"):
             await variable.set(value)
-            return (lambda: variable.set(value)) if measure == "set" else variable.get
+            return variable.get if measure == "get" else lambda: variable.set(value)
 
         async def lock_and_unlock() -> None:
             await lock.acquire()
@@ -67,11 +105,13 @@ class RaftcoordDriver:
         await self._client.close()
 
 
+MEMBERS: Final = Members(run=_run_replicas, leader=_leader_of)
 RAFTCOORD: Final = System(
     name="raftcoord",
     version=lambda: __version__,
     package="make bench",
-    start=raftcoord_cluster,
+    start=partial(in_zones, "raftcoord", MEMBERS),
+    members=MEMBERS,
     connect=RaftcoordDriver,
-    measures=frozenset({"set", "get", "lock", "update", "queue", "claim", "watch", "publish"}),
+    measures=frozenset({"set", "get", "lock", "update", "queue", "claim", "watch", "publish", "failover"}),
 )

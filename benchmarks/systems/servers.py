@@ -12,11 +12,13 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Final
+from typing import Final, TypeVar
 
 HOST: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 60.0
 POLL_S: Final = 0.05
+
+_T = TypeVar("_T")
 
 
 def free_ports(count: int) -> list[int]:
@@ -83,11 +85,14 @@ class Servers:
 
     def wait_for(self, address: Callable[[], str | None]) -> None:
         """Ask for the address of the servers until there is one. Raises RuntimeError."""
+        self.address = self.wait_until(address)
+
+    def wait_until(self, answer: Callable[[], _T | None]) -> _T:
+        """Ask until there is an answer, and return it. Raises RuntimeError."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline and all(process.poll() is None for process in self._processes):
-            if (found := address()) is not None:
-                self.address = found
-                return
+            if (found := answer()) is not None:
+                return found
             time.sleep(POLL_S)
         logs = "".join(log.read_text(errors="replace")[-500:] for log in self.folder.glob("*.log"))
         raise RuntimeError(f"{self._name} does not serve: {logs or 'no message'}")

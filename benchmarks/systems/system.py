@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias
 
+from benchmarks.systems.zones import Members
+
 Step: TypeAlias = Callable[[], Coroutine[Any, Any, Any]]
 
 
@@ -67,6 +69,7 @@ class System:
         version: returns that of the servers; None if something is not installed.
         package: what to install then.
         start: runs new servers with their data in a folder.
+        members: how to run them in three zones; None if that is not measured.
         connect: makes a driver for an address. Only generators call it: it imports the client.
         measures: what a driver can be asked to do.
         setups: the ways to drive it that are tried.
@@ -77,6 +80,7 @@ class System:
     version: Callable[[], str | None]
     package: str
     start: Callable[[Path], AbstractContextManager[RunningCluster]]
+    members: Members | None = None
     connect: Callable[[str], Driver]
     measures: frozenset[str]
     setups: tuple[Setup, ...] = (Setup(1, True), Setup(2, True))

@@ -1,103 +1,112 @@
-"""`python -m benchmarks.zones`: sets of 256 B while the replicas stand in three zones, next to etcd.
+"""Three servers of any system that stand in three zones.
 
-Whatever one replica sends to another arrives later (`distance.py`). Clients are where the leader is.
+Invariants:
+  1. Whatever one server sends to another goes through `distance.py`, for all systems alike. Without a
+     distance nothing stands between them.
+  2. Clients are where the leader is, also after another one has taken over.
 """
 
 from __future__ import annotations
 
-import argparse
-import asyncio
 import contextlib
+import socket
+import statistics
 import sys
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
 from typing import Final, TypeAlias
 
-from benchmarks.figures import Load
-from benchmarks.generator import Job
-from benchmarks.side_by_side import run_load
-from benchmarks.systems import etcd
-from benchmarks.systems.servers import HOST, Servers, free_ports
-from benchmarks.systems.system import Setup
-from raftcoord.local.toml_text import toml_text
+from benchmarks.systems.servers import HOST, Servers, free_ports, listens
+from raftcoord.protocol.addresses import parse_address
 
-REPLICAS: Final = 3
-CONNECTIONS: Final = (1, 10, 30, 100)
-SETUP: Final = Setup(1, True)
-DISTANCE: Final = Path(__file__).with_name("distance.py")  # servers run in a folder of their own
+ZONES: Final = 3
+PINGS: Final = 41
+DISTANCE: Final = Path(__file__).parents[1] / "distance.py"
 
 Addresses: TypeAlias = Sequence[str]
 
 
-def _raftcoord(servers: Servers, clients: Addresses, peers: Addresses, far: Addresses) -> str:
-    for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
-        settings = {
-            "name": f"r{number}",
-            "data_dir": str(servers.folder / f"r{number}"),
-            "listen": client,
-            "peer_listen": peer,
-            "ops_listen": "",
-            "peers": {f"r{other}": address for other, address in enumerate(far)},
-        }
-        config = servers.folder / f"r{number}.toml"
-        config.write_text(toml_text(settings), encoding="utf-8")
-        servers.run(sys.executable, "-m", "raftcoord.server", "--config", config)
-    return ",".join(clients)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Members:
+    """How to run the servers of a system.
+
+    Attributes:
+        run: starts one for each zone. It gets where they listen for clients, where for each other, and where
+            they reach each other.
+        leader: gets the addresses for clients, and returns the one that leads; None if none does.
+    """
+
+    run: Callable[[Servers, Addresses, Addresses, Addresses], None]
+    leader: Callable[[Addresses], str | None]
 
 
-def _etcd(servers: Servers, clients: Addresses, peers: Addresses, far: Addresses) -> str:
-    etcd.run_members(servers, clients, peers, far)
-    servers.wait_for(lambda: asyncio.run(etcd.leader_of(clients)))
-    return servers.address
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Zones:
+    """Servers that run.
+
+    Attributes:
+        address: of all servers, with commas; the first one led in the beginning.
+        distance_pids: of what delays the bytes.
+        round_trip_ms: what a byte took to another zone and back, before the servers started.
+        leader_pid: asks the servers who leads now.
+    """
+
+    address: str
+    pids: list[int]
+    distance_pids: list[int]
+    round_trip_ms: float
+    leader_pid: Callable[[], int]
 
 
-START: Final[dict[str, Callable[[Servers, Addresses, Addresses, Addresses], str]]] = {
-    "raftcoord": _raftcoord,
-    "etcd": _etcd,
-}
+def addresses(count: int) -> list[str]:
+    """Return addresses at which nobody listens."""
+    return [f"{HOST}:{port}" for port in free_ports(count)]
+
+
+def _round_trip_ms(dialled: str, target: str) -> float:
+    """Return the median time of a byte to an address at which nobody listens so far, and back."""
+    times = []
+    with (
+        socket.create_server(parse_address(target)) as echo,
+        socket.create_connection(parse_address(dialled)) as near,
+        echo.accept()[0] as far,
+    ):
+        for _ in range(PINGS):
+            began = time.perf_counter()
+            near.send(b"?")
+            far.send(far.recv(1))
+            near.recv(1)
+            times.append(1000 * (time.perf_counter() - began))
+    return statistics.median(times)
+
+
+def pass_on(relay: Servers, round_trip_ms: float, ways: Mapping[str, str]) -> None:
+    """Pass on what comes to the keys of `ways` to their values, and return when that has begun."""
+    relay.run(sys.executable, DISTANCE, str(round_trip_ms / 2), *map("=".join, ways.items()))
+    relay.wait_until(lambda: listens(parse_address([*ways][-1])[1]) or None)
 
 
 @contextlib.contextmanager
-def _running(system: str, round_trip_ms: float, folder: Path) -> Iterator[Servers]:
-    addresses = [f"{HOST}:{port}" for port in free_ports(3 * REPLICAS)]
-    clients, peers, far = (addresses[begin::3] for begin in range(3))
-    with Servers(system, folder) as servers:
-        ways = [f"{listen}={target}" for listen, target in zip(far, peers, strict=True)]
-        servers.run(sys.executable, DISTANCE, str(round_trip_ms / 2), *ways)
-        servers.address = START[system](servers, clients, peers, far)
-        yield servers
+def in_zones(name: str, members: Members, folder: Path, round_trip_ms: float = 0) -> Iterator[Zones]:
+    """Run new servers with their data in a folder."""
+    free = addresses(3 * ZONES)
+    clients, peers, far = free[0::3], free[1::3], free[2::3] if round_trip_ms else free[1::3]
+    with Servers("distance", folder) as relay, Servers(name, folder) as servers:
+        if round_trip_ms:
+            pass_on(relay, round_trip_ms, dict(zip(far, peers, strict=True)))
+        real_ms = _round_trip_ms(far[0], peers[0])
+        members.run(servers, clients, peers, far)
 
+        def leader() -> str:
+            return servers.wait_until(lambda: members.leader(clients))
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=2.5)
-    parser.add_argument("--round-trips", default="0,1,5", help="in milliseconds, with commas")
-    options = parser.parse_args()
-    found: dict[tuple[float, int, str], list[Load]] = {}
-    systems = [name for name in START if name != "etcd" or etcd.ETCD.version() is not None]
-    with tempfile.TemporaryDirectory(prefix="zones-", dir=Path.cwd()) as folder:
-        for _ in range(options.rounds):
-            for round_trip in map(float, options.round_trips.split(",")):
-                for system in systems:
-                    with _running(system, round_trip, Path(folder)) as servers:
-                        for connections in CONNECTIONS:
-                            job = Job(
-                                system=system,
-                                address=servers.address,
-                                measure="set",
-                                connections=connections,
-                                seconds=options.seconds,
-                            )
-                            load = run_load(servers, job, SETUP)
-                            found.setdefault((round_trip, connections, system), []).append(load)
-    print("round trip  connections  system      writes     median")
-    for (round_trip, connections, system), loads in sorted(found.items()):
-        rate, took = median(load.per_second for load in loads), median(load.median_ms for load in loads)
-        print(f"{round_trip:7g} ms  {connections:11}  {system:9} {rate:8,.0f}/s  {took:6.2f} ms")
-
-
-if __name__ == "__main__":
-    main()
+        first = leader()
+        yield Zones(
+            address=",".join(sorted(clients, key=lambda address: address != first)),
+            pids=servers.pids,
+            distance_pids=relay.pids,
+            round_trip_ms=real_ms,
+            leader_pid=lambda: servers.pids[clients.index(leader())],
+        )

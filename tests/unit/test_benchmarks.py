@@ -144,11 +144,8 @@ def test_messages_are_decoded_whatever_fields_they_have() -> None:
         decode(b"\x0b")
 
 
-def test_the_report_shows_each_figure_with_its_command(tmp_path: Path) -> None:
+def test_the_report_shows_each_figure_and_saves_all_rounds(tmp_path: Path) -> None:
     figures = [figure(31_000, 29_000, etcd=(6_000, 5_000)), figure(1.234)]
-    text = report.markdown(figures, "Here.")
-    assert "| sets | raftcoord | 30,000/s |  |  | `sets` |\n|  | etcd | 5,500/s | 5.48 |  |  |" in text
-    assert "| sets | raftcoord | 1.23/s |  |  | `sets` |" in text
     assert "\n  etcd           5,500/s   5.48" in report.text(figures, "Here.")
     report.save(figures, {"cores": 2}, tmp_path / "deep" / "out.json")
     document = json.loads((tmp_path / "deep" / "out.json").read_text())

@@ -1,0 +1,195 @@
+"""`python -m benchmarks.page FILE…`: write the figures of these results into `docs/benchmarks.md`.
+
+The page names each table between two marks, and this draws the plot as well. Nothing is measured here.
+
+Invariants:
+  1. Of each section, the newest file that has it counts.
+  2. A table is written only if all of its sections are there. All others stay as they are.
+  3. Each table says when and where it was measured, unless it only counts.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from benchmarks import plot, round_trips
+from benchmarks.cases import REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, apart
+from benchmarks.figures import OWN, Figure, Series
+from benchmarks.report import number
+
+PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
+PLOT: Final = "_static/zones.svg"
+PART: Final = re.compile(
+    r"(?P<begin><!-- `python -m benchmarks.page` writes this: (?P<name>[\w-]+) -->\n)"
+    r".*?(?=<!-- until here -->)",
+    re.DOTALL,
+)
+HEADINGS: Final = {"zookeeper": "ZooKeeper", "redis": "one Redis"}
+PLOT_TEXT: Final = "Sets a second and their median time, by connections and distance, of raftcoord and etcd"
+
+About: TypeAlias = dict[str, Any]
+Figures: TypeAlias = Sequence[Figure]
+
+
+def _table(headings: Sequence[str], rows: Iterable[Sequence[str]], texts: int = 1) -> str:
+    """Return a table whose first columns have texts, and the others numbers."""
+    rule = "|" + "---|" * texts + "---:|" * (len(headings) - texts)
+    first, *lines = ("| " + " | ".join(row) + " |" for row in (headings, *rows))
+    return "\n".join([first, rule, *lines])
+
+
+def _cells(figure: Figure, systems: Iterable[str]) -> list[str]:
+    found = figure.systems
+    return [number(found[name].value, figure.unit) if name in found else "" for name in systems]
+
+
+def _ratio(figure: Figure) -> list[str]:
+    """Return the ratio to the first one of the other systems, if there are any."""
+    return [f"{figure.ratio(name):.2f}" if all(figure.others[name].values) else "" for name in figure.others][
+        :1
+    ]
+
+
+def _plain(heading: str, figures: Figures) -> str:
+    return _table((heading, ""), ((figure.name, *_cells(figure, [OWN])) for figure in figures))
+
+
+def _pairs(heading: str, figures: Figures) -> str:
+    """Return raftcoord next to the one that it is compared with."""
+    rows = ((figure.name, *_cells(figure, figure.systems), *_ratio(figure)) for figure in figures)
+    return _table((heading, *figures[0].systems, "ratio"), rows)
+
+
+def _side_by_side(figures: Figures) -> str:
+    systems = list(dict.fromkeys(name for figure in figures for name in figure.systems))
+    rows = ((figure.name, f"`{figure.section}`", *_cells(figure, systems)) for figure in figures)
+    return _table(("figure", "section", *(HEADINGS.get(name, name) for name in systems)), rows, texts=2)
+
+
+def _pauses(figures: Figures) -> str:
+    rows = [
+        (name, f"`{median.section}`", *_cells(median, [OWN]), number(max(median.values), median.unit))
+        for median in figures
+        if (name := median.name.rpartition(", median of ")[0])
+    ]
+    return _table(("figure", "section", "median", f"worst of {len(figures[0].values)}"), rows, texts=2)
+
+
+def _zones(figures: Figures) -> str:
+    """Return the plot, and a table with a column for each distance."""
+    named, nearest = {figure.name: figure for figure in figures}, apart(ROUND_TRIPS_MS[0], "")
+    titles = [name.removeprefix(nearest) for name in named if name.startswith(nearest)]
+    rows = []
+    for title in (each for each in titles if not each.endswith(", p99")):
+        row = [named[apart(distance, title)] for distance in ROUND_TRIPS_MS]
+        for system in row[0].systems:
+            cells = [_cells(figure, [system])[0] for figure in row]
+            if system != OWN and row[0].unit == "/s":
+                cells = [f"{cell} ({one.ratio(system):.1f})" for cell, one in zip(cells, row, strict=True)]
+            rows.append((title * (system == OWN), system * (title != REAL_ROUND_TRIP), *cells))
+    table = _table(("round trip", "", *(f"{distance} ms" for distance in ROUND_TRIPS_MS)), rows, texts=2)
+    sync = number(named[SYNC].value, "ms")
+    return (
+        f"![{PLOT_TEXT}]({PLOT})\n\nLines are medians, and bands reach from the worst round to the best one."
+        f"\n\n{table}\n\nIn parentheses: raftcoord divided by etcd. The disk took {sync} for {SYNC}."
+    )
+
+
+def _trips(figures: Figures) -> str:
+    counts = {figure.name: f"{figure.value:.0f}" for figure in figures}
+    rows = []
+    for call in dict.fromkeys(name.rsplit(": ", 2)[0] for name in counts):
+        rows.append([call])
+        for way in round_trips.WAYS:
+            first, later = (counts.get(f"{call}: {moment}: {way}") for moment in round_trips.MOMENTS)
+            rows[-1].append(f"{first}" if later in (None, first) else f"{first} at first, then {later}")
+    return _table(("call", *round_trips.WAYS), rows)
+
+
+# By the name in the page: the sections that a table needs, and what writes it.
+PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
+    "side-by-side": (("latency", "sets", "connections", "reads", "locks"), _side_by_side),
+    "zones": (("zones",), _zones),
+    "trips": ((round_trips.SECTION,), _trips),
+    "failover": (("failover", "handover"), _pauses),
+    "operators": (("backup", "members"), _pauses),
+    "memory": (("memory",), partial(_plain, "with 200,000 variables")),
+    "restart": (("restart",), partial(_plain, "figure")),
+    "steps": (("steps",), partial(_plain, "longest step during")),
+    "requests": (("requests",), partial(_plain, "longest step of a request")),
+    "floods": (("floods",), partial(_pairs, "p99 of writes during")),
+    "schedules": (("schedules",), partial(_plain, "figure")),
+    "dask-calls": (("calls",), partial(_pairs, "median of one call")),
+    "dask-topics": (("topics",), partial(_pairs, "messages of 100 B")),
+    "dask-handles": (("handles",), partial(_pairs, "10,000 unpickled handles in a worker")),
+}
+
+
+def _figure(saved: dict[str, Any]) -> Figure:
+    if "dask_values" not in saved:
+        return Figure.from_map(saved)
+    name, unit, section, values = (saved[key] for key in ("name", "unit", "section", "values"))
+    others = {"Dask": Series(values=tuple(saved["dask_values"]))}
+    return Figure(name=name, unit=unit, section=section, values=tuple(values), others=others)
+
+
+def read(paths: Iterable[Path]) -> dict[str, tuple[About, list[Figure]]]:
+    """Return the newest figures of each section, with what their file says about the run."""
+    documents = [json.loads(path.read_text("utf-8")) for path in paths]
+    sections: dict[str, tuple[About, list[Figure]]] = {}
+    for document in sorted(documents, key=lambda each: each["about"]["measured_at"]):
+        figures = [_figure(saved) for saved in document["figures"]]
+        for section in {figure.section for figure in figures}:
+            sections[section] = document["about"], [each for each in figures if each.section == section]
+    return sections
+
+
+def _source(about: About, figures: Figures) -> str:
+    names = {name for figure in figures for name in figure.others}
+    versions = [each for each in about.get("systems", ()) if " " in each and each.split()[0] in names]
+    if "Dask" in names:
+        versions.append(f"Dask {about['old_dask' if figures[0].section == 'topics' else 'dask']}")
+    facts = [f"{about['cores']} cores", about["file_system"], f"Python {about['python']}", *versions]
+    rounds = f"; medians of {len(figures[0].values)} rounds" if names else ""
+    return f"Measured on {about['measured_at'][:10]} with {', '.join(facts)}{rounds}."
+
+
+def write(paths: Iterable[Path], page: Path = PAGE) -> list[str]:
+    """Write the tables for which these files have figures; return the names of the others."""
+    sections, left = read(paths), []
+
+    def written(part: re.Match[str]) -> str:
+        needed, table = PARTS[part["name"]]
+        if not all(section in sections for section in needed):
+            left.append(part["name"])
+            return part[0]
+        figures = [figure for section in needed for figure in sections[section][1]]
+        source = "" if table is _trips else _source(sections[needed[0]][0], figures) + "\n\n"
+        return f"{part['begin']}\n{table(figures)}\n\n{source}"
+
+    text = PART.sub(written, page.read_text("utf-8"))
+    if "zones" in sections:
+        plot.draw(sections["zones"][1], page.parent / PLOT)
+    page.write_text(text, "utf-8")
+    return left
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.page", description=__doc__)
+    parser.add_argument("files", nargs="+", type=Path, metavar="FILE", help="from benchmarks/results/")
+    try:
+        left = write(parser.parse_args().files)
+    except (OSError, ValueError, KeyError) as error:
+        sys.exit(f"the page was not written: {error!r}; name files that these benchmarks have written")
+    print(f"written: {PAGE}" + (f"; without new figures: {', '.join(left)}" if left else ""))
+
+
+if __name__ == "__main__":
+    main()

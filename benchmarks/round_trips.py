@@ -1,0 +1,160 @@
+"""How many round trips each call waits for: from the client to the leader, and from there to the followers.
+
+Real replicas answer each call twice: once with a long way to the client, and once with a long way between
+them. The time of the call, divided by that of the way, is the count. The way is so long that all else fits
+into a fraction of it, also on a busy machine.
+
+Invariants:
+  1. A first call is the first one of a client that has just connected. Another client has prepared for it.
+  2. Later calls follow each other without a pause, so they count what the one before has left under way.
+  3. No call waits for another client: a lock is free, and a queue has items.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import uvloop
+
+from benchmarks.figures import Figure
+from benchmarks.systems.raftcoord_replicas import MEMBERS
+from benchmarks.systems.servers import Servers
+from benchmarks.systems.zones import addresses, in_zones, pass_on
+from raftcoord import aio
+
+SECTION: Final = "trips"
+WAY_MS: Final = 50
+EARLY: Final = 0.1  # of the way, by which it may be too short; all else only adds time
+CLIENTS: Final = 2  # each makes a first call; the quickest counts, because other programs only add time
+LATER: Final = 2
+TO_LEADER: Final = "client to leader"
+TO_FOLLOWERS: Final = "leader to followers"
+WAYS: Final = (TO_LEADER, TO_FOLLOWERS)
+MOMENTS: Final = ("first", "later")
+CONNECT: Final = "`Client.connect`, after the handshakes of TCP and TLS"
+
+Call: TypeAlias = Callable[[], Awaitable[object]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Objects:
+    """What one client calls; all names begin alike."""
+
+    client: aio.Client
+    name: str
+
+    def of(self, kind: Callable[..., Any], *more: Any) -> Any:
+        return kind(f"{self.name}/{kind.__name__}", *more, client=self.client)
+
+    async def prepare(self) -> None:
+        await self.of(aio.Variable).set(0)
+        await self.of(aio.Queue).put_many(range(2 * (1 + LATER)))
+
+
+def _variable(objects: _Objects) -> Iterator[dict[str, Call]]:
+    variable = objects.of(aio.Variable)
+    yield {"`Variable.get`": variable.get}
+    yield {"`Variable.set`": lambda: variable.set(1)}
+    yield {"`Variable.add`": variable.add}
+    yield {"`Variable.update`": lambda: variable.update(lambda number: number + 1)}
+
+
+def _queue(objects: _Objects) -> Iterator[dict[str, Call]]:
+    queue, claims = objects.of(aio.Queue), []
+
+    async def claim() -> None:
+        claims.append(await queue.claim())
+
+    loop = queue.claims()
+
+    async def work() -> None:
+        async with await anext(loop):
+            pass
+
+    yield {"`Queue.put`": lambda: queue.put(1)}
+    yield {"`Queue.get`": queue.get}
+    yield {"`Queue.claim`": claim, "`Claim.ack`": lambda: claims.pop().ack()}
+    yield {"an item in a loop over `Queue.claims`": work}
+
+
+def _others(objects: _Objects) -> Iterator[dict[str, Call]]:
+    lock, event, pub = objects.of(aio.Lock), objects.of(aio.Event), objects.of(aio.Pub)
+    semaphore = aio.Semaphore(2, f"{objects.name}/Semaphore", client=objects.client)
+    yield {"`Lock.acquire`": lock.acquire, "`Lock.release`": lock.release}
+    yield {"`Semaphore.acquire`": semaphore.acquire, "`Semaphore.release`": semaphore.release}
+    yield {"`Event.set`": event.set, "`Event.wait`, if it is set": event.wait, "`Event.clear`": event.clear}
+    yield {"`RateLimit.acquire`": objects.of(aio.RateLimit, 1000).acquire}
+    yield {"`Pub.put`": lambda: pub.put(1)}
+
+
+def _transactions(objects: _Objects) -> Iterator[dict[str, Call]]:
+    variable, queue = objects.of(aio.Variable), objects.of(aio.Queue)
+
+    def change(transaction: aio.Transaction) -> None:
+        transaction.set(variable, 1)
+        transaction.put(queue, 1)
+
+    async def read_and_change(transaction: aio.Transaction) -> None:
+        await transaction.get(variable)
+        change(transaction)
+
+    yield {"`Client.transact` with two changes": lambda: objects.client.transact(change)}
+    yield {"the same, after one `get`": lambda: objects.client.transact(read_and_change)}
+
+
+def _groups(objects: _Objects) -> list[dict[str, Call]]:
+    """Return the calls. Those of a group follow each other, again and again."""
+    return [group for kind in (_variable, _queue, _others, _transactions) for group in kind(objects)]
+
+
+async def _least_ms(address: str) -> dict[tuple[str, str], float]:
+    """Return the shortest time of each call, by its name and its moment."""
+    least: dict[tuple[str, str], float] = {}
+
+    async def measure(name: str, moment: str, call: Call) -> None:
+        began = time.perf_counter()
+        await call()
+        took_ms = 1000 * (time.perf_counter() - began)
+        least[name, moment] = min(took_ms, least.get((name, moment), took_ms))
+
+    async with aio.Client(address, set_as_default=False) as other:
+        for group in range(len(_groups(_Objects(other, "")))):
+            for number in range(CLIENTS):
+                name = f"{group}-{number}"
+                await _Objects(other, name).prepare()
+                client = aio.Client(address, set_as_default=False)
+                async with contextlib.AsyncExitStack() as stack:
+                    stack.push_async_callback(client.close)
+                    await measure(CONNECT, MOMENTS[0], client.connect)
+                    calls = _groups(_Objects(client, name))[group]
+                    for moment in (MOMENTS[0], *[MOMENTS[1]] * LATER):
+                        for title, call in calls.items():
+                            await measure(title, moment, call)
+    return least
+
+
+def measure(sections: set[str], *, folder: Path, say: Callable[[str], None]) -> list[Figure]:
+    """Return the figures of `trips` if that is among `sections`."""
+    if SECTION not in sections:
+        return []
+    with in_zones("raftcoord", MEMBERS, folder) as cluster, Servers("distance", folder) as relay:
+        (far,) = addresses(1)
+        pass_on(relay, WAY_MS, {far: cluster.address.partition(",")[0]})
+        times = {TO_LEADER: uvloop.run(_least_ms(far))}
+    with in_zones("raftcoord", MEMBERS, folder, WAY_MS) as cluster:
+        times[TO_FOLLOWERS] = uvloop.run(_least_ms(cluster.address.partition(",")[0]))
+    figures = []
+    for way, least in times.items():
+        counts = {call: int(ms / WAY_MS + EARLY) for call, ms in least.items()}
+        rest = max(ms / WAY_MS - counts[call] for call, ms in least.items())
+        say(f"trips, {way}: all else took up to {rest:.1f} of one; near 1, the counts may be too high")
+        figures += [
+            Figure(name=f"{name}: {moment}: {way}", unit="", section=SECTION, values=(count,))
+            for (name, moment), count in counts.items()
+        ]
+    return figures

@@ -1,0 +1,38 @@
+"""What puts a distance between the servers of a benchmark passes on every byte, and none of them early."""
+
+from __future__ import annotations
+
+import random
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.systems.servers import Servers
+from benchmarks.systems.zones import _round_trip_ms, addresses, pass_on
+from raftcoord.protocol.addresses import parse_address
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")
+
+
+def test_all_arrives_in_order_and_then_the_end_though_nobody_read_meanwhile(tmp_path: Path) -> None:
+    far, target = addresses(2)
+    data = random.Random(1).randbytes(20_000_000)
+    with Servers("distance", tmp_path) as relay:
+        pass_on(relay, 2, {far: target})
+        with socket.create_server(parse_address(target)) as server:
+            with socket.create_connection(parse_address(far)) as near:
+                near.sendall(data)
+            arrived = b""
+            while not arrived:  # the first one may be that of `pass_on`, which says nothing
+                with server.accept()[0] as connection, connection.makefile("rb") as stream:
+                    arrived = stream.read()
+    assert arrived == data
+
+
+def test_a_byte_is_delayed_in_both_directions(tmp_path: Path) -> None:
+    far, target, other, unused = addresses(4)
+    with Servers("distance", tmp_path) as relay:
+        pass_on(relay, 20, {far: target, other: unused})
+        assert _round_trip_ms(far, target) > 15
