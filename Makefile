@@ -46,7 +46,7 @@ pins: $(VENV)/.created ## Choose the newest releases of the packages in the imag
 simulate: $(VENV)/.installed ## Whole clusters under fresh seeds, and under all that ever failed (SEEDS=1000 runs more)
 	$(BIN)/raftcoord-sim --seeds $(SEEDS) --also tests/simulation/seeds.txt $(SIMULATE_ARGS)
 
-jepsen: $(VENV)/.installed ## Real replicas under real faults, 19 runs of 50 s (JEPSEN_ARGS="--time-limit 10" is quicker)
+jepsen: $(VENV)/.installed ## Real replicas under real faults, 21 runs, most of 50 s (JEPSEN_ARGS="--time-limit 10" is quicker)
 	$(BIN)/python -m jepsen_tests matrix --diagonal --time-limit 50 $(JEPSEN_ARGS)
 
 mutate: $(VENV)/.installed ## Change the code a little: does any test notice? (MUTATE_ARGS="--changed main" for your change)

@@ -6,6 +6,7 @@ import argparse
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -54,6 +55,9 @@ def _run(options: argparse.Namespace) -> int:
     if unknown:
         print(f"no such family of faults: {', '.join(sorted(unknown))}", file=sys.stderr)
         return 2
+    for story in filter(None, (FAMILIES[name].story for name in settings.nemesis)):
+        time_limit_s = max(settings.time_limit_s, story.seconds)
+        settings = replace(settings, replicas=story.replicas, time_limit_s=time_limit_s)
     with_network = not options.no_network and enter()
     folder = options.folder or STORE / f"{time.strftime('%Y%m%dT%H%M%S')}-{settings.name}"
     judgement = run(settings, folder, with_network=with_network, tell=_tell)

@@ -42,6 +42,9 @@ def plan(seed: int, families: Iterable[str], time_limit_s: float) -> list[Planne
     share = max(1, len(families) - (OWN_FAMILY in families))
     for family in families:
         rng = Random(f"{seed} {family}")
+        if FAMILIES[family].story:
+            planned += _in_order(family, rng, time_limit_s)
+            continue
         last = FAMILIES[family].last
         others = sorted(FAMILIES[family].faults.keys() - {last})
         names: list[str] = []
@@ -61,13 +64,23 @@ def plan(seed: int, families: Iterable[str], time_limit_s: float) -> list[Planne
     return sorted(planned, key=lambda one: one.at_s)
 
 
+def _in_order(family: str, rng: Random, time_limit_s: float) -> list[Planned]:
+    """Give each fault the same time, and keep as much again behind the last one for those that are late."""
+    faults, seconds = FAMILIES[family].faults, FAMILIES[family].seconds
+    step_s = (time_limit_s - FIRST_AT_S) / (len(faults) + 1)
+    return [
+        Planned(family, name, FIRST_AT_S + number * step_s, rng.uniform(*seconds), rng.getrandbits(32))
+        for number, name in enumerate(faults)
+    ]
+
+
 def too_few(families: Iterable[str], planned: Iterable[Planned], left_out: Iterable[Planned]) -> list[str]:
-    """Return a doubt for each family of which fewer than half of the faults were made, or none."""
+    """Return a doubt for each family of which fewer than half of the faults were made, or half a story."""
     doubts = []
     all_planned, missing = (Counter(one.family for one in some) for some in (planned, left_out))
     for family in families:
         made = all_planned[family] - missing[family]
-        if not made or made * 2 < all_planned[family]:
+        if not made or made * 2 < all_planned[family] or (missing[family] and FAMILIES[family].story):
             doubts.append(f"{made} of {all_planned[family]} planned faults of {family} were made: no time")
     return doubts
 

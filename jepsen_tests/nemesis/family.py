@@ -47,6 +47,19 @@ Work: TypeAlias = Callable[[Scene], Awaitable[str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Story:
+    """What a run needs whose faults come once each, in their order.
+
+    Attributes:
+        replicas: of the cluster at first.
+        seconds: the shortest time limit that has room for all of them.
+    """
+
+    replicas: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Family:
     """One family: the `FAMILY` of a file in this folder.
 
@@ -60,6 +73,7 @@ class Family:
         is_alone: other families would make faults of which the manual says that nobody can notice them.
         fills_disks: each replica needs a file system of its own, where the run can make them.
         last: a fault after which others are impossible: it comes once, at the end.
+        story: if the faults come once each, in their order.
         begins_with: the published release that all replicas run at first, if it is not this one.
         launch: options of `hosts/launcher.py` that all replicas get; "{faults}" is the file for `--faults`.
     """
@@ -73,5 +87,6 @@ class Family:
     is_alone: bool = False
     fills_disks: bool = False
     last: str = ""
+    story: Story | None = None
     begins_with: str = ""
     launch: tuple[str, ...] = ()

@@ -18,6 +18,7 @@ from jepsen_tests.nemesis.family import Family, Scene, Work
 from jepsen_tests.nemesis.operator import PATIENCE_S, all_up, back_up, renew, settled, until
 
 _HEALED: Final = ("caught_up_after_damage", "folder_given_up")
+_REFUSED: Final = "damaged"
 _DAMAGE: Final = b"\xa5" * 16
 
 
@@ -82,14 +83,14 @@ def _damaged(pattern: str, *, with_backup: bool = False) -> Work:
         victim = scene.rng.choice([one for one in scene.cluster.replicas if [*one.data.glob(pattern)]])
 
         def damage() -> str:
-            return f"a damaged {overwrite(max(victim.data.glob(pattern)), scene.rng)}"
+            return f"a damaged {_overwrite(max(victim.data.glob(pattern)), scene.rng)}"
 
-        return await _refused(scene, victim, damage, "damaged")
+        return await harmed(scene, victim, damage)
 
     return work
 
 
-def overwrite(path: Path, rng: Random) -> str:
+def _overwrite(path: Path, rng: Random) -> str:
     """Overwrite some bytes in the first half of what was written; return which."""
     data = path.read_bytes()
     offset = rng.randrange(len(data.rstrip(b"\0")) // 2)
@@ -99,11 +100,10 @@ def overwrite(path: Path, rng: Random) -> str:
     return f"{path.name}, at byte {offset}"
 
 
-async def _refused(scene: Scene, victim: Replica, harm: Callable[[], str], sign: str) -> str:
-    """Kill a replica while all others are up, harm its folder, and see it heal, or refuse that.
+async def harmed(scene: Scene, victim: Replica, harm: Callable[[], str]) -> str:
+    """Kill a replica while all others are up, harm its folder, and see it heal.
 
-    Args:
-        sign: what it has to say if it refuses. Then it is replaced.
+    If it refuses its folder instead, it has to say so. Then it is replaced.
     """
     await all_up(scene.cluster)
     victim.kill()
@@ -117,11 +117,11 @@ async def _refused(scene: Scene, victim: Replica, harm: Callable[[], str], sign:
             return any(each in text for each in _HEALED)
 
         async def has_refused() -> bool:
-            has_said = sign in victim.log_text()[printed:] and victim.pid is None
+            has_said = _REFUSED in victim.log_text()[printed:] and victim.pid is None
             return has_said or has_healed()
 
         victim.start()
-        await until(has_refused, f"{victim.name} refuses {what}, and says {sign!r}")
+        await until(has_refused, f"{victim.name} refuses {what}, and says {_REFUSED!r}")
         if has_healed():
             await settled(scene.cluster)
             return f"{victim.name} went on with {what}"

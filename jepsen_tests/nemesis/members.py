@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from jepsen_tests.hosts.replica import Replica
 from jepsen_tests.nemesis.family import Family, NoEffect, Scene
 from jepsen_tests.nemesis.kill import names_of
 from jepsen_tests.nemesis.operator import add, has_left, remove, replace, settled
@@ -61,9 +62,9 @@ async def _replace_lost(scene: Scene) -> str:
     return f"{old.name} was lost, {newcomer.name} took its place"
 
 
-async def _move(scene: Scene) -> str:
+async def move(scene: Scene, mover: Replica | None = None) -> str:
     """One replica is restarted at other addresses."""
-    mover = scene.rng.choice(scene.cluster.replicas)
+    mover = mover or scene.rng.choice(scene.cluster.replicas)
     before = mover.address
     await mover.stop()
     scene.cluster.move(mover, with_clients=True)
@@ -95,7 +96,7 @@ FAMILY: Final = Family(
         "five": _five,
         "replaced": _replace,
         "lost and replaced": _replace_lost,
-        "moved": _move,
+        "moved": move,
         "all moved": _move_all,
     },
     seconds=(0.3, 1.5),

@@ -122,6 +122,13 @@ def test_faults_fit_into_the_run_and_none_is_left_out(family: str) -> None:
     assert all(one.at_s + one.for_s < after.at_s for one, after in pairwise(planned))
 
 
+def test_a_year_has_each_fault_once_and_in_order_and_needs_all() -> None:
+    planned = plan(3, ["year"], 150)
+    assert [one.name for one in planned] == [*FAMILIES["year"].faults]
+    assert not too_few(["year"], planned, [])
+    assert too_few(["year"], planned, planned[3:4])
+
+
 def test_faults_that_were_not_made_are_a_doubt() -> None:
     planned = plan(3, ["kill", "members"], 60)
     members = [one for one in planned if one.family == "members"]

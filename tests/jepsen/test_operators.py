@@ -55,6 +55,11 @@ def test_a_cluster_outlives_all_releases_machines_and_folders(tmp_path: Path) ->
     assert "was an older copy, and got its place back" in folder
 
 
+def test_a_replica_heals_from_a_bit_in_its_last_write(tmp_path: Path) -> None:
+    [text] = asyncio.run(carry_out(tmp_path, ("wear", "last write")))
+    assert "a flipped bit in" in text
+
+
 def test_a_version_that_rises_too_early_is_caught(tmp_path: Path) -> None:
     fault, variant = ("upgrades", "side by side"), "version_raised_without_asking"
     with pytest.raises(Broken, match="though two replicas run the old release"):

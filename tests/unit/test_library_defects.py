@@ -20,7 +20,7 @@ Disks and snapshots
     a kill during a compaction loses nearly all of the log                  [test_journal_crashes]
     a kill behind a snapshot makes the restart clear the log                [log_compacted_before_snapshot]
     a log is accepted without its snapshot                                  [test_journal_damage]
-    a commit index from beyond a lost tail lets a leader acknowledge alone  [test_journal]
+    a commit index from beyond a lost tail lets a leader acknowledge alone  (raftcoord stores none)
     a torn transfer is installed, and success is answered                   [test_snapshot_store]
     offsets have 32 bits, and a full disk is SIGBUS
     a snapshot that fails is not reported, and the log grows

@@ -1,0 +1,32 @@
+"""One replica after the other crashes and finds its disk damaged, while the others serve."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from jepsen_tests.nemesis import folders
+from jepsen_tests.nemesis.damage import flip_bit
+from jepsen_tests.nemesis.family import Family, Scene
+
+
+async def _flip(scene: Scene, *, newest: bool) -> str:
+    victim = scene.rng.choice(scene.cluster.replicas)
+
+    def damage() -> str:
+        return f"a flipped bit in {flip_bit(victim.data, scene.rng, newest=newest)}"
+
+    return await folders.harmed(scene, victim, damage)
+
+
+FAMILY: Final = Family(
+    about="one replica after the other crashes with a damaged disk, and heals while the others serve",
+    faults={
+        "last write": partial(_flip, newest=True),
+        "any write": partial(_flip, newest=False),
+        "snapshot": folders.FAMILY.faults["damaged snapshot"],
+    },
+    seconds=(0.0, 0.1),
+    heals_within_s=2.0,
+    is_alone=True,
+)

@@ -1,0 +1,58 @@
+"""One year of a cluster: all that its administrator does, in order, while the clients never stop.
+
+The run ends as each one does: the backup is restored, and the cluster is recovered from one replica.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from jepsen_tests.nemesis import backups, folders, full, members, upgrades, wear
+from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Story, Work
+from jepsen_tests.nemesis.kill import names_of
+from jepsen_tests.nemesis.operator import add, remove
+
+
+def _resize(count: int) -> Work:
+    async def work(scene: Scene) -> str:
+        cluster = scene.cluster
+        while len(cluster.replicas) < count:
+            await add(cluster)
+        while len(cluster.replicas) > count:
+            await remove(cluster, cluster.replicas[0])
+        return f"the members are {names_of(cluster.replicas)}"
+
+    return work
+
+
+async def _move(scene: Scene) -> str:
+    """One replica after the other gets other addresses. Nobody tells the clients."""
+    return ", ".join([await members.move(scene, replica) for replica in scene.cluster.replicas])
+
+
+async def _fill(scene: Scene) -> str:
+    if scene.cluster.network is None:
+        raise NoEffect("without namespaces, replicas have no file systems of their own")
+    return await full.FAMILY.faults["majority"](scene)
+
+
+FAMILY: Final = Family(
+    about="a cluster grows from one replica, loses machines, moves, is damaged and full, and is upgraded",
+    faults={
+        "three": _resize(3),
+        "five": _resize(5),
+        "leader lost": members.FAMILY.faults["lost and replaced"],
+        "three again": _resize(3),
+        "moved": _move,
+        "older folder": folders.FAMILY.faults["older copy"],
+        **{f"damaged {name}": work for name, work in wear.FAMILY.faults.items()},
+        "next release and back": upgrades.FAMILY.faults["there and back"],
+        "full disks": _fill,
+        "backup": backups.FAMILY.faults["plain"],
+        "upgrade": upgrades.FAMILY.faults["upgrade"],
+    },
+    seconds=(1.0, 2.0),
+    is_alone=True,
+    fills_disks=True,
+    story=Story(replicas=1, seconds=150.0),
+)
