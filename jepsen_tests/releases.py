@@ -15,6 +15,7 @@ from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.values import pack_name, pack_value
 
 ANSWER_S: Final = 10.0
+NEXT_RELEASE: Final = "--next-release"  # the option of `hosts/launcher.py`
 PUBLISHED: Final = {"0.1.0": "d775e5939333b322016d91706570721d1f639a0c"}  # the oldest one first
 
 

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final
+from unittest import mock
 
 from jepsen_tests.command_line import run_command
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import Replica
+from jepsen_tests.releases import NEXT_RELEASE, next_machine
 
 LIMIT_S: Final = 60.0
 LOOK_EVERY_S: Final = 0.2
@@ -20,7 +23,8 @@ async def bring_back_the_lost(cluster: Cluster) -> list[str]:
     survivor, *lost = cluster.replicas
     folder = survivor.data.with_name(f"{survivor.name}-recovered")
     recover = ("recover", "--data-dir", str(survivor.data), "--yes", "--to", str(folder))
-    ended = await asyncio.to_thread(run_command, *recover)
+    with _release_of(survivor):
+        ended = await asyncio.to_thread(run_command, *recover)
     if ended.code:
         return [f"{survivor.name} cannot be recovered: {ended.text}"]
     survivor.settings.pop("join", None)
@@ -36,6 +40,13 @@ async def bring_back_the_lost(cluster: Cluster) -> list[str]:
     if running:
         return [f"{', '.join(running)} ran on for {LIMIT_S:g} s beside the cluster that was recovered"]
     return [] if await _leads(survivor) else [f"{survivor.name} does not lead after the others came back"]
+
+
+def _release_of(replica: Replica) -> AbstractContextManager[object]:
+    """Let `recover` be that of the release which a replica runs: no older one reads its folder."""
+    if NEXT_RELEASE not in replica.launch.options:
+        return nullcontext()
+    return mock.patch("raftcoord.backup.recover.Machine", return_value=next_machine())
 
 
 async def _are_down(replicas: Iterable[Replica]) -> bool:

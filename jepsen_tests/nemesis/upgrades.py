@@ -13,16 +13,15 @@ from jepsen_tests.hosts.replica import Replica
 from jepsen_tests.nemesis.family import Broken, Family, Scene
 from jepsen_tests.nemesis.kill import names_of
 from jepsen_tests.nemesis.operator import command, order, until
-from jepsen_tests.releases import ask_for_news
+from jepsen_tests.releases import NEXT_RELEASE, ask_for_news
 from raftcoord.admin.admin import Admin
 from raftcoord.protocol.errors import Code, RaftcoordError
 
-_NEXT: Final = "--next-release"
 _TOO_OLD: Final = "or newer on this host, and start the replica again"
 
 
 def _with_release(options: list[str], *, newer: bool) -> list[str]:
-    return [*(option for option in options if option != _NEXT), *[_NEXT] * newer]
+    return [*(option for option in options if option != NEXT_RELEASE), *[NEXT_RELEASE] * newer]
 
 
 async def _install(replica: Replica, *, newer: bool) -> None:
