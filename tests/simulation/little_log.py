@@ -12,7 +12,7 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
-from raftcoord.protocol.sessions import ExpireSessions, OpenSession
+from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import pack_value
 from raftcoord.testing.simulation.oracle import Oracle
 
@@ -37,18 +37,12 @@ def opening(number: int) -> Command[Any]:
     return Command(0, 0, 0, OpenSession(number.to_bytes(16, "big"), 5000, f"c{number}"))
 
 
-def expiring(*sessions: int) -> Command[Any]:
-    """Return the leader's command that ends sessions."""
-    return Command(0, 0, 0, ExpireSessions(list(sessions)))
-
-
 class Log:
     """One machine, and the oracle that is told of all that it does."""
 
     def __init__(self, sessions: int = 2) -> None:
         self.machine = Machine(KINDS)
-        self.oracle = Oracle(lambda *news: self.news.append(news))
-        self.news: list[tuple[set[int], str]] = []  # fences that are held, and why that is told
+        self.oracle = Oracle()
         self.index = 1
         self.sequence = 0
         self.oracle.take_no_op(1)

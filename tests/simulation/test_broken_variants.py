@@ -1,12 +1,15 @@
 """Variants of the code that are broken on purpose: the simulation must see it.
 
 Here are those that few seeds show, each with a seed that soon does; `find_broken.py` runs all of them, which
-takes a while.
+takes a while. After a change of the code, a seed may run otherwise, and the search goes on from there. Then
+`pytest tests/simulation/test_broken_variants.py --rewrite` writes down the seeds that it finds.
 """
 
 from __future__ import annotations
 
 import functools
+import re
+from pathlib import Path
 
 import pytest
 from broken import VARIANTS
@@ -148,6 +151,26 @@ SOON = {  # by what the seeds have; with the first one that showed each of them
     "interrupted_threads": {"interrupted_thread_keeps_its_grant": 1, "slow_thread_loses_its_grant": 1},
     "cancelled_tasks": {"cancelled_client_stays_away": 3},
 }
+PROVES = {  # the checks of these promises have no other test that they can fail
+    "acknowledge_before_fsync": "nothing is said that is not durable",
+    "changes_foreseen_alone": "machine",
+    "chunk_commits_unverified": "committed is for ever",
+    "expiry_by_local_clock": "machine",
+    "floor_raised_early": "once",
+    "given_up_state_stays": "same log, same state",
+    "late_votes_counted": "elected by a majority",
+    "older_endings_take_the_room": "machine",
+    "own_vote_counted_twice": "elected by a majority",
+    "promise_forgotten_after_damage": "leader completeness",
+    "reads_without_quorum_round": "confirmed since it was asked",
+    "released_programs_not_told": "linearizable reads",
+    "serve_before_own_entry": "of its own term",
+    "synced_mark_ignored": "nothing goes back",
+    "taken_items_returned": "items are conserved",
+    "term_check_skipped": "log matching",
+    "truncate_on_match": "committed is for ever",
+    "vote_twice": "one vote a term",
+}
 CASES = [(name, seed, profile) for profile, names in SOON.items() for name, seed in names.items()]
 
 
@@ -157,18 +180,22 @@ def is_good(seed: int, profile: str) -> bool:
 
 
 @pytest.mark.parametrize(("name", "first_seed", "profile"), CASES, ids=[name for name, _, _ in CASES])
-def test_a_broken_variant_is_caught(name: str, first_seed: int, profile: str) -> None:
+def test_a_broken_variant_is_caught(name: str, first_seed: int, profile: str, rewrite: bool) -> None:
     for seed in (*range(first_seed, SEEDS_MAX), *range(1, first_seed)):
         with VARIANTS[name].apply():
             violation = simulate(PROFILES[profile](seed)).violation
-        if violation is not None:
+        if violation is not None and violation.invariant == PROVES.get(name, violation.invariant):
             assert is_good(seed, profile), "it is the variant that is caught, not the code"
+            if rewrite:
+                text = Path(__file__).read_text("utf-8")
+                Path(__file__).write_text(re.sub(rf'"{name}": \d+', f'"{name}": {seed}', text), "utf-8")
             return
     pytest.fail(f"{name} is not caught by any seed below {SEEDS_MAX}")
 
 
 def test_there_are_many_and_each_says_what_it_breaks() -> None:
     assert len(VARIANTS) >= 25
+    assert PROVES.keys() <= {name for name, _, _ in CASES}
     assert all(variant.what for variant in VARIANTS.values())
 
 

@@ -12,13 +12,19 @@ import pytest
 from little_scenarios import a_world, after_run, calling, fault, scenario
 
 from raftcoord import aio
-from raftcoord.machine import Machine
+from raftcoord.machine import Machine, SessionView
 from raftcoord.protocol.errors import NotHolder
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import ExpireSessions
+from raftcoord.server.connection import Connection
+from raftcoord.server.control import Control
 from raftcoord.server.replica import ReplicaServer
+from raftcoord.server.session_clock import SessionEntry
 from raftcoord.storage.errors import FatalError
 from raftcoord.testing.simulation import judged_world, nemesis
 from raftcoord.testing.simulation.bit_rot import Rot
 from raftcoord.testing.simulation.clients import ClientHost
+from raftcoord.testing.simulation.confirmed import Confirmations, WatchedConnection, WatchedExpiry
 from raftcoord.testing.simulation.judged_host import JudgedHost
 from raftcoord.testing.simulation.judged_world import JudgedWorld
 from raftcoord.testing.simulation.objects import Belief
@@ -89,6 +95,38 @@ def test_one_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClientHost, "beliefs", lambda client: [Belief("lock 'l1'", 1)])
     assert "takes itself for a holder of lock 'l1' with fence=1" in _broken(scenario(), "one holder")
     assert simulate(scenario(fair_clocks=False)).violation is None
+
+
+def test_a_keep_alive_waits_for_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
+    one = scenario(fault("partition", shape="isolate"), rounds=3, heal_ms=3000)
+    assert simulate(one).violation is None
+    monkeypatch.setattr(Control, "_keep_alive", Control._answer_keep_alive)
+    assert "answers request -" in _broken(one, "confirmed since it was asked")
+
+
+def test_what_is_held_of_an_incomplete_frame_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    receive = WatchedConnection.data_received
+
+    def in_two_parts(connection: WatchedConnection, data: bytes) -> None:
+        receive(connection, data[:3])
+        receive(connection, data[3:])
+
+    monkeypatch.setattr(WatchedConnection, "data_received", in_two_parts)
+    assert simulate(scenario()).violation is None
+    monkeypatch.setattr(Connection, "_account_buffer", lambda connection: None)
+    _broken(scenario(), "memory is counted")
+
+
+def test_a_session_has_its_time() -> None:
+    confirmations = Confirmations("r1", 3)
+    confirmations.is_watching, confirmations.heard[7] = True, 0.0
+    entries = {7: SessionEntry(SessionView(7, 2000, "client", b"nonce"), 0.0)}
+    batcher = SimpleNamespace(submit=lambda *_, **__: True)
+    expiry = WatchedExpiry(
+        batcher, entries, lambda: 1.9, confirmations, lambda check, *values: check(*values)
+    )
+    with pytest.raises(Violation, match="a session has its time"):
+        expiry.submit(print, Command(0, 0, 0, ExpireSessions([7])))
 
 
 def test_a_lock_that_is_held_can_be_released(monkeypatch: pytest.MonkeyPatch) -> None:
