@@ -7,7 +7,7 @@ Each of these classes gets a synchronous twin: the same name, public members, si
      its behalf. `raftcoord/sync/handle.py` says why, and what becomes of callbacks and iterables.
   2. To write the method `name` of the twin `X` by hand, put it as `_name` into a class `SyncX` in
      `sync_base.py`, next to the handle. `X` then inherits from `SyncX`, and `name` calls `_name`. If that
-     returns twins, their class comes first among its arguments.
+     returns twins, their class comes first among its arguments. It may be in a base of `SyncX` in that file.
   3. What returns a `Guard` has no twin, because a thread cannot be cancelled. What `__await__` calls has none
      either, because who makes a twin waits for the asyncio object.
   4. What `@acquires` marks returns what `with` takes as well, and so does what returns a `Block`.
@@ -195,10 +195,12 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
         if "client: Client | None" not in signature:
             return ""
         wait = "        self._awaited()\n" if self.is_awaitable(name) else ""
+        takes_twins = any(re.search(rf"\b{twin}\[", signature) for twin in self.homes)
+        note = "  # type: ignore[arg-type]  # it unwraps them" if takes_twins else ""
         return f"""
     def __init__({signature}) -> None:
         client = given_or_current(client)
-        aio = {self.homes[name].path.stem}.{name}({arguments(method)})
+        aio = {self.homes[name].path.stem}.{name}({arguments(method)}){note}
         {"SyncTypedHandle" if self.is_typed(name) else "SyncHandle"}.__init__(self, client, aio)
 {wait}"""
 
@@ -208,7 +210,11 @@ class {name}({base}{parameters and f", Generic{parameters}"}):
         is_property = any(ast.unparse(decorator) == "property" for decorator in method.decorator_list)
         call = method.name if is_property else f"{method.name}({arguments(method)})"
         by_hand = self.by_hand.get(f"Sync{owner}")
-        if by_hand is not None and f"def _{method.name}(" in ast.unparse(by_hand):
+        bases = [] if by_hand is None else [self.by_hand.get(ast.unparse(base)) for base in by_hand.bases]
+        shared = [base for base in bases if base is not None and self.names[base.name].startswith(self.name)]
+        if by_hand is not None and any(
+            f"def _{method.name}(" in ast.unparse(one) for one in (by_hand, *shared)
+        ):
             twins = [name for name in self.homes if re.search(rf"\b{name}\b", result)]
             given = ", ".join([*twins, arguments(method, converts=False)])
             body = f"return self._{method.name}({given})"

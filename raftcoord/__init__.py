@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from raftcoord.objects.lock.sync import Election, Lock, MultiLock, RLock, RWLock
     from raftcoord.objects.queue.listed_handle import QueueItem
     from raftcoord.objects.queue.options_handle import InconsistentOptions
-    from raftcoord.objects.queue.sync import Claim, Queue
+    from raftcoord.objects.queue.sync import Claim, Queue, QueueGroup
     from raftcoord.objects.schedule.handle import ScheduleStatus
     from raftcoord.objects.schedule.sync import Schedule
     from raftcoord.objects.semaphore.handle import InconsistentMaxLeases, SemaphoreClosed, SemaphoreStatus
@@ -121,6 +121,7 @@ __all__ = [
     "Pub",
     "Queue",
     "QueueClosed",
+    "QueueGroup",
     "QueueItem",
     "RLock",
     "RWLock",
@@ -180,6 +181,7 @@ _HOMES = {
     "Pipeline": "raftcoord.objects.store.sync_pipeline",
     "Pub": "raftcoord.objects.topic.sync",
     "Queue": "raftcoord.objects.queue.sync",
+    "QueueGroup": "raftcoord.objects.queue.sync",
     "QueueItem": "raftcoord.objects.queue.listed_handle",
     "RLock": "raftcoord.objects.lock.sync",
     "RWLock": "raftcoord.objects.lock.sync",

@@ -43,6 +43,7 @@ from raftcoord.cli.values import parse_value, shown
 from raftcoord.console.rows import notes_of_item, row_of_item
 from raftcoord.console.texts import json_text
 from raftcoord.objects.queue.operations import DELIVERIES_MAX, PRIORITY_MAX
+from raftcoord.objects.queue.options_handle import ItemsOptions
 
 # Linux allows 128 KiB for one variable with its name; a command with a longer one would not start.
 _ITEM_VARIABLE_BYTES_MAX: Final = 100_000
@@ -95,6 +96,7 @@ Examples:
 @click.option("--once-for", type=Duration(), help="The key also counts until so long after the item is done.")
 @click.option("--priority", type=click.IntRange(0, PRIORITY_MAX), default=0, help="Higher ones go first.")
 @click.option("--header", "headers", metavar="NAME=TEXT", multiple=True, help="Goes with the items.")
+@click.option("--ttl", type=Duration(), help="Drop the items if they still wait so long after they are due.")
 @click.option("--raw", is_flag=True, help="Take the values as text even if they are JSON.")
 @wait_options
 @address_option
@@ -109,6 +111,7 @@ def put(
     once_for: float | None,
     priority: int,
     headers: tuple[str, ...],
+    ttl: float | None,
     raw: bool,
     timeout: float,
     wait: bool,
@@ -125,30 +128,23 @@ def put(
         raise click.UsageError("--key is for a single item")
     if once_for is not None and key is None:
         raise click.UsageError("--once-for needs a --key")
+    if ttl == 0:
+        raise click.UsageError("--ttl must be above 0")
     if any("=" not in header for header in headers):
         raise click.UsageError("a --header is NAME=TEXT")
     texts = dict(header.split("=", 1) for header in headers)
+    labels = ItemsOptions(delay=delay, priority=priority, headers=texts, ttl=ttl)
     items = [parse_value(value, raw=raw) for value in values]
     with connected_client() as client:
         target = Queue(name, maxsize=maxsize, client=client)
         timeout_s = None if wait else timeout
         if stdin:
-            put = functools.partial(
-                target.put_many, timeout=timeout_s, delay=delay, priority=priority, headers=texts
-            )
+            put = functools.partial(target.put_many, timeout=timeout_s, **labels)
             put_lines(put, encoding, raw=raw, may_split=timeout_s != 0)
         elif key is None:
-            target.put_many(items, timeout=timeout_s, delay=delay, priority=priority, headers=texts)
+            target.put_many(items, timeout=timeout_s, **labels)
         else:
-            target.put(
-                items[0],
-                timeout=timeout_s,
-                delay=delay,
-                key=key,
-                priority=priority,
-                once_for=once_for,
-                headers=texts,
-            )
+            target.put(items[0], timeout=timeout_s, key=key, once_for=once_for, **labels)
 
 
 @queue.command("get", epilog="\b\nExample:\n  raftcoord queue get jobs --timeout 1m")
@@ -261,6 +257,9 @@ def _grant_of(claimed: Claim, raw: bool) -> Grant:
 @click.argument("name")
 @_maxsize_option
 @_retry_options
+@click.option(
+    "--unused-ttl", type=Duration(), help="Remove the queue if nobody reads it for so long; 0 for never."
+)
 @address_option
 def configure(
     name: str,
@@ -268,13 +267,18 @@ def configure(
     retry_delay: float | None,
     max_deliveries: int | None,
     dead_letters: str | None,
+    unused_ttl: float | None,
 ) -> None:
     """Change options of a queue for all programs; the others stay."""
-    if all(option is None for option in (maxsize, retry_delay, max_deliveries, dead_letters)):
+    if all(option is None for option in (maxsize, retry_delay, max_deliveries, dead_letters, unused_ttl)):
         raise click.UsageError("give at least one option")
     with connected_client() as client:
         Queue(name, client=client).configure(
-            maxsize, retry_delay=retry_delay, deliveries_max=max_deliveries, dead_letter=dead_letters
+            maxsize,
+            retry_delay=retry_delay,
+            deliveries_max=max_deliveries,
+            dead_letter=dead_letters,
+            unused_ttl=unused_ttl,
         )
 
 
@@ -289,9 +293,10 @@ Examples:
 @click.argument("name")
 @click.option("--limit", type=click.IntRange(min=1), help="Show at most so many items.")
 @click.option("--dead-letters", is_flag=True, help="Show what the queue could not deliver.")
+@click.option("--delayed", is_flag=True, help="Show only the items that wait for their time.")
 @click.option("--json", "as_json", is_flag=True, help="Print one line of JSON for each item.")
 @address_option
-def items(name: str, limit: int | None, dead_letters: bool, as_json: bool) -> None:
+def items(name: str, limit: int | None, dead_letters: bool, delayed: bool, as_json: bool) -> None:
     """Show the items that wait in a queue, in the order in which they will be taken. They stay there.
 
     Delayed items come last. Claimed ones are not shown.
@@ -304,11 +309,20 @@ def items(name: str, limit: int | None, dead_letters: bool, as_json: bool) -> No
             raise CommandError(
                 f"queue {name!r} drops what it cannot deliver; `raftcoord queue configure` changes that"
             )
-        for item in islice(source.items(), limit):
+        for item in islice(source.items(delayed=delayed), limit):
             if as_json:
                 say(json_text(row_of_item(item)))
             else:
                 say("  ".join([json_text(item.plain), *notes_of_item(item)]))
+
+
+@queue.command("clear", epilog="\b\nExample:\n  raftcoord queue clear jobs")
+@click.argument("name")
+@address_option
+def clear(name: str) -> None:
+    """Remove the items that wait, delayed ones included, and print how many. Claims and options stay."""
+    with connected_client() as client:
+        say(Queue(name, client=client).clear())
 
 
 @queue.command("size", epilog="\b\nExample:\n  raftcoord queue size jobs")

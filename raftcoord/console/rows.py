@@ -42,6 +42,7 @@ def row_of_item(item: QueueItem) -> dict[str, Any]:
         "key": jsonable(item.key),
         "deliveries": item.deliveries,
         "due_in_s": item.due_in_s,
+        "expires_in_s": item.expires_in_s,
     }
 
 
@@ -58,6 +59,8 @@ def notes_of_item(item: QueueItem) -> list[str]:
         notes.append(f"delivered {item.deliveries} time{'s' if item.deliveries > 1 else ''}")
     if item.due_in_s is not None:
         notes.append(f"due in {duration_text(item.due_in_s)}")
+    if item.expires_in_s is not None:
+        notes.append(f"expires in {duration_text(item.expires_in_s)}")
     return notes
 
 

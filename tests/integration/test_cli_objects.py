@@ -103,6 +103,7 @@ def test_items_are_shown_and_stay(cli: Run, client: Client) -> None:
         "key": None,
         "deliveries": 0,
         "due_in_s": None,
+        "expires_in_s": None,
     }
     assert source.qsize() == 3
     assert "drops what it cannot deliver" in cli("queue", "items", "letters", "--dead-letters").err

@@ -30,6 +30,7 @@ from random_operations import (
 
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.queue.operations import Claim, ClaimMany
 from raftcoord.protocol.fullness import Fullness
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
@@ -198,6 +199,10 @@ class Player:
 
     def _note(self, session: int, operation: Operation[Any], payload: Any) -> None:
         """Remember the numbers that the store gave out: they only grow, unlike sizes and counts."""
+        if isinstance(operation, ClaimMany) and type(payload) is list and type(payload[0]) is list:
+            for place, fence, *_ in payload:
+                self._note(session, Claim(operation.names[place]), fence)
+            return
         for part in payload if type(payload) is list else [payload]:
             if type(part) is int and part > self._last_number:
                 self._last_number = part

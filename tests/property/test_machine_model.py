@@ -5,8 +5,8 @@ Promises, checked after every step:
   2. Numbers (revisions, fences) only grow.
   3. What can be read is what the model holds: values, sizes, holders, waiters, stored answers. Each read is
      tried after every fourth step, and all of them at the end.
-  4. What was put and not confirmed, acknowledged, buried or closed is still there; the end of a session
-     leaves nothing of it.
+  4. What was put and not confirmed, acknowledged, buried, dropped or closed is still there; the end of a
+     session leaves nothing of it.
   5. What is due by time happens with the first batch of that time, and the machine tells when that will be.
   6. The store knows to the byte how much it holds.
   7. None of it depends on whether the machine was replaced by one restored from its snapshot.
@@ -152,6 +152,7 @@ class Comparison:
             for one in taken
             if queues._is_dead(one) and not one.queue.options.get("dead_letters")
         )
+        queues.dropped.clear()
         self.machine.apply(self.player.now_ms, [by_leader(ExpireSessions(everyone))])
         self.model.end(everyone)
         counts = self.machine.counts()
@@ -164,7 +165,7 @@ class Comparison:
         for sequence, name in enumerate(QUEUE_NAMES, 1):
             command = Command(session.id, sequence, 0, Get(name, ALL, wait=False))
             drained.update(self.machine.apply(self.player.now_ms, [command]).results[0][1])
-        assert drained == +there
+        assert drained + Counter(queues.dropped) == +there
 
 
 def against_model(focus: Focus) -> type[RuleBasedStateMachine]:

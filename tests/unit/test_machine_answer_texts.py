@@ -24,6 +24,7 @@ TEXTS = {
     "LIMIT: too many calls wait for events, variables and topics",
     "LIMIT: a transaction puts and publishes at most 10,000 values; make several of it",
     "LIMIT: too many locks, leases and claims in this session",
+    "LIMIT: too many calls wait for several queues",
     "LIMIT: too many claims on this queue",
     "LIMIT: too many keys that this queue takes once",
     "LIMIT: too many calls wait, or are unconfirmed, of this token, which permits only to read",

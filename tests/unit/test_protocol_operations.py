@@ -350,6 +350,8 @@ def sample(kind: inspect.Type) -> Any:
             return 7
         case inspect.BytesType():
             return b"v"
+        case inspect.UnionType(types=types):
+            return sample(types[0])
     raise AssertionError(f"a type that is new: {kind}")
 
 

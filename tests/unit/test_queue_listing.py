@@ -11,6 +11,7 @@ import pytest
 from machine_harness import Client, Harness, by_leader
 
 from raftcoord.machine import run
+from raftcoord.objects.queue.items import value_of
 from raftcoord.objects.queue.operations import (
     PAGE_ITEMS_MAX,
     Claim,
@@ -156,10 +157,8 @@ class Traffic:
         queue = self.harness.machine._context.kinds["queues"].table.get(Q)
         if queue is None:
             return {}
-        places = {
-            one.item if isinstance(one.item, bytes) else one.item.value: one[:2] for one in queue.delayed
-        }
-        return places | {item if isinstance(item, bytes) else item.value: None for item in queue.items}
+        places = {value_of(one.item): one[:2] for one in queue.delayed}
+        return places | {value_of(item): None for item in queue.items}
 
 
 @pytest.mark.parametrize("seed", range(12))

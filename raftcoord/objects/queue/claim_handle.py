@@ -6,50 +6,133 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+import asyncio
+import contextlib
+from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
-from typing import Any, ClassVar, Generic, NoReturn
+from typing import Any, ClassVar, Generic, NamedTuple, NoReturn
 
 from raftcoord.client.acceptance import undo_unless_accepted
+from raftcoord.client.callbacks import check_function
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Errors, LateTexts
+from raftcoord.client.handle import Errors, Handle, LateTexts, checked_count
 from raftcoord.client.lease_handle import Guard, LeaseHandle
 from raftcoord.client.leases import Hold, Holdings
+from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue.operations import Ack, ClaimLabelled, Nack
+from raftcoord.objects.queue.operations import (
+    CLAIMED_MAX,
+    Ack,
+    Claimed,
+    ClaimLabelled,
+    ClaimMany,
+    Nack,
+    TimedOptions,
+    timed,
+)
 from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.options_handle import NamedOptions
-from raftcoord.protocol.errors import Code, QueueClosed, UnsupportedVersion
+from raftcoord.protocol.errors import (
+    CallTimeout,
+    Code,
+    QueueClosed,
+    RaftcoordError,
+    SessionLost,
+    UnsupportedVersion,
+)
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import Name, unpack_value
 
+logger = get_logger(__name__)
+
+
+class Source(NamedTuple):
+    """What a claim needs of the handle of a queue."""
+
+    name: Name
+    key: bytes
+    named: NamedOptions
+    unpack: Callable[[bytes], Any]
+
+
+async def ask(handle: Handle, sources: Sequence[Source], count: int, timeout: Timeout) -> list[Claimed]:
+    """Claim items of these queues; each must be given to a `Claim` before anything else is awaited."""
+    options = [timed(source.named.__enter__()) for source in sources]
+    operation = ClaimMany([source.key for source in sources], count, options if any(options) else [])
+    answer = await handle._call(operation, timeout)
+    for source, _ in zip(sources, operation.options, strict=False):
+        source.named.__exit__(None)
+    return answer
+
+
+def what_of(sources: Sequence[Source]) -> str:
+    """Return what messages call these queues."""
+    if len(sources) == 1:
+        return f"queue {sources[0].name!r:.200}"
+    return f"the group of queue {sources[0].name!r:.200} and {len(sources) - 1} more"
+
+
+def judge(sources: Sequence[Source], code: int, payload: Any) -> None:
+    """Learn from an answer that is not OK. Raises InconsistentOptions if the options are the reason."""
+    if code == Code.CONFLICT and len(sources) > 1:
+        sources = [sources[payload[2]]]
+    for source in sources:
+        source.named.judge(what_of((source,)), code, payload)
+
+
+async def claim_many(
+    handle: Handle,
+    sources: Sequence[Source],
+    count: int,
+    timeout: Timeout,
+    on_lost: Callable[[], object] | None,
+) -> list[Claim[Any]]:
+    """Return claims that have begun; see `Queue.claim_many`."""
+    if on_lost is not None:
+        check_function(on_lost, "on_lost")  # later, the items would be held by nobody
+    claims: list[Claim[Any]] = []
+    for claimed in await ask(handle, sources, checked_count(count, CLAIMED_MAX, "count"), timeout):
+        claim: Claim[Any] = Claim(handle.client, (sources[claimed[0]],), timeout, on_lost)
+        claim._got(*claimed[1:])
+        claims.append(claim)
+    return claims
+
 
 class Claim(LeaseHandle, Generic[T]):
-    """The first item of a queue, held until it is acknowledged or put back; see `Queue.claim`."""
+    """The first item of a queue, held until it is acknowledged or put back; see `Queue.claim`.
+
+    Its `name` is that of the queue which the item is from.
+    """
 
     KIND: ClassVar[str] = "queue"
-    LATE: ClassVar[LateTexts] = {ClaimItem: "stayed empty", ClaimLabelled: "stayed empty"}
+    LATE: ClassVar[LateTexts] = dict.fromkeys((ClaimItem, ClaimLabelled, ClaimMany), "stayed empty")
     ERRORS: ClassVar[Errors] = {Code.NOT_HOLDER: (QueueClosed, "was closed, and its claims are void")}
 
     def __init__(
         self,
         client: Client,
-        name: Name,
-        named: NamedOptions,
+        sources: Sequence[Source],
         timeout: Timeout,
         on_lost: Callable[[], object] | None,
-        unpack: Callable[[bytes], T],
     ) -> None:
-        super().__init__(name, client, on_lost=on_lost)
-        self._holdings = Holdings(f"a claim of {self._what}", on_lost)  # not the queue is lost
-        self._named = named
-        self._timeout = timeout
-        self._unpack = unpack
+        # Not the constructor of the base: the queue has checked and packed its name already.
+        self._client, self._timeout, self._on_lost = client, timeout, on_lost
+        self._belong_to(sources)
+        self._loop: ClaimLoop[T] | None = None  # which waits for the acknowledgement, if its block does not
         self._item: tuple[bytes, int, bytes | None] | None = None
         self._hold: Hold | None = None
         self._is_beginning = False
         self.refusal: int | None = None  # the last code other than OK; in an outage there is none
+
+    def _belong_to(self, sources: Sequence[Source]) -> None:
+        self._sources = sources
+        self._name, self._key, _, self._unpack = sources[0]
+        self._holdings = Holdings(f"a claim of {self._what}", self._on_lost)  # not the queue is lost
+
+    @property
+    def _what(self) -> str:
+        return what_of(self._sources)
 
     def __repr__(self) -> str:
         state = "not taken" if self._hold is None else f"fence={self._hold.fence}"
@@ -71,7 +154,8 @@ class Claim(LeaseHandle, Generic[T]):
     @property
     def value(self) -> T:
         """The item."""
-        return self._unpack(self._content()[0])
+        value: T = self._unpack(self._content()[0])
+        return value
 
     @property
     def deliveries(self) -> int:
@@ -98,6 +182,8 @@ class Claim(LeaseHandle, Generic[T]):
 
     async def nack(self, delay: Timeout = None, timeout: Timeout = None) -> None:
         """Put the item back: it returns to the head of the queue after a delay. Raises: as `ack`.
+
+        Items that have returned stand there in the order in which they first came.
 
         Args:
             delay: None takes the `retry_delay` of the queue, doubled with each delivery; 0 is at once.
@@ -145,16 +231,23 @@ class Claim(LeaseHandle, Generic[T]):
             raise RuntimeError("another task awaits this claim already: make a claim for each task")
         self._is_beginning = True
         try:
-            fence, blob, deliveries, *headers = await self._take()
-            self._hold = self._remember(fence)
-            self._item = blob, deliveries, headers[0] if headers else None
-            undo_unless_accepted(self._forget_item)
+            self._got(*await self._take())
         finally:
             self._is_beginning = False
 
+    def _got(self, fence: int, blob: bytes, deliveries: int, headers: bytes | None = None) -> None:
+        self._hold = self._remember(fence)
+        self._item = blob, deliveries, headers
+        undo_unless_accepted(self._forget_item)
+
     async def _take(self) -> tuple[Any, ...]:
+        named = self._sources[0].named
+        if len(self._sources) > 1 or isinstance(named.yielding, TimedOptions):
+            (claimed,) = await ask(self, self._sources, 1, self._timeout)
+            self._belong_to((self._sources[claimed[0]],))
+            return claimed[1:]
         deadline = self._deadline(self._timeout)
-        with self._named as options:
+        with named as options:
             if self._client.cluster_version != 1:
                 try:
                     return await self._call(ClaimLabelled(self._key, options), deadline.left_s())
@@ -171,12 +264,85 @@ class Claim(LeaseHandle, Generic[T]):
         await self._give_back(self._hold, operation_for, timeout)
 
     async def _release_after(self, hold: Hold | None, error: BaseException | None) -> None:
-        if error is None:
+        if error is not None:
+            await self.nack()
+        elif self._loop is None:
             await self.ack()
         else:
-            await self.nack()
+            await self._loop.begin_ack(self)
 
     def _refuse(self, code: int, payload: Any) -> NoReturn:
         self.refusal = code
-        self._named.judge(self._what, code, payload)
+        judge(self._sources, code, payload)
         super()._refuse(code, payload)
+
+
+class ClaimLoop(Generic[T]):
+    """Makes the claims of `Queue.claims`, one after the other."""
+
+    def __init__(
+        self,
+        handle: Handle,
+        sources: Sequence[Source],
+        timeout: Timeout,
+        on_lost: Callable[[], object] | None,
+        *,
+        ack_with_next: bool,
+    ) -> None:
+        self._handle, self._sources, self._timeout, self._on_lost = handle, sources, timeout, on_lost
+        self._ack_with_next = ack_with_next
+        self._last: Claim[T] | None = None
+        self._acks: set[asyncio.Task[None]] = set()  # under way
+        self._failure: RaftcoordError | None = None  # of the first one that failed
+
+    def __repr__(self) -> str:
+        return f"<ClaimLoop of {self._handle!r} acks={len(self._acks)}>"
+
+    async def next(self) -> Claim[T] | None:
+        """Return a claim that has begun, or None if the loop ends."""
+        claim = None
+        if self._acks and self._failure is None:
+            # It does not wait: if an acknowledgement fails, the caller would not learn of it meanwhile.
+            with contextlib.suppress(CallTimeout, SessionLost):
+                claim = await self._claim(0)
+            if claim is None and self._acks:
+                await asyncio.wait(self._acks)
+        if claim is None and self._failure is not None:
+            raise self._failure
+        self._last = claim or await self._wait()
+        return self._last
+
+    def _claim(self, timeout: Timeout) -> Claim[T]:
+        claim: Claim[T] = Claim(self._handle.client, self._sources, timeout, self._on_lost)
+        claim._loop = self if self._ack_with_next else None
+        return claim
+
+    async def _wait(self) -> Claim[T] | None:
+        if self._last is not None and self._last.refusal == Code.NOT_HOLDER:
+            return None  # the queue was closed while its client worked; another wait would be for a new queue
+        deadline = self._handle._deadline(self._timeout)
+        while True:
+            claim = self._claim(deadline.left_s())
+            try:
+                return await claim
+            except (CallTimeout, QueueClosed):
+                if claim.refusal is None:  # then nobody knows whether there are items
+                    raise
+                return None
+            except SessionLost:  # while it waited: there was no item to lose
+                if self._handle.client.closed:
+                    raise
+
+    async def begin_ack(self, claim: Claim[T]) -> None:
+        """Send the acknowledgement of a claim, and do not wait for the answer."""
+        task = self._handle.client.core.background.start(self._ack(claim))
+        self._acks.add(task)
+        task.add_done_callback(self._acks.discard)
+        await asyncio.sleep(0)  # the call begins: a client that is closed next waits for it
+
+    async def _ack(self, claim: Claim[T]) -> None:
+        try:
+            await claim.ack()
+        except RaftcoordError as error:  # logged as well: the caller may have left the loop
+            logger.warning("release_failed object=%s error=%r", claim._what, error)
+            self._failure = self._failure or error

@@ -14,28 +14,39 @@ from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T, unpack_all, unpack_item
-from raftcoord.objects.queue.claim_handle import Claim
+from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop, Source, claim_many
 from raftcoord.objects.queue.listed_handle import NOT_LISTED, ItemPage, QueueItem, page_of
 from raftcoord.objects.queue.operations import (
     ALL,
+    CLEARED_MAX,
     PAGE_ITEMS_MAX,
+    ClaimMany,
+    Clear,
     Close,
     Configure,
+    ConfigureTimed,
     Get,
+    GetTimed,
     Items,
     Place,
     Put,
     PutLabelled,
+    PutTimed,
     Size,
+    TimedOptions,
     Unfinished,
 )
-from raftcoord.objects.queue.options_handle import NamedOptions, options_of, putting, with_dead_letters
+from raftcoord.objects.queue.options_handle import (
+    NamedOptions,
+    getting,
+    options_of,
+    putting,
+    with_dead_letters,
+)
 from raftcoord.protocol.errors import (
     CallTimeout,
     Code,
-    QueueClosed,
     RaftcoordError,
-    SessionLost,
     UnsupportedVersion,
     ValueTooLarge,
 )
@@ -73,11 +84,18 @@ class Queue(TypedHandle[T]):
         dead_letter: name of the queue for items that were delivered `deliveries_max` times and never
             acknowledged. Without one they are dropped. The queue needs a `deliveries_max` for it, from this
             program or from one before it; else the first call raises `InconsistentOptions`.
+        unused_ttl: the queue is removed with its items if for so long nobody waited for an item, held a
+            claim, or called `get`, `claim` or `configure`; 0 for never, as in a new queue. A `put` is no
+            use, but if it makes the queue, that time begins.
         type: the type of the items, such as `str` or a dataclass; see `Variable`.
     """
 
     KIND: ClassVar[str] = "queue"
-    LATE: ClassVar[LateTexts] = {Put: "stayed full", PutLabelled: "stayed full", Get: "had too few items"}
+    LATE: ClassVar[LateTexts] = {
+        **dict.fromkeys((Put, PutLabelled, PutTimed), "stayed full"),
+        **dict.fromkeys((Get, GetTimed), "had too few items"),
+        ClaimMany: "stayed empty",
+    }
 
     def __init__(
         self,
@@ -88,9 +106,10 @@ class Queue(TypedHandle[T]):
         retry_delay: Timeout = None,
         deliveries_max: int | None = None,
         dead_letter: Name | None = None,
+        unused_ttl: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
-        options = options_of(maxsize, retry_delay, deliveries_max, dead_letter)
+        options = options_of(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
         if dead_letter is not None and deliveries_max == 0:
             raise ValueError(
                 "dead_letter gets the items that were delivered deliveries_max times: give both, such as "
@@ -101,10 +120,12 @@ class Queue(TypedHandle[T]):
             "retry_delay": retry_delay,
             "deliveries_max": deliveries_max,
             "dead_letter": dead_letter,
+            "unused_ttl": unused_ttl,
         }
         super().__init__(name, client, type=type)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
         self._named = NamedOptions(options, self._client, self._key)
+        self._sources = (Source(self._name, self._key, self._named, self._unpack_now),)
 
     def _options(self) -> dict[str, Any]:
         return {**super()._options(), **self._arguments}
@@ -126,6 +147,7 @@ class Queue(TypedHandle[T]):
         retry_delay: Timeout = None,
         deliveries_max: int | None = None,
         dead_letter: Name | None = None,
+        unused_ttl: Timeout = None,
         timeout: Timeout = None,
     ) -> None:
         """Change options of the queue for all programs; None leaves an option as it is.
@@ -140,10 +162,13 @@ class Queue(TypedHandle[T]):
             CallTimeout: the call timed out, and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        options = options_of(maxsize, retry_delay, deliveries_max, dead_letter)
+        options = options_of(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
-        await self._call(Configure(self._key, options), timeout)
-        given = (maxsize, retry_delay, deliveries_max, dead_letter)
+        if isinstance(options, TimedOptions):
+            await self._call(ConfigureTimed(self._key, options), timeout)
+        else:
+            await self._call(Configure(self._key, options), timeout)
+        given = (maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
         for argument, value in zip(self._arguments, given, strict=True):
             if value is not None:
                 self._arguments[argument] = value
@@ -159,6 +184,7 @@ class Queue(TypedHandle[T]):
         priority: int = 0,
         once_for: Timeout = None,
         headers: Mapping[str, str] | None = None,
+        ttl: Timeout = None,
     ) -> bool:
         """Append an item; wait while the queue is full. Return True, or False if an item with the key waits.
 
@@ -173,12 +199,14 @@ class Queue(TypedHandle[T]):
                 such as "24h". If the item becomes a dead letter or is dropped, you may put it again at once.
             headers: a few texts for who claims the item, such as the context of OpenTelemetry; see
                 `Claim.headers`.
+            ttl: the item is dropped if it still waits so long after it joined the line. It does not expire
+                while it is claimed, but is dropped if it would return after that time.
 
         Raises:
             TypeError: a value of this type cannot be stored.
             ValueTooLarge: it is over 1 MiB, or the headers are over 16 KiB.
             LimitReached: the queue has 1,000,000 keys with `once_for` already.
-            UnsupportedVersion: `priority`, `once_for` and `headers` need `raftcoord upgrade` first.
+            UnsupportedVersion: `priority`, `once_for`, `headers` and `ttl` need `raftcoord upgrade` first.
             CallTimeout: the queue stayed full; the item is not in it.
             OutcomeUnknown: the call timed out after it was sent; the item may be in the queue.
             QueueClosed: the queue was closed while the call waited.
@@ -193,6 +221,7 @@ class Queue(TypedHandle[T]):
                 priority=priority,
                 once_for=once_for,
                 headers=headers,
+                ttl=ttl,
             )
             return await self._call(operation, timeout) > 0
 
@@ -204,6 +233,7 @@ class Queue(TypedHandle[T]):
         delay: Timeout = None,
         priority: int = 0,
         headers: Mapping[str, str] | None = None,
+        ttl: Timeout = None,
     ) -> None:
         """Append several items, all or none, next to each other. Otherwise like `put`.
 
@@ -213,7 +243,9 @@ class Queue(TypedHandle[T]):
         """
         blobs = pack_items(values, self._pack)
         with self._named as options:
-            operation = putting(self._key, blobs, options, delay=delay, priority=priority, headers=headers)
+            operation = putting(
+                self._key, blobs, options, delay=delay, priority=priority, headers=headers, ttl=ttl
+            )
             if blobs:
                 await self._call(operation, timeout)
 
@@ -243,7 +275,7 @@ class Queue(TypedHandle[T]):
             return await self._drain(timeout)
         with self._named as options:
             try:
-                blobs = await self._call(Get(self._key, count, options), timeout)
+                blobs = await self._call(getting(self._key, count, options), timeout)
             except CallTimeout as late:
                 if batch is False and type(timeout) is int and timeout > 1:
                     late.add_note(f"{timeout} is the timeout: get(batch={timeout}) takes {timeout} items.")
@@ -257,7 +289,7 @@ class Queue(TypedHandle[T]):
             queue.Empty: there is none.
         """
         with self._named as options:
-            operation = Get(self._key, 1, options, wait=False)
+            operation = getting(self._key, 1, options, wait=False)
             code, payload = await self._client.request(operation, None)
             if code and code != Code.EMPTY:
                 self._refuse(code, payload)
@@ -291,7 +323,7 @@ class Queue(TypedHandle[T]):
         while True:
             try:
                 with self._named as options:
-                    operation = Get(self._key, ALL, options, wait=False)
+                    operation = getting(self._key, ALL, options, wait=False)
                     blobs = await self._call(operation, deadline.left_s())
             except RaftcoordError as error:
                 if not items:
@@ -320,10 +352,31 @@ class Queue(TypedHandle[T]):
             CallTimeout: the queue stayed empty.
             QueueClosed: the queue was closed while the call waited.
         """
-        return Claim(self._client, self._name, self._named, timeout, on_lost, self._unpack_now)
+        return Claim(self._client, self._sources, timeout, on_lost)
+
+    async def claim_many(
+        self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
+    ) -> list[Claim[T]]:
+        """Wait for an item, and claim up to `count` of those that are there then. Each claim ends by itself.
+
+        Args:
+            count: 1 to 1000. There may be fewer if they have over 4 MiB together.
+            timeout: None waits for ever, 0 does not wait.
+            on_lost: called, without arguments, for each lost claim; it must not block.
+
+        Raises:
+            CallTimeout: the queue stayed empty.
+            QueueClosed: the queue was closed while the call waited.
+            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+        """
+        return await claim_many(self, self._sources, count, timeout, on_lost)
 
     async def claims(
-        self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
+        self,
+        timeout: Timeout = None,
+        *,
+        on_lost: Callable[[], object] | None = None,
+        ack_with_next: bool = False,
     ) -> AsyncIterator[Claim[T]]:
         """Iterate over claims, one item after the other: the loop of a worker.
 
@@ -335,19 +388,41 @@ class Queue(TypedHandle[T]):
         Args:
             timeout: the loop ends if no item comes for so long. None waits for ever; 0 takes what is there.
             on_lost: called, without arguments, when a claim is lost; it must not block.
+            ack_with_next: the end of a block sends its acknowledgement, and does not wait for the answer:
+                that and the next claim share one round trip. If it fails, the loop raises the error in place
+                of one of the next two claims, or at its end. After a `break` it is only logged.
 
         Raises:
             CallTimeout: no replica answered within the timeout.
         """
-        claim = None
-        while (claim := await next_claim(self, claim, timeout, on_lost)) is not None:
+        loop = ClaimLoop[T](self, self._sources, timeout, on_lost, ack_with_next=ack_with_next)
+        while (claim := await loop.next()) is not None:
             yield claim
+
+    async def clear(self, timeout: Timeout = None) -> int:
+        """Remove the items that wait, delayed ones included, and return how many there were.
+
+        Claimed items, options and waiting calls stay. More than 5000 items are removed in several parts, and
+        other calls may come in between.
+
+        Args:
+            timeout: bound on each part; None takes the client's own.
+
+        Raises:
+            OutcomeUnknown: the call timed out after it was sent, and may still take effect.
+            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+        """
+        count, part = 0, CLEARED_MAX
+        while part == CLEARED_MAX:
+            part = await self._call(Clear(self._key, CLEARED_MAX), timeout)
+            count += part
+        return count
 
     async def qsize(self, timeout: Timeout = None) -> int:
         """Return how many items wait in the queue, delayed ones included. Claimed items do not count."""
         return await self._call(Size(self._key), timeout)
 
-    async def items(self, timeout: Timeout = None) -> AsyncIterator[QueueItem[T]]:
+    async def items(self, timeout: Timeout = None, *, delayed: bool = False) -> AsyncIterator[QueueItem[T]]:
         """Iterate over the items that wait, in the order in which they will be taken, and take none.
 
         The delayed ones come last, in the order in which they are due. Claimed items are not among them, as
@@ -356,25 +431,26 @@ class Queue(TypedHandle[T]):
 
         Args:
             timeout: how long to wait for each page of items; None takes the client's own timeout.
+            delayed: only the delayed ones, at no cost for the others.
 
         Raises:
             CallTimeout: no replica answered in time.
             UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
         """
-        page = await self._page(None, timeout)
+        page = await self._page(None, timeout, delayed=delayed)
         for item in page.items:
             yield item
         while page.place is not None:
-            page = await self._page(page.place, timeout)
+            page = await self._page(page.place, timeout, delayed=delayed)
             for item in page.items:
                 yield item
 
     async def _page(
-        self, place: Place | None, timeout: Timeout, items_max: int = PAGE_ITEMS_MAX
+        self, place: Place | None, timeout: Timeout, items_max: int = PAGE_ITEMS_MAX, *, delayed: bool = False
     ) -> ItemPage[T]:
         """Return the items that follow a place."""
         try:
-            answer = await self._call(Items(self._key, items_max, place), timeout)
+            answer = await self._call(Items(self._key, items_max, place, bool(delayed)), timeout)
         except UnsupportedVersion:
             raise UnsupportedVersion(f"{self._what} {NOT_LISTED}") from None
         return page_of(answer, self._unpack_now)
@@ -405,26 +481,6 @@ class Queue(TypedHandle[T]):
         A later operation on the same name starts a new, empty queue.
         """
         await self._call(Close(self._key), timeout)
-
-
-async def next_claim(
-    queue: Queue[T], last: Claim[T] | None, timeout: Timeout, on_lost: Callable[[], object] | None
-) -> Claim[T] | None:
-    """Return a claim that has begun, or None if `Queue.claims` ends after the last one."""
-    if last is not None and last.refusal == Code.NOT_HOLDER:
-        return None  # the queue was closed while its client worked; another wait would be for a new queue
-    deadline = queue._deadline(timeout)
-    while True:
-        claim = queue.claim(deadline.left_s(), on_lost=on_lost)
-        try:
-            return await claim
-        except (CallTimeout, QueueClosed):
-            if claim.refusal is None:  # then nobody knows whether there are items
-                raise
-            return None
-        except SessionLost:  # while it waited: there was no item to lose
-            if queue.client.closed:
-                raise
 
 
 def is_part(blobs: list[bytes]) -> bool:

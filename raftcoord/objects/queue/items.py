@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Struct
@@ -11,6 +11,7 @@ from raftcoord.machine.sizes import PLACE_BYTES
 from raftcoord.machine.sizes import size_of as size_of_field
 from raftcoord.machine.waiting import Kind
 
+_BEFORE_ALL: Final = -(2**61)  # as a position
 _LOAN_BYTES: Final = PLACE_BYTES + size_of_field([0, "queues", [b"", 0, 0, []]])
 
 
@@ -33,7 +34,49 @@ class Labelled(NamedTuple):
     once_for_ms: int
 
 
-Item: TypeAlias = "bytes | Tracked | Labelled"  # nearly all of them are plain values
+Unplaced: TypeAlias = "bytes | Tracked | Labelled"  # nearly all of them are plain values
+
+
+class Placed(NamedTuple):
+    """An item with its place in the line (see `line.py`); only clusters of version 3 have these.
+
+    Attributes:
+        expires_ms: when it is dropped if it waits; 0 for never.
+    """
+
+    position: int
+    number: int
+    item: Unplaced
+    expires_ms: int = 0
+
+
+Item: TypeAlias = "Unplaced | Placed"
+
+
+def unplaced(item: Item) -> Unplaced:
+    """Return an item without its place."""
+    return item.item if isinstance(item, Placed) else item
+
+
+def with_places(items: Sequence[Item], number: int, position: int | None) -> list[Placed]:
+    """Return items that were away, each with its place.
+
+    Args:
+        number: of their loan, claim or delay. If that began before version 3, it puts them before all others.
+        position: of the first one, if they stood next to each other in a plain line.
+    """
+    if position is not None:
+        return [Placed(position + index, 0, unplaced(item)) for index, item in enumerate(items)]
+    return [
+        item if isinstance(item, Placed) else Placed(_BEFORE_ALL + number, index, item)
+        for index, item in enumerate(items)
+    ]
+
+
+def priority_of(item: Item) -> int:
+    """Return the priority of an item; 0 for most."""
+    item = item.item if isinstance(item, Placed) else item
+    return item.priority if isinstance(item, Labelled) else 0
 
 
 def item_of(
@@ -43,7 +86,7 @@ def item_of(
     priority: int = 0,
     headers: bytes | None = None,
     once_for_ms: int = 0,
-) -> Item:
+) -> Unplaced:
     """Return an item in its shortest form."""
     if priority or headers is not None or once_for_ms:
         return Labelled(value, deliveries, key, priority, headers, once_for_ms)
@@ -52,12 +95,14 @@ def item_of(
 
 def value_of(item: Item) -> bytes:
     """Return what was put."""
-    return item if isinstance(item, bytes) else item.value
+    return (
+        item if isinstance(item, bytes) else value_of(item.item) if isinstance(item, Placed) else item.value
+    )
 
 
 def size_of(item: Item) -> int:
     """Return its size in bytes."""
-    return len(item) if isinstance(item, bytes) else len(item.value)
+    return len(item) if isinstance(item, bytes) else len(value_of(item))
 
 
 def stored_bytes(items: Iterable[Item]) -> int:
@@ -68,7 +113,10 @@ def stored_bytes(items: Iterable[Item]) -> int:
     return size_bytes
 
 
-def _parts_bytes(item: Tracked | Labelled) -> int:
+def _parts_bytes(item: Tracked | Labelled | Placed) -> int:
+    if isinstance(item, Placed):
+        inner = item.item
+        return PLACE_BYTES * len(item) + (len(inner) if isinstance(inner, bytes) else _parts_bytes(inner))
     size_bytes = PLACE_BYTES * len(item) + len(item.value) + len(item.key or b"")
     return size_bytes + len(item.headers or b"") if isinstance(item, Labelled) else size_bytes
 
@@ -80,7 +128,14 @@ def encode_items(items: Iterable[Item]) -> list[Any]:
 
 def decode_items(encoded: Iterable[Any]) -> list[Item]:
     """Return the items of these plain values."""
-    return [item if isinstance(item, bytes) else _decoded(item) for item in encoded]
+    return [item if isinstance(item, bytes) else _decoded_item(item) for item in encoded]
+
+
+def _decoded_item(parts: Sequence[Any]) -> Item:
+    if isinstance(parts[0], bytes):
+        return _decoded(parts)
+    position, number, item, expires_ms = parts
+    return Placed(position, number, item if isinstance(item, bytes) else _decoded(item), expires_ms)
 
 
 def _decoded(parts: Iterable[Any]) -> Tracked | Labelled:
@@ -116,21 +171,33 @@ class Loan:
     """Items that a session was sent and has not confirmed.
 
     `birth` names the queue's incarnation, `number` counts the loans, claims and delays of that queue.
+    `position` is as for `with_places`.
     """
 
-    __slots__ = ("birth", "items", "kind", "number", "queue", "size_bytes")
+    __slots__ = ("birth", "items", "kind", "number", "position", "queue", "size_bytes")
 
-    def __init__(self, kind: Kind, queue: bytes, birth: int, number: int, items: list[Item]) -> None:
-        self.kind = kind
+    def __init__(
+        self,
+        kind: Kind,
+        queue: bytes,
+        birth: int,
+        number: int,
+        items: list[Item],
+        position: int | None = None,
+    ) -> None:
+        self.kind, self.position = kind, position
         self.queue, self.birth, self.number, self.items = queue, birth, number, items
-        self.size_bytes = _LOAN_BYTES + len(queue) + stored_bytes(items)
+        self.size_bytes = (
+            _LOAN_BYTES + len(queue) + stored_bytes(items) + (0 if position is None else PLACE_BYTES)
+        )
 
     def __repr__(self) -> str:
         return f"<Loan {self.number} of {self.queue!r} birth={self.birth} items={len(self.items)}>"
 
     def fields(self) -> list[Any]:
         """Return the loan as plain values."""
-        return [self.queue, self.birth, self.number, encode_items(self.items)]
+        fields = [self.queue, self.birth, self.number, encode_items(self.items)]
+        return fields if self.position is None else [*fields, self.position]
 
 
 class Claim(Struct, eq=False):
@@ -139,19 +206,24 @@ class Claim(Struct, eq=False):
     Attributes:
         number: counts the loans, claims and delays of the queue.
         content: the item; its deliveries count this one, too.
+        place: position, number and expiry of the item; None before version 3 of the cluster.
     """
 
     session: int
     sequence: int
     number: int
     content: Tracked | Labelled
+    place: tuple[int, int, int] | None = None
 
     @classmethod
-    def begun(cls, session: int, sequence: int, number: int, item: Item) -> Claim:
-        """Return the claim that begins with the next delivery of an item."""
+    def begun(cls, session: int, sequence: int, number: int, item: Item, position: int | None) -> Claim:
+        """Return the claim that begins with the next delivery of an item; `position` as for `with_places`."""
+        place = None if position is None else (position, 0, 0)
+        if isinstance(item, Placed):
+            place, item = (item.position, item.number, item.expires_ms), item.item
         if isinstance(item, bytes):
-            return cls(session, sequence, number, Tracked(item, 1, None))
-        return cls(session, sequence, number, item._replace(deliveries=item.deliveries + 1))
+            return cls(session, sequence, number, Tracked(item, 1, None), place)
+        return cls(session, sequence, number, item._replace(deliveries=item.deliveries + 1), place)
 
     @property
     def deliveries(self) -> int:
@@ -165,7 +237,8 @@ class Claim(Struct, eq=False):
     def item(self, deliveries: int) -> Item:
         """Return the item with its number of deliveries."""
         value, _, *others = self.content
-        return item_of(value, deliveries, *others)
+        item = item_of(value, deliveries, *others)
+        return item if self.place is None else Placed(self.place[0], self.place[1], item, self.place[2])
 
     def dead_letter(self) -> Item:
         """Return the item as it goes to the dead letters: without its key."""
@@ -175,14 +248,21 @@ class Claim(Struct, eq=False):
     @property
     def stored_bytes(self) -> int:
         """What the claim takes of the store: its fence and its fields."""
-        return 5 * PLACE_BYTES + _parts_bytes(self.content)
+        return (5 if self.place is None else 9) * PLACE_BYTES + _parts_bytes(self.content)
 
     def fields(self) -> list[Any]:
         """Return the claim as plain values."""
-        return [self.session, self.sequence, self.number, *self.content]
+        return [
+            self.session,
+            self.sequence,
+            self.number,
+            *self.content,
+            *([self.place] if self.place else ()),
+        ]
 
     @classmethod
     def decode(cls, fields: list[Any]) -> Claim:
         """Return the claim with these fields."""
         session, sequence, number, *content = fields
-        return cls(session, sequence, number, _decoded(content))
+        place = tuple(content.pop()) if isinstance(content[-1], list | tuple) else None
+        return cls(session, sequence, number, _decoded(content), place)

@@ -21,9 +21,10 @@ class QueueItem(Generic[T]):
         key: the `key` with which it was put, or None.
         deliveries: how often a `claim` has delivered it so far.
         due_in_s: in how many seconds a delayed item joins the line; None if it is there.
+        expires_in_s: in how many seconds it is dropped if it still waits; None without a `ttl`.
     """
 
-    __slots__ = ("_blob", "_unpack", "deliveries", "due_in_s", "headers", "key", "priority")
+    __slots__ = ("_blob", "_unpack", "deliveries", "due_in_s", "expires_in_s", "headers", "key", "priority")
 
     def __init__(self, listed: ListedItem, unpack: Callable[[bytes], T]) -> None:
         self._blob, self._unpack = listed.value, unpack
@@ -32,9 +33,10 @@ class QueueItem(Generic[T]):
         self.key: Name | None = None if listed.key is None else unpack_value(listed.key)
         self.deliveries = listed.deliveries
         self.due_in_s = None if listed.due_in_ms is None else listed.due_in_ms / 1000
+        self.expires_in_s = None if listed.expires_in_ms is None else listed.expires_in_ms / 1000
 
     def __repr__(self) -> str:
-        names = ("priority", "headers", "key", "deliveries", "due_in_s")
+        names = ("priority", "headers", "key", "deliveries", "due_in_s", "expires_in_s")
         others = {name: getattr(self, name) for name in names}
         shown = "".join(f", {name}={value!r}" for name, value in others.items() if value not in (None, 0, {}))
         return f"<QueueItem {self.plain!r:.200}{shown}>"

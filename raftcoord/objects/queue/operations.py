@@ -7,6 +7,7 @@ options is removed when nothing is left in it; one with an option stays until `C
 
 What `Get` returns is on loan until `acked` confirms the answer. What `Claim` returns stays with the session
 until `Ack`. If the session ends before that, the items return to the head of the queue, in their old order.
+Since version 3 of the cluster, all that have returned stand there in the order in which they first came.
 
 In clusters of version 2, CONFLICT with ["deliveries_max", 0] if an operation names dead letters, and neither
 it nor the queue says which delivery is the last.
@@ -23,6 +24,12 @@ returns goes to the head of its priority. An item keeps its priority and headers
 
 A key with `once_for_ms` belongs to the queue from the put on, until so long after its item was acknowledged,
 or its answer confirmed. If the item becomes a dead letter or is dropped, the queue forgets the key at once.
+
+An item with `ttl_ms` is dropped so long after it first joined the line, unless somebody has it then. If it
+would return later than that, it is dropped at once. A dead letter does not expire.
+
+A queue with `unused_ttl_ms` is closed if for so long no getter waited, no item was claimed, and no get, claim
+or `Configure` named it. That time first begins when the option is set.
 """
 
 from __future__ import annotations
@@ -30,7 +37,6 @@ from __future__ import annotations
 from typing import Annotated, Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct
-from msgspec.structs import astuple
 
 from raftcoord.protocol.operation import (
     BATCH_ITEMS_MAX,
@@ -57,6 +63,9 @@ RETRY_DELAY_MS_MAX: Final = 300_000  # to this it grows
 PRIORITY_MAX: Final = 9
 HEADERS_BYTES_MAX: Final = 16 * 1024
 PAGE_ITEMS_MAX: Final = 1000
+GROUP_QUEUES_MAX: Final = 256
+CLAIMED_MAX: Final = 1000  # items of one answer
+CLEARED_MAX: Final = 5000  # items of one operation
 _DOUBLINGS: Final = 40  # so many take any delay over that
 
 Maxsize: TypeAlias = Annotated[int, Meta(ge=0, le=MAXSIZE_MAX)]
@@ -90,7 +99,7 @@ class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
     def completed(self, named: Options) -> Options:
         """Return these options; those that are not set are the named ones."""
-        return Options(
+        return options_with(
             *(value if own is None else own for own, value in zip(self.values, named.values, strict=True))
         )
 
@@ -101,12 +110,12 @@ class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     @property
     def values(self) -> tuple[Any, ...]:
         """The value of each option, in the order of `NAMES`."""
-        return astuple(self)[: len(NAMES)]
+        return self.maxsize, self.retry_delay_ms, self.deliveries_max, self.dead_letters, None
 
     @property
     def stored(self) -> list[Any]:
         """The options as plain values; an empty list if none is set, as for most queues."""
-        return [] if self == NOT_SET else list(self.values)
+        return [] if self == NOT_SET else list(self.values[:-1])
 
     def retry_delay_after(self, deliveries: int) -> int:
         """Return how long an item waits after so many deliveries, in milliseconds."""
@@ -118,8 +127,40 @@ class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
         return 0 < (self.deliveries_max or 0) <= deliveries
 
 
-NAMES: Final = Options.__struct_fields__[:4]
+class TimedOptions(Options, frozen=True):
+    """The options of operations since version 3 of the cluster.
+
+    Attributes:
+        unused_ttl_ms: the queue is closed if nobody uses it for so long; 0 for never.
+    """
+
+    unused_ttl_ms: Duration | None = None
+
+    @property
+    def values(self) -> tuple[Any, ...]:
+        return self.maxsize, self.retry_delay_ms, self.deliveries_max, self.dead_letters, self.unused_ttl_ms
+
+    @property
+    def stored(self) -> list[Any]:
+        return list(self.values)
+
+
+NAMES: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
 NOT_SET: Final = Options()
+
+
+def options_with(*values: Any) -> Options:
+    """Return the options with these values, in the order of `NAMES`, in the oldest form that has them."""
+    if len(values) < len(NAMES) or values[-1] is None:
+        return Options(*values[: len(NAMES) - 1])
+    return TimedOptions(**dict(zip(NAMES, values, strict=True)))
+
+
+def timed(options: Options | None) -> TimedOptions | None:
+    """Return options in the form of version 3."""
+    if options is None or isinstance(options, TimedOptions):
+        return options
+    return TimedOptions(**dict(zip(NAMES, options.values, strict=True)), yields=options.yields)
 
 
 class Put(WaitOperation[int], tag=32):
@@ -159,6 +200,14 @@ class PutLabelled(Put, tag=41):
             raise ValueError("once_for needs a key")
 
 
+class PutTimed(PutLabelled, tag=44):
+    """Append items as `queue_put_labelled` does. They may expire, and so may the queue."""
+
+    since: ClassVar[int] = 3
+    options: TimedOptions | None = None
+    ttl_ms: Duration = 0
+
+
 class Get(WaitOperation[list[bytes]], tag=33):
     """Remove `count` items from the head. EMPTY if there are too few.
 
@@ -180,6 +229,22 @@ class Get(WaitOperation[list[bytes]], tag=33):
 
     def undo(self, sequence: int, answer: list[bytes]) -> Operation[Any]:
         return Return(sequence)
+
+
+class GetTimed(Get, tag=45):
+    """Remove items as `queue_get` does, from a queue that may expire."""
+
+    since: ClassVar[int] = 3
+    options: TimedOptions | None = None
+
+
+class Clear(WriteOperation[int], tag=46):
+    """Drop up to `count_max` items that wait, and then delayed ones. Answers with their number."""
+
+    needs: ClassVar[Needs] = Needs.WRITE
+    since: ClassVar[int] = 3
+    name: Name
+    count_max: Annotated[int, Meta(ge=1, le=CLEARED_MAX)]
 
 
 class Size(ReadOperation[int], tag=34):
@@ -221,6 +286,35 @@ class ClaimLabelled(Claim, tag=42):
     since: ClassVar[int] = 2
 
 
+Claimed: TypeAlias = tuple[int, int, bytes, int, bytes | None]
+
+
+class ClaimMany(WaitOperation[list[Claimed]], tag=47):
+    """Reserve up to `count` items of these queues as soon as there is one. EMPTY. CLOSED if one of them is.
+
+    Answers with [place among the names, fence, value, deliveries, headers] for each. The highest priority
+    comes first, and of equal ones the queue that is named first. The answer ends with the item that makes it
+    over 4 MiB. It waits in the line of each queue, and takes only from those where it is the first.
+
+    `options` are by the place among the names, and may be fewer. A CONFLICT has that place as its third part.
+    """
+
+    needs: ClassVar[Needs] = Needs.WRITE
+    grants: ClassVar[bool] = True
+    stores: ClassVar[Stores] = Stores.NOTHING
+    since: ClassVar[int] = 3
+    names: Annotated[list[Name], Meta(min_length=1, max_length=GROUP_QUEUES_MAX)]
+    count: Annotated[int, Meta(ge=1, le=CLAIMED_MAX)]
+    options: Annotated[list[TimedOptions | None], Meta(max_length=GROUP_QUEUES_MAX)]
+
+    def __post_init__(self) -> None:
+        if len(set(self.names)) < len(self.names):
+            raise ValueError("a queue is named twice")
+
+    def undo(self, sequence: int, answer: list[Claimed]) -> Operation[Any]:
+        return Return(sequence)
+
+
 class Ack(WriteOperation[None], tag=37):
     """Remove the item of a claim for good. NOT_HOLDER."""
 
@@ -252,6 +346,13 @@ class Configure(WriteOperation[None], tag=39):
     options: Options
 
 
+class ConfigureTimed(Configure, tag=240):
+    """Change options as `queue_configure` does, also `unused_ttl_ms`."""
+
+    since: ClassVar[int] = 3
+    options: TimedOptions
+
+
 class Unfinished(ReadOperation[int], tag=40):
     """Return how many items wait in the queue or are worked on. Those of one answer on loan count as one."""
 
@@ -266,8 +367,8 @@ class Place(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
     Attributes:
         birth: the number of the queue's incarnation.
         priority: of the line in which it goes on; -1 for the delayed items.
-        position: in that line; for delayed items, when the last one is due.
-        number: of the last delayed item, among those that are due at the same time.
+        position: of the last item in that line; for delayed items, when the last one is due.
+        number: of the last item, among those with the same position.
     """
 
     birth: Counter
@@ -285,6 +386,7 @@ class ListedItem(NamedTuple):
     key: bytes | None
     deliveries: int
     due_in_ms: int | None  # of a delayed one
+    expires_in_ms: int | None = None
 
 
 class Items(ReadOperation["tuple[Place | None, list[ListedItem]]"], tag=43):
@@ -301,3 +403,4 @@ class Items(ReadOperation["tuple[Place | None, list[ListedItem]]"], tag=43):
     name: Name
     count_max: Annotated[int, Meta(ge=1, le=PAGE_ITEMS_MAX)]
     after: Place | None = None
+    delayed: bool = False  # only those

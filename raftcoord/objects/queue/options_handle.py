@@ -24,14 +24,22 @@ from raftcoord.objects.queue.operations import (
     NAMES,
     NOT_SET,
     PRIORITY_MAX,
+    Get,
+    GetTimed,
     Options,
     Put,
     PutLabelled,
+    PutTimed,
+    TimedOptions,
+    options_with,
+    timed,
 )
 from raftcoord.protocol.errors import Code, Conflict, ValueTooLarge
 from raftcoord.protocol.values import Name, pack_name, pack_value, unpack_value
 
-_ARGUMENTS: Final = dict(zip(NAMES, ("maxsize", "retry_delay", "deliveries_max", "dead_letter"), strict=True))
+_ARGUMENTS: Final = dict(
+    zip(NAMES, ("maxsize", "retry_delay", "deliveries_max", "dead_letter", "unused_ttl"), strict=True)
+)
 ACCEPTED_MAX: Final = 1000  # by client; it insists again on those that it has not used for longest
 _AFTER_OPTIONS: Final = frozenset({Code.EMPTY, Code.FULL, Code.CLOSED})
 
@@ -57,14 +65,15 @@ class NamedOptions:
 
     def __init__(self, options: Options, client: Client, key: bytes) -> None:
         self._options = options
+        self._is_empty = options == NOT_SET
         self._namespace = client.namespace  # which messages leave out
         self._key = key
         self._accepted = _accepted_by.setdefault(client, OrderedDict())
 
     def __enter__(self) -> Options | None:
-        if self._options.values == NOT_SET.values:
+        if self._is_empty:
             return None
-        if (self._key, self._options.values) in self._accepted:
+        if not self._options.yields and (self._key, self._options.values) in self._accepted:
             self._accept()
         return self._options
 
@@ -75,7 +84,7 @@ class NamedOptions:
     @property
     def yielding(self) -> Options | None:
         """The options for an operation that sets what the queue lacks, and never insists."""
-        return None if self._options.values == NOT_SET.values else replace(self._options, yields=True)
+        return None if self._is_empty else replace(self._options, yields=True)
 
     def insist_no_more(self) -> None:
         """Let the queue keep another value from now on."""
@@ -84,7 +93,7 @@ class NamedOptions:
 
     def _accept(self) -> None:
         """The queue has accepted these options: no handle of this client insists on them any more."""
-        if not self._options.yields and self._options.values != NOT_SET.values:
+        if not self._options.yields and not self._is_empty:
             accepted, options = self._accepted, (self._key, self._options.values)
             accepted[options] = None
             accepted.move_to_end(options)
@@ -95,7 +104,7 @@ class NamedOptions:
     def judge(self, what: str, code: int, payload: Any) -> None:
         """Learn from an answer that is not OK. Raises InconsistentOptions if the options are the reason."""
         if code == Code.CONFLICT:
-            raise self._inconsistent(what, *payload)
+            raise self._inconsistent(what, *payload[:2])
         if code in _AFTER_OPTIONS:
             self._accept()
 
@@ -113,7 +122,7 @@ class NamedOptions:
         )
 
     def _shown(self, name: str, value: Any) -> str:
-        if name == "retry_delay_ms" and value is not None:
+        if name.endswith("_ms") and value is not None:
             return f"{value / 1000:g} s"
         if type(value) is not bytes:
             return str(value)
@@ -124,18 +133,24 @@ class NamedOptions:
     def change(self, options: Options) -> None:
         """The queue has these options now: name them instead of the old ones."""
         self._options = options.completed(self._options)
+        self._is_empty = self._options == NOT_SET
         self._accept()
 
 
 def options_of(
-    maxsize: int | None, retry_delay: Timeout, deliveries_max: int | None, dead_letter: Name | None
+    maxsize: int | None,
+    retry_delay: Timeout,
+    deliveries_max: int | None,
+    dead_letter: Name | None,
+    unused_ttl: Timeout,
 ) -> Options:
     """Return the options of these arguments. Raises TypeError or ValueError."""
-    return Options(
+    return options_with(
         check_maxsize(maxsize),
         None if retry_delay is None else parse_delay_ms(retry_delay, what="retry_delay"),
         check_count(deliveries_max, DELIVERIES_MAX, "deliveries_max"),
         None if dead_letter is None else pack_name(dead_letter),
+        None if unused_ttl is None else parse_delay_ms(unused_ttl, what="unused_ttl"),
     )
 
 
@@ -171,14 +186,27 @@ def check_count(count: int | None, count_max: int, what: str) -> int | None:
     return count
 
 
-class ItemOptions(TypedDict, total=False):
-    """The arguments of `Queue.put` that are about the item."""
+class ItemsOptions(TypedDict, total=False):
+    """The arguments of `Queue.put_many` that are about the items."""
 
     delay: Timeout
-    key: Name | None
     priority: int
-    once_for: Timeout
     headers: Mapping[str, str] | None
+    ttl: Timeout
+
+
+class ItemOptions(ItemsOptions, total=False):
+    """The arguments of `Queue.put` that are about the item."""
+
+    key: Name | None
+    once_for: Timeout
+
+
+def getting(queue: bytes, count: int, options: Options | None, *, wait: bool = True) -> Get:
+    """Return the operation that takes items, in the oldest form that has these options."""
+    if isinstance(options, TimedOptions):
+        return GetTimed(queue, count, options, wait=wait)
+    return Get(queue, count, options, wait=wait)
 
 
 def putting(
@@ -191,9 +219,10 @@ def putting(
     priority: int = 0,
     once_for: Timeout = None,
     headers: Mapping[str, str] | None = None,
+    ttl: Timeout = None,
     wait: bool = True,
 ) -> Put:
-    """Return the operation that puts items; only what is new in version 2 needs such a cluster.
+    """Return the operation that puts items; only what is new in a version needs such a cluster.
 
     Raises:
         TypeError, ValueError: an argument is wrong.
@@ -201,14 +230,19 @@ def putting(
     """
     delay_ms = 0 if delay is None else parse_delay_ms(delay, what="delay")
     item_key = None if key is None else pack_name(key)
-    if not priority and once_for is None and not headers:
+    is_timed = ttl is not None or isinstance(options, TimedOptions)
+    if not (priority or headers or is_timed) and once_for is None:
         return Put(queue, blobs, options, delay_ms, item_key, wait=wait)
     check_count(priority, PRIORITY_MAX, "priority")
     if once_for is not None and key is None:
         raise ValueError('once_for needs the key that is taken for so long, such as key="invoice 7"')
     once_for_ms = 0 if once_for is None else parse_duration_ms(once_for, what="once_for")
     packed = _packed_headers(headers) if headers else None
-    return PutLabelled(queue, blobs, options, delay_ms, item_key, priority, once_for_ms, packed, wait=wait)
+    labels = delay_ms, item_key, priority, once_for_ms, packed
+    if not is_timed:
+        return PutLabelled(queue, blobs, options, *labels, wait=wait)
+    ttl_ms = 0 if ttl is None else parse_duration_ms(ttl, what="ttl")
+    return PutTimed(queue, blobs, timed(options), *labels, ttl_ms, wait=wait)
 
 
 def _packed_headers(headers: Mapping[str, str]) -> bytes:

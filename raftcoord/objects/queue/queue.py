@@ -3,24 +3,33 @@
 Invariants:
   1. `keys` counts the items with a key that wait here, delayed ones included. All ways in and out count them.
   2. A key is in one of the two tables of `OnceKeys` at most: no second item with it is let in meanwhile.
-  3. An item in line has the same place until it leaves, whatever comes and goes (`heads`).
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from msgspec import Struct, field
 
 from raftcoord.machine.run import Run
 from raftcoord.machine.sizes import PLACE_BYTES
-from raftcoord.machine.waiting import Waiters, encode_waiters
-from raftcoord.objects.queue.items import Claim, Delayed, Item, Labelled, encode_items, size_of
-from raftcoord.objects.queue.operations import NOT_SET, Get, Options
+from raftcoord.machine.waiting import Waiter, Waiters, all_of, encode_waiters
+from raftcoord.objects.queue.items import (
+    Claim,
+    Delayed,
+    Item,
+    Placed,
+    encode_items,
+    priority_of,
+    size_of,
+    unplaced,
+)
+from raftcoord.objects.queue.line import Line
+from raftcoord.objects.queue.operations import NOT_SET, Get, Options, TimedOptions
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import ANSWER_BYTES_MAX, BATCH_ITEMS_MAX
 
@@ -35,7 +44,7 @@ class Queue(Struct, eq=False):
     birth: int
     mark: int
     options: Options = NOT_SET
-    items: deque[Item] | PriorityLine = field(default_factory=deque)
+    items: Line = field(default_factory=Line)
     delayed: Run[Delayed] | tuple[()] = ()
     keys: dict[bytes, int] = {}
     once: OnceKeys | None = None  # until the first key is to be taken once
@@ -43,27 +52,48 @@ class Queue(Struct, eq=False):
     putters: Waiters = field(default_factory=OrderedDict)
     claims: dict[int, Claim] = {}  # by fence, in the order in which they were taken
     loans: int = 0  # not confirmed and not returned
-    lent: int = 0  # loans, claims and delays since its birth
-    heads: list[int] = []  # by priority: the place of the first item; none before version 3 of the cluster
+    lent: int = 0  # loans, claims, delays and items that expire, since its birth
+    idle_since_ms: int | None = None  # None while it is used, or if it stays however long it is not
     taken: int = 0  # how often items were; only metrics show it, so it is no part of the state
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
         """Return the queue as plain values."""
+        heads = self.items.heads
         return [
             self.name,
-            self.options.stored,
+            self.stored_options,
             self.birth,
             self.loans,
             self.lent,
-            encode_items(self.items),
+            encode_items(self.items.stored()),
             list(self.delayed),
-            encode_waiters(self.getters),
+            self._stored_getters(),
             encode_waiters(self.putters),
             [[fence, *claim.fields()] for fence, claim in self.claims.items()],
-            *(self.once.fields() if self.once else [[], []] if self.heads else []),  # none before version 2
-            *self.heads,
+            *(self.once.fields() if self.once else [[], []] if heads else []),  # none before version 2
+            *heads,
         ]
+
+    def _stored_getters(self) -> list[Any]:
+        """A wait for several queues is stored in the first one; the others have its session and sequence."""
+        pairs = zip(all_of(self.getters), encode_waiters(self.getters), strict=True)
+        return [stored if waiter.name == self.name else stored[:2] for waiter, stored in pairs]
+
+    @property
+    def stored_options(self) -> list[Any]:
+        """The options as plain values; if the queue may expire, since when it is not used."""
+        stored = self.options.stored
+        return [*stored, self.idle_since_ms] if isinstance(self.options, TimedOptions) else stored
+
+    @property
+    def unused_ttl_ms(self) -> int:
+        """How long it stays unused; 0 for ever."""
+        return self.options.unused_ttl_ms or 0 if isinstance(self.options, TimedOptions) else 0
+
+    @property
+    def first_getter(self) -> Waiter:
+        return next(iter(self.getters.values()))
 
     @property
     def size(self) -> int:
@@ -104,8 +134,8 @@ class Queue(Struct, eq=False):
 
     def is_nothing(self) -> bool:
         return not (
-            self.items
-            or self.getters
+            self.getters
+            or self.items
             or self.putters
             or self.loans
             or self.claims
@@ -116,27 +146,23 @@ class Queue(Struct, eq=False):
 
     # Items that come and go.
 
-    def append(self, items: Iterable[Item]) -> None:
-        self._enter(items)
-        self.items.extend(items)
+    def append(self, items: Sequence[Item]) -> None:
+        """Put items at the end of the line; either all of them expire, and have one priority, or none."""
+        if items and isinstance(items[0], Placed):
+            position, expires_ms = self.items.last_position(priority_of(items[0])), items[0].expires_ms
+            numbered = enumerate(items, self.lent + 1)
+            items = [Placed(position, number, unplaced(item), expires_ms) for number, item in numbered]
+            self.lent += len(items)
+        self.enter(items)
 
-    def put_back(self, items: Sequence[Item]) -> None:
-        self._enter(items)
-        self.items.extendleft(reversed(items))
-
-    def _enter(self, items: Iterable[Item]) -> None:
-        special = [item for item in items if type(item) is not bytes]
-        if special:
-            self.count_keys(special, 1)
-            if isinstance(self.items, deque) and any(map(priority_of, special)):
-                self.items = PriorityLine(self.items)
-
-    def take(self, count: int) -> list[Item]:
-        take = self.items.popleft
-        items = [take() for _ in range(count)]
-        if self.keys:
-            self.count_keys(items, -1)
-        return items
+    def enter(self, items: Sequence[Item]) -> None:
+        """Put items at the places that they say, or else at the end of the line."""
+        values = [item for item in items if type(item) is bytes]
+        if len(values) == len(items):
+            self.items.extend_plain(values)
+        else:
+            self.count_keys(items, 1)
+            self.items.extend(items)
 
     def delay(self, item: Item, due_ms: int, *, returns: bool) -> Delayed:
         """Let an item wait for its time."""
@@ -160,21 +186,9 @@ class Queue(Struct, eq=False):
         self.count_keys((delayed.item,), -1)
         return delayed
 
-    def count_places(self, items: Sequence[Item], passed: int) -> None:
-        """Items have left the line at the head (`passed` is 1), or have returned there (-1)."""
-        heads = self.heads
-        if isinstance(self.items, deque):  # then no item has a priority
-            if not heads:
-                heads.append(0)
-            heads[0] += passed * len(items)
-            return
-        for priority in map(priority_of, items):
-            heads += [0] * (priority + 1 - len(heads))
-            heads[priority] += passed
-
     def count_keys(self, items: Iterable[Item], more: int) -> None:
         """Count the keys of items that come, or of those that go."""
-        for item in items:
+        for item in map(unplaced, items):
             if not isinstance(item, bytes) and item.key is not None:
                 count = self.keys.get(item.key, 0) + more
                 if count:
@@ -184,11 +198,14 @@ class Queue(Struct, eq=False):
 
     @property
     def due_ms(self) -> int | None:
-        """When the next item is due, or the next key is forgotten; None for never."""
-        times_ms = [self.delayed.first.due_ms] if self.delayed else []
-        if self.once and self.once.next_ms is not None:
-            times_ms.append(self.once.next_ms)
-        return min(times_ms, default=None)
+        """When the next item is due or expires, a key is forgotten, or the queue expires; None for never."""
+        times_ms = (
+            self.delayed.first.due_ms if self.delayed else None,
+            self.once.next_ms if self.once else None,
+            self.items.expires_ms,
+            None if self.idle_since_ms is None else self.idle_since_ms + self.unused_ttl_ms,
+        )
+        return min([time_ms for time_ms in times_ms if time_ms is not None], default=None)
 
     # What fits into an answer.
 
@@ -262,58 +279,3 @@ class OnceKeys:
     def fields(self) -> list[Any]:
         """Return the keys as plain values. All replicas have the heap in the same order."""
         return [list(self._open), list(self._ends)]
-
-
-def priority_of(item: Item) -> int:
-    """Return the priority of an item; 0 for most."""
-    return item.priority if isinstance(item, Labelled) else 0
-
-
-class PriorityLine:
-    """Takes the place of a queue's `deque`, with a line for each priority that has items.
-
-    Args:
-        plain: the items without a priority.
-    """
-
-    __slots__ = ("_lines",)
-
-    def __init__(self, plain: deque[Item]) -> None:
-        self._lines = {0: plain}  # the highest first
-
-    @property
-    def by_priority(self) -> Mapping[int, deque[Item]]:
-        """The line of each priority, the highest first."""
-        return self._lines
-
-    def __len__(self) -> int:
-        return sum(map(len, self._lines.values()))
-
-    def __iter__(self) -> Iterator[Item]:
-        return chain.from_iterable(self._lines.values())
-
-    def _line_of(self, item: Item) -> deque[Item]:
-        priority = priority_of(item)
-        if priority not in self._lines:
-            self._lines = dict(sorted({**self._lines, priority: deque()}.items(), reverse=True))
-        return self._lines[priority]
-
-    def extend(self, items: Iterable[Item]) -> None:
-        """Put each item at the end of its priority."""
-        for item in items:
-            self._line_of(item).append(item)
-
-    def extendleft(self, items: Iterable[Item]) -> None:
-        """Put each item at the head of its priority, one after the other."""
-        for item in items:
-            self._line_of(item).appendleft(item)
-
-    def popleft(self) -> Item:
-        """Remove the first item and return it."""
-        for priority, line in self._lines.items():
-            if line:
-                item = line.popleft()
-                if priority and not line:
-                    del self._lines[priority]
-                return item
-        raise IndexError("the line is empty")

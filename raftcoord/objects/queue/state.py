@@ -3,19 +3,19 @@
 Invariants:
   1. Getters are served in line, and so are putters; if the first cannot be served, the others wait.
   2. An item is in the line, or waits for its time, or is on loan to one session, or claimed by one, or
-     confirmed or acknowledged: never two of these, never none.
+     confirmed, acknowledged or dropped: never two of these, never none.
   3. A queue is in the table while it has items, waiters, loans, claims or an option that was set.
   4. The items of one answer fit into a frame; otherwise they would be on loan and could not be delivered.
-  5. The deadline of a queue is that of the delayed item that is due first.
+  5. The deadline of a queue is `Queue.due_ms`; `settle` follows whatever may end or begin its use.
   6. A getter that waits for items and a putter that waits for room never wait for each other: at most for
      delayed items (see `Queue.has_room`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, TypeAlias
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
 from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, View
@@ -23,34 +23,46 @@ from raftcoord.machine.outcome import DONE, NOT_HOLDER, OK, UPGRADE_NEEDED, Resu
 from raftcoord.machine.session import Loan as BaseLoan
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
-from raftcoord.machine.waiting import Waiter, Waiters
+from raftcoord.machine.waiting import Waiter, Waiters, all_of
+from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
     Claim,
     Item,
     Labelled,
     Loan,
+    Placed,
     decode_delayed,
     decode_items,
     item_of,
     stored_bytes,
+    unplaced,
     value_of,
+    with_places,
 )
 from raftcoord.objects.queue.listing import page_of
 from raftcoord.objects.queue.operations import (
     ALL,
+    NAMES,
     NOT_SET,
     Ack,
     ClaimLabelled,
+    ClaimMany,
+    Clear,
     Close,
     Configure,
+    ConfigureTimed,
     Get,
+    GetTimed,
     Items,
     Nack,
     Options,
     Put,
     PutLabelled,
+    PutTimed,
     Size,
+    TimedOptions,
     Unfinished,
+    options_with,
 )
 from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.queue import OnceKeys, Queue
@@ -62,10 +74,13 @@ _NO_DELIVERIES_MAX: Result = (int(Code.CONFLICT), ["deliveries_max", 0])
 TOO_MANY: Result = (int(Code.TOO_LARGE), "more items than the queue's maxsize")
 _FULL: Result = (int(Code.FULL), None)
 _EMPTY: Result = (int(Code.EMPTY), None)
+_CLOSED: Result = (int(Code.CLOSED), None)
 _WAITS_ALREADY: Result = (OK, 0)
 _TOO_LARGE: Result = (int(Code.TOO_LARGE), "these items do not fit into one answer; ask for fewer")
 _TOO_MANY_KEYS: Result = (int(Code.LIMIT), "too many keys that this queue takes once")
 _TOO_MANY_CLAIMS: Result = (int(Code.LIMIT), "too many claims on this queue")
+
+_Back: TypeAlias = "tuple[int, Queue, list[Item], int | None]"  # number, items and position as for `put_back`
 
 
 class Queues(ObjectKind[Queue]):
@@ -75,9 +90,15 @@ class Queues(ObjectKind[Queue]):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.on(Put, self._put)
-        self.on(PutLabelled, self._put)
+        self._groups = Groups(self, self)
+        self.on(Put, self.put)
+        self.on(PutLabelled, self.put)
+        self.on(PutTimed, self.put)
         self.on(Get, self._get)
+        self.on(GetTimed, self._get)
+        self.on(Clear, self._clear)
+        self.on(ClaimMany, self._groups.claim)
+        self.on(ConfigureTimed, self._configure)
         self.on(Close, self._close)
         self.on(ClaimItem, self._claim)
         self.on(ClaimLabelled, self._claim)
@@ -93,28 +114,41 @@ class Queues(ObjectKind[Queue]):
     def _configure(self, session: Session, sequence: int, operation: Configure) -> Result:
         if operation.name not in self.table and self.is_full:
             return TOO_MANY_OBJECTS
-        queue = self.open(operation.name)
+        queue = self.use(operation.name)
         self.set_options(queue, operation.options.completed(queue.options))
         self.serve(operation.name)
         return DONE
 
     def expire(self, name: bytes) -> None:
-        """Move one item into the line, or forget one key.
+        """Forget one key, move one item into the line, drop one, or close the queue.
 
         More may be due: so the machine bounds how many there are in one batch.
         """
         queue = self.table[name]
         self.context.touch(queue)
-        if queue.once and queue.once.next_ms == queue.due_ms:
+        due_ms = queue.due_ms
+        if queue.once and queue.once.next_ms == due_ms:
             self.context.grow(queue, queue.once.forget_next())
-        else:
+        elif queue.delayed and queue.delayed.first.due_ms == due_ms:
             due = queue.take_due()
             self.context.grow(queue, -due.stored_bytes)
-            (self.put_back if due.returns else self.append)(queue, (due.item,))
+            if due.returns:
+                self.put_back(queue, (due.item,), due.number)
+            else:
+                self.append(queue, (due.item,))
+        elif queue.items.expires_ms == due_ms:
+            expired = (queue.items.take_expired(),)
+            queue.count_keys(expired, -1)
+            self.context.grow(queue, -stored_bytes(expired))
+            self.give_up_once(queue, expired)
+        else:
+            self._remove(queue)
+            return
         self.set_deadline(queue)
         self.serve(name)
 
-    def _put(self, session: Session, sequence: int, operation: Put) -> Result:
+    def put(self, session: Session, sequence: int, operation: Put, items: Sequence[Item] = ()) -> Result:
+        """Apply a put. If it does not wait, `items` may stand for its values, each with its own labels."""
         name, count = operation.name, len(operation.values)
         refusal = self.refusal(name, operation.options, count)
         if refusal is not None:
@@ -124,7 +158,7 @@ class Queues(ObjectKind[Queue]):
         if known is not None:
             result = known
         elif not queue.putters and queue.has_room(count):
-            result = OK, self._accept(queue, operation)
+            result = OK, self._accept(queue, operation, items)
         elif operation.wait:
             result = self.register_wait(queue.putters, name, session, sequence, operation)
         else:
@@ -144,16 +178,24 @@ class Queues(ObjectKind[Queue]):
             return None
         return _WAITS_ALREADY if key in queue.once else _TOO_MANY_KEYS if queue.once.is_full else None
 
-    def _accept(self, queue: Queue, operation: Put) -> int:
+    def _accept(self, queue: Queue, operation: Put, items: Sequence[Item] = ()) -> int:
         """Take in the items of a put for which there is room; return the new size."""
-        items: Sequence[Item] = operation.values
-        if type(operation) is PutLabelled:
+        if items:
+            pass
+        elif isinstance(operation, PutLabelled):
             labels = operation.key, operation.priority, operation.headers, operation.once_for_ms
             items = [item_of(value, 0, *labels) for value in operation.values]
             if operation.once_for_ms and operation.key is not None:
                 self.begin_once(queue, operation.key)
-        elif operation.key is not None:
-            items = [item_of(operation.values[0], 0, operation.key)]
+            if isinstance(operation, PutTimed) and operation.ttl_ms:
+                expires_ms = self.context.now_ms + operation.delay_ms + operation.ttl_ms
+                items = [Placed(0, 0, unplaced(item), expires_ms) for item in items]
+        else:
+            items = (
+                operation.values
+                if operation.key is None
+                else [item_of(operation.values[0], 0, operation.key)]
+            )
         if operation.delay_ms:
             self.delay(queue, items, operation.delay_ms, returns=False)
         else:
@@ -164,7 +206,7 @@ class Queues(ObjectKind[Queue]):
         refusal = self.refusal(operation.name, operation.options, operation.count)
         if refusal is not None:
             return refusal
-        queue = self.open(operation.name, operation.options)
+        queue = self.use(operation.name, operation.options)
         result = self._get_from(queue, session, sequence, operation)
         self._serve_and_drop(queue)
         return result
@@ -184,10 +226,10 @@ class Queues(ObjectKind[Queue]):
         return self.register_wait(queue.getters, queue.name, session, sequence, operation)
 
     def _lend(self, queue: Queue, session: Session, sequence: int, count: int) -> list[bytes]:
-        items = self.take(queue, count)
+        items, position = self.take(queue, count)
         queue.loans += 1
         queue.lent += 1
-        self.context.lend(session, sequence, Loan(self, queue.name, queue.birth, queue.lent, items))
+        self.context.lend(session, sequence, Loan(self, queue.name, queue.birth, queue.lent, items, position))
         return [value_of(item) for item in items]
 
     def _claim(self, session: Session, sequence: int, operation: ClaimItem) -> Result:
@@ -196,7 +238,7 @@ class Queues(ObjectKind[Queue]):
         refusal = self.refusal(operation.name, operation.options, 1)
         if refusal is not None:
             return refusal
-        queue = self.open(operation.name, operation.options)
+        queue = self.use(operation.name, operation.options)
         result = self._claim_from(queue, session, sequence, operation)
         self._serve_and_drop(queue)
         return result
@@ -205,20 +247,30 @@ class Queues(ObjectKind[Queue]):
         if len(queue.claims) >= HOLDERS_MAX:
             return _TOO_MANY_CLAIMS
         if not queue.getters and queue.items:
-            return OK, self._hand_out(queue, session, sequence, operation)
+            return OK, self._answer_claim(queue, session, sequence, operation)
         if not operation.wait:
             return _EMPTY
         return self.register_wait(queue.getters, queue.name, session, sequence, operation)
 
-    def _hand_out(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> list[Any]:
+    def _answer_claim(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> list[Any]:
+        fence, claim = self.hand_out(queue, session, sequence)
+        answer = [fence, claim.content.value, claim.deliveries]
+        return [*answer, claim.headers] if isinstance(operation, ClaimLabelled) else answer
+
+    @staticmethod
+    def has_claim(queue: Queue) -> bool:
+        """Whether an item can be claimed now."""
+        return bool(queue.items) and len(queue.claims) < HOLDERS_MAX
+
+    def hand_out(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]:
+        """Claim the first item for a session; return the fence and the claim."""
         queue.lent += 1
-        (item,) = self.take(queue, 1)
-        claim = Claim.begun(session.id, sequence, queue.lent, item)
+        (item,), position = self.take(queue, 1)
+        claim = Claim.begun(session.id, sequence, queue.lent, item, position)
         fence = self.context.hold(session, self, queue.name)
         queue.claims[fence] = claim
         self.context.grow(queue, claim.stored_bytes)
-        answer = [fence, claim.content.value, claim.deliveries]
-        return [*answer, claim.headers] if isinstance(operation, ClaimLabelled) else answer
+        return fence, claim
 
     def _ack(self, session: Session, sequence: int, operation: Ack) -> Result:
         claim = self._end_claim(session, operation.name, operation.fence)
@@ -239,19 +291,21 @@ class Queues(ObjectKind[Queue]):
         dead_letters = self._bury(queue, claim)
         if dead_letters is None:
             self._retry(queue, claim, operation.delay_ms)
-        self.serve(name)
-        if dead_letters and dead_letters != name:
-            self.serve(dead_letters)
+        self._serve_all([name, dead_letters] if dead_letters and dead_letters != name else [name])
         return DONE
 
     def _retry(self, queue: Queue, claim: Claim, delay_ms: int | None) -> None:
         item = claim.item(claim.deliveries)
         if delay_ms is None:
             delay_ms = queue.options.retry_delay_after(claim.deliveries)
-        if delay_ms:
-            self.delay(queue, (item,), delay_ms, returns=True)
+        if not delay_ms:
+            self.put_back(queue, (item,), claim.number)
+        elif self.context.version > 2:
+            self.delay(
+                queue, self._in_time(queue, (item,), claim.number, None, delay_ms), delay_ms, returns=True
+            )
         else:
-            self.put_back(queue, (item,))
+            self.delay(queue, (item,), delay_ms, returns=True)
 
     def _end_claim(self, session: Session, name: bytes, fence: int) -> Claim | None:
         """Remove a claim from its queue and return it; None if the session does not have it."""
@@ -277,7 +331,7 @@ class Queues(ObjectKind[Queue]):
         name = queue.options.dead_letters
         if name and name not in self.table and self.is_full:
             return None
-        self.give_up_once(queue, claim.content)
+        self.give_up_once(queue, (claim.content,))
         if not name:
             return b""
         self.append(self.open(name), [claim.dead_letter()])
@@ -285,16 +339,37 @@ class Queues(ObjectKind[Queue]):
 
     def _close(self, session: Session, sequence: int, operation: Close) -> Result:
         queue = self.table.get(operation.name)
-        if queue is None:
-            return OK, False
+        if queue is not None:
+            self._remove(queue)
+        return OK, queue is not None
+
+    def _remove(self, queue: Queue) -> None:
         self.context.touch(queue)
-        self.drop(operation.name)
-        self.context.deadlines.clear(self, operation.name)
         for fence, claim in queue.claims.items():
             self.context.let_go(claim.session, fence)
-        for waiters in (queue.getters, queue.putters):
-            self.end_waits(waiters, (int(Code.CLOSED), None))
-        return OK, True
+        for waiter in all_of(queue.getters):
+            line = self._groups.leave(waiter) if isinstance(waiter.operation, ClaimMany) else queue.getters
+            self.context.complete(line, waiter, *_CLOSED)
+        self.end_waits(queue.putters, _CLOSED)
+        self.drop(queue.name)
+        self.context.deadlines.clear(self, queue.name)
+        self._groups.serve()
+
+    def _clear(self, session: Session, sequence: int, operation: Clear) -> Result:
+        queue = self.table.get(operation.name)
+        if queue is None:
+            return OK, 0
+        self.context.touch(queue)
+        count = min(queue.size, operation.count_max)
+        items, _ = self.take(queue, min(count, len(queue.items)))
+        while len(items) < count:
+            delayed = queue.take_due()
+            self.context.grow(queue, -delayed.stored_bytes)
+            items.append(delayed.item)
+        self.give_up_once(queue, items)
+        self.set_deadline(queue)
+        self.serve(queue.name)
+        return OK, count
 
     def _size(self, operation: Size) -> Result:
         queue = self.table.get(operation.name)
@@ -401,30 +476,60 @@ class Queues(ObjectKind[Queue]):
             self.set_options(queue, queue.options.completed(named))
         return queue
 
+    def use(self, name: bytes, named: Options | None = None) -> Queue:
+        """Return the queue as `open` does; the time for which it is unused begins anew."""
+        queue = self.open(name, named)
+        if queue.idle_since_ms is not None:
+            queue.idle_since_ms = None
+            self.set_deadline(queue)
+        return queue
+
     def set_options(self, queue: Queue, options: Options) -> None:
         if options != queue.options:
-            self.context.grow(queue, size_of(options.stored) - size_of(queue.options.stored))
+            before_bytes = size_of(queue.stored_options)
             queue.options = options
+            self.context.grow(queue, size_of(queue.stored_options) - before_bytes)
 
     # Items.
 
     def append(self, queue: Queue, items: Sequence[Item]) -> None:
         queue.append(items)
         self.context.grow(queue, stored_bytes(items))
+        if isinstance(items[0], Placed):
+            self.set_deadline(queue)
 
-    def put_back(self, queue: Queue, items: Sequence[Item]) -> None:
-        queue.put_back(items)
-        if self.context.version > 2:
-            queue.count_places(items, -1)
+    def put_back(self, queue: Queue, items: Sequence[Item], number: int, position: int | None = None) -> None:
+        """Let items return to the head; `number` and `position` are as for `with_places`."""
+        is_last_take = position is not None and position + len(items) == queue.items.head(0)
+        if is_last_take or self.context.version < 3:
+            queue.count_keys(items, 1)
+            (queue.items.undo_take if is_last_take else queue.items.push_front)(list(map(unplaced, items)))
+        else:
+            items = self._in_time(queue, items, number, position, 0)
+            queue.enter(items)
+            self.set_deadline(queue)
         self.context.grow(queue, stored_bytes(items))
 
-    def take(self, queue: Queue, count: int) -> list[Item]:
-        items = queue.take(count)
+    def _in_time(
+        self, queue: Queue, items: Sequence[Item], number: int, position: int | None, delay_ms: int
+    ) -> list[Placed]:
+        """Return those items with their places that have not expired when they return; drop the others."""
+        placed, due_ms = with_places(items, number, position), self.context.now_ms + delay_ms
+        self.give_up_once(queue, (item for item in placed if 0 < item.expires_ms <= due_ms))
+        return [item for item in placed if not 0 < item.expires_ms <= due_ms]
+
+    def take(self, queue: Queue, count: int) -> tuple[list[Item], int | None]:
+        """Remove the first items; return them and their position, as for `with_places`."""
+        has_places, is_plain = self.context.version > 2, queue.items.is_plain
+        position = queue.items.head(0) if has_places and is_plain else None
+        stood, items = queue.items.take(count, has_places=has_places)
         queue.taken += 1
-        if self.context.version > 2:
-            queue.count_places(items, 1)
-        self.context.grow(queue, -stored_bytes(items))
-        return items
+        if queue.keys:
+            queue.count_keys(stood, -1)
+        self.context.grow(queue, -stored_bytes(stood))
+        if has_places and not is_plain:
+            self.set_deadline(queue)
+        return items, position
 
     def delay(self, queue: Queue, items: Iterable[Item], delay_ms: int, *, returns: bool) -> None:
         due_ms = self.context.now_ms + delay_ms
@@ -437,6 +542,8 @@ class Queues(ObjectKind[Queue]):
         if due_ms is not None:
             # The number orders objects that are due at the same time: queues first, and these by their names.
             self.context.deadlines.set(self, queue.name, due_ms, 0)
+        else:
+            self.context.deadlines.clear(self, queue.name)
 
     # Keys that are taken once.
 
@@ -448,7 +555,7 @@ class Queues(ObjectKind[Queue]):
 
     def finish_once(self, queue: Queue, items: Iterable[Item]) -> None:
         """These items are done."""
-        for item in items:
+        for item in map(unplaced, items):
             if isinstance(item, Labelled) and item.once_for_ms:
                 assert item.key is not None
                 assert queue.once is not None
@@ -456,11 +563,13 @@ class Queues(ObjectKind[Queue]):
                 self.context.grow(queue, queue.once.finish(item.key, until_ms))
         self.set_deadline(queue)
 
-    def give_up_once(self, queue: Queue, item: Item) -> None:
-        """This item was not done, and does not return."""
-        if queue.once is not None and isinstance(item, Labelled) and item.once_for_ms:
-            assert item.key is not None
-            self.context.grow(queue, queue.once.give_up(item.key))
+    def give_up_once(self, queue: Queue, items: Iterable[Item]) -> None:
+        """These items were not done, and do not return."""
+        if queue.once is not None:
+            for item in map(unplaced, items):
+                if isinstance(item, Labelled) and item.once_for_ms:
+                    assert item.key is not None
+                    self.context.grow(queue, queue.once.give_up(item.key))
 
     # Serving.
 
@@ -471,32 +580,36 @@ class Queues(ObjectKind[Queue]):
         self.context.complete(waiters, waiter, *TOO_MANY)
         return True
 
-    def _serve_getter(self, queue: Queue) -> bool:
+    def can_serve_getter(self, queue: Queue) -> bool:
+        """Whether the wait of the first getter ends now."""
         if not queue.getters:
             return False
-        waiter = next(iter(queue.getters.values()))
+        operation = queue.first_getter.operation
+        if isinstance(operation, Get):
+            return len(queue.items) >= operation.count or 0 < queue.maxsize < operation.count
+        return self.has_claim(queue)
+
+    def serve_getter(self, queue: Queue) -> None:
+        """End that wait, which is for this queue alone."""
+        waiter = queue.first_getter
         operation = waiter.operation
         session = self.context.sessions[waiter.session]
         payload: list[Any]
         if isinstance(operation, ClaimItem):
-            if not queue.items or len(queue.claims) >= HOLDERS_MAX:
-                return False
-            payload = self._hand_out(queue, session, waiter.sequence, operation)
+            payload = self._answer_claim(queue, session, waiter.sequence, operation)
         else:
             assert isinstance(operation, Get)
             if self._is_too_many(queue, queue.getters, waiter, operation.count):
-                return True
-            if len(queue.items) < operation.count:
-                return False
+                return
             if not queue.fits_into_answer(operation.count):
                 self.context.complete(queue.getters, waiter, *_TOO_LARGE)
-                return True
+                return
             self.context.touch(session)
             payload = self._lend(queue, session, waiter.sequence, operation.count)
         self.context.complete(queue.getters, waiter, OK, payload)
-        return True
 
-    def _serve_putter(self, queue: Queue) -> bool:
+    def serve_putter(self, queue: Queue) -> bool:
+        """End the wait of the first putter, if it can end now; return whether it did."""
         if not queue.putters:
             return False
         waiter = next(iter(queue.putters.values()))
@@ -516,16 +629,31 @@ class Queues(ObjectKind[Queue]):
 
     def _serve_and_drop(self, queue: Queue) -> None:
         """Serve the waits, and drop the queue if nothing is left of it."""
+        groups = self._groups
+        if groups.places or groups.changed:
+            groups.note((queue.name,))
         if self.context.put_off is not None:
             self.context.put_off[queue] = self._serve_and_drop
-            return
-        while (queue.getters or queue.putters) and (self._serve_getter(queue) or self._serve_putter(queue)):
-            pass
-        self._drop_if_nothing(queue)
+        elif groups.changed or queue.getters or queue.putters:
+            groups.serve(queue)
+        else:
+            self.settle(queue)
 
-    def _drop_if_nothing(self, queue: Queue) -> None:
+    def settle(self, queue: Queue) -> None:
+        """Drop a queue of which nothing is left, or note that it is not used from now on."""
         if queue.is_nothing():
-            self.drop(queue.name)
+            if self.table.get(queue.name) is queue:
+                self.drop(queue.name)
+        elif isinstance(queue.options, TimedOptions) and queue.idle_since_ms is None:
+            is_used = queue.getters or queue.claims or self.table.get(queue.name) is not queue
+            if queue.unused_ttl_ms and not is_used:
+                queue.idle_since_ms = self.context.now_ms
+                self.set_deadline(queue)
+
+    def _serve_all(self, names: Collection[bytes]) -> None:
+        self._groups.note(names)
+        for name in names:
+            self.serve(name)
 
     def serve(self, name: bytes) -> None:
         queue = self.table.get(name)
@@ -537,7 +665,10 @@ class Queues(ObjectKind[Queue]):
         queue = self.table[waiter.name]
         self.context.touch(queue)
         waiters = queue.putters if isinstance(waiter.operation, Put) else queue.getters
+        if isinstance(waiter.operation, ClaimMany):
+            self._groups.leave(waiter)
         del waiters[waiter.session, waiter.sequence]
+        self._groups.note((waiter.name,))
 
     # What comes back.
 
@@ -553,12 +684,12 @@ class Queues(ObjectKind[Queue]):
             queue.loans -= 1
             if queue.once:
                 self.finish_once(queue, loan.items)
-            self._drop_if_nothing(queue)
+            self.settle(queue)
 
     def take_back(self, session: Session, sequence: int) -> int:
         loan = session.loans.get(sequence)
         if loan is None:
-            return self._undo_claim(session, sequence)
+            return self._undo_claims(session, sequence)
         if not isinstance(loan, Loan):
             return 0
         queue = self._lender(loan)
@@ -566,22 +697,26 @@ class Queues(ObjectKind[Queue]):
             return 0
         self.context.touch(queue)
         queue.loans -= 1
-        self.put_back(queue, loan.items)
+        self.put_back(queue, loan.items, loan.number, loan.position)
         del session.loans[sequence]
         self.serve(loan.queue)
         return len(loan.items)
 
-    def _undo_claim(self, session: Session, sequence: int) -> int:
+    def _undo_claims(self, session: Session, sequence: int) -> int:
         payload = session.answers.get(sequence, DONE)[1]
-        fence: Any = payload[0] if type(payload) is list and payload else None
-        kind, name = session.holds.get(fence, (None, b"")) if type(fence) is int else (None, b"")
-        if kind is not self or self.table[name].claims[fence].sequence != sequence:
+        if type(payload) is not list or not payload:
             return 0
-        claim = self._end_claim(session, name, fence)
-        assert claim is not None
-        self.put_back(self.table[name], [claim.item(claim.deliveries - 1)])
-        self.serve(name)
-        return 1
+        of_many = [one[1] for one in payload if type(one) is list and len(one) > 1]
+        names = []
+        for fence in of_many or payload[:1]:
+            kind, name = session.holds.get(fence, (None, b"")) if type(fence) is int else (None, b"")
+            if kind is self and self.table[name].claims[fence].sequence == sequence:
+                claim = self._end_claim(session, name, fence)
+                assert claim is not None
+                self.put_back(self.table[name], [claim.item(claim.deliveries - 1)], claim.number)
+                names.append(name)
+        self._serve_all(dict.fromkeys(names))
+        return len(names)
 
     def release(self, sessions: Sequence[Session], holds: Sequence[tuple[int, bytes]]) -> Iterable[bytes]:
         buried, back = self._end_claims(holds)
@@ -591,25 +726,25 @@ class Queues(ObjectKind[Queue]):
             if queue is not None:
                 self.context.touch(queue)
                 queue.loans -= 1
-                back.append((loan.number, queue, loan.items))
+                back.append((loan.number, queue, loan.items, loan.position))
         # The newest claim first, so that the item that was claimed first ends up at the head.
         back.sort(key=lambda taken: taken[0], reverse=True)
-        for _, queue, items in back:
-            self.put_back(queue, items)
-        return [queue.name for _, queue, _ in back] + buried
+        for number, queue, items, position in back:
+            self.put_back(queue, items, number, position)
+        names = [queue.name for _, queue, _, _ in back] + buried
+        self._groups.note(names)
+        return names
 
-    def _end_claims(
-        self, holds: Sequence[tuple[int, bytes]]
-    ) -> tuple[list[bytes], list[tuple[int, Queue, list[Item]]]]:
+    def _end_claims(self, holds: Sequence[tuple[int, bytes]]) -> tuple[list[bytes], list[_Back]]:
         """Bury the dead letters; return the queues that this changed, and the items that return to theirs."""
         changed: list[bytes] = []
-        back: list[tuple[int, Queue, list[Item]]] = []
+        back: list[_Back] = []
         for fence, name in holds:
             queue = self.table[name]
             claim = self._remove_claim(queue, fence)
             dead_letters = self._bury(queue, claim)
             if dead_letters is None:
-                back.append((claim.number, queue, [claim.item(claim.deliveries)]))
+                back.append((claim.number, queue, [claim.item(claim.deliveries)], None))
             else:
                 changed += [name, dead_letters]
         return changed, back
@@ -619,22 +754,26 @@ class Queues(ObjectKind[Queue]):
     def decode(self, fields: list[Any]) -> Queue:
         name, options, birth, loans, lent, items, delayed, getters, putters, claims, *others = fields
         queue = self.table[name] = Queue(name, birth, self.context.copies.generation)
-        queue.options = Options(*options)
+        queue.options = options_with(*options[: len(NAMES)])
+        queue.idle_since_ms = options[-1] if len(options) > len(NAMES) else None
         queue.loans, queue.lent = loans, lent
-        queue.append(decode_items(items))
+        queue.enter(decode_items(items))
         if delayed:
             queue.wait_until_due(decode_delayed(delayed))
         if others:
-            unfinished, ends, *queue.heads = others
+            unfinished, ends, *queue.items.heads = others
             queue.once = OnceKeys(unfinished, [(until_ms, key) for until_ms, key in ends])
         self.set_deadline(queue)
         for fence, *claim_fields in claims:
             claim = queue.claims[fence] = Claim.decode(claim_fields)
             self.context.restore_hold(claim.session, fence, self, name)
-        self.restore_waiters(queue.getters, name, getters)
+        self._groups.restore_getters(queue, getters)
         self.restore_waiters(queue.putters, name, putters)
         return queue
 
+    def restored(self) -> None:
+        self._groups.restored()
+
     def decode_loan(self, fields: list[Any]) -> Loan:
-        queue, birth, number, items = fields
-        return Loan(self, queue, birth, number, decode_items(items))
+        queue, birth, number, items, *position = fields
+        return Loan(self, queue, birth, number, decode_items(items), *position)

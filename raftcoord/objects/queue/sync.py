@@ -11,18 +11,70 @@ from raftcoord.client.handle import each_of
 from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue import claim_handle, handle
+from raftcoord.objects.queue import claim_handle, group_handle, handle
 from raftcoord.objects.queue.listed_handle import QueueItem
-from raftcoord.objects.queue.sync_base import SyncQueue
+from raftcoord.objects.queue.sync_base import SyncQueue, SyncQueueGroup
 from raftcoord.protocol.values import Name
 from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import Client
-from raftcoord.sync.handle import SyncTypedHandle, given_or_current, on_callback_thread
+from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current, on_callback_thread
 from raftcoord.sync.lease_handle import SyncLeaseHandle
 
 
+class QueueGroup(SyncQueueGroup, Generic[T]):
+    """Claims from several queues with one call, which waits in the line of each.
+
+    The item with the highest priority goes first. Of equal ones, that of the queue that is named first does.
+    `Claim.name` says which queue an item is from. The group itself is nothing in the store.
+
+    It needs `raftcoord upgrade` first; else its calls raise `UnsupportedVersion`.
+
+    Args:
+        queues: 1 to 256 queues, or their names. The options and the type of a `Queue` count here, too.
+        client: the client to use, which is also that of the queues; None takes the current one.
+    """
+
+    _aio: group_handle.QueueGroup[T]
+
+    def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
+        client = given_or_current(client)
+        aio = group_handle.QueueGroup(queues, client.aio)  # type: ignore[arg-type]  # it unwraps them
+        SyncHandle.__init__(self, client, aio)
+
+    @property
+    def names(self) -> list[Name]:
+        """The names of the queues, in their order."""
+        with on_behalf_of_this_thread():
+            return self._aio.names
+
+    def claim(self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None) -> Claim[T]:
+        """Reserve the first item of all queues; see `Queue.claim`. QueueClosed if one of them is closed."""
+        with on_behalf_of_this_thread():
+            made = Claim(self._client, self._aio.claim(timeout, on_lost=on_callback_thread(on_lost)))
+        return made._awaited()
+
+    def claim_many(
+        self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
+    ) -> list[Claim[T]]:
+        """Wait for an item, and claim up to `count` of all queues, in their order; see `Queue.claim_many`."""
+        return self._claim_many(Claim, count, timeout, on_lost=on_callback_thread(on_lost))
+
+    def claims(
+        self,
+        timeout: Timeout = None,
+        *,
+        on_lost: Callable[[], object] | None = None,
+        ack_with_next: bool = False,
+    ) -> Iterator[Claim[T]]:
+        """Iterate over claims of all queues; see `Queue.claims`. It ends when one of them is closed."""
+        return self._claims(Claim, timeout, on_lost=on_callback_thread(on_lost), ack_with_next=ack_with_next)
+
+
 class Claim(SyncLeaseHandle, Generic[T]):
-    """The first item of a queue, held until it is acknowledged or put back; see `Queue.claim`."""
+    """The first item of a queue, held until it is acknowledged or put back; see `Queue.claim`.
+
+    Its `name` is that of the queue which the item is from.
+    """
 
     _aio: claim_handle.Claim[T]
 
@@ -69,6 +121,8 @@ class Claim(SyncLeaseHandle, Generic[T]):
     def nack(self, delay: Timeout = None, timeout: Timeout = None) -> None:
         """Put the item back: it returns to the head of the queue after a delay. Raises: as `ack`.
 
+        Items that have returned stand there in the order in which they first came.
+
         Args:
             delay: None takes the `retry_delay` of the queue, doubled with each delivery; 0 is at once.
         """
@@ -105,6 +159,9 @@ class Queue(SyncQueue, Generic[T]):
         dead_letter: name of the queue for items that were delivered `deliveries_max` times and never
             acknowledged. Without one they are dropped. The queue needs a `deliveries_max` for it, from this
             program or from one before it; else the first call raises `InconsistentOptions`.
+        unused_ttl: the queue is removed with its items if for so long nobody waited for an item, held a
+            claim, or called `get`, `claim` or `configure`; 0 for never, as in a new queue. A `put` is no
+            use, but if it makes the queue, that time begins.
         type: the type of the items, such as `str` or a dataclass; see `Variable`.
     """
 
@@ -119,6 +176,7 @@ class Queue(SyncQueue, Generic[T]):
         retry_delay: Timeout = None,
         deliveries_max: int | None = None,
         dead_letter: Name | None = None,
+        unused_ttl: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
         client = given_or_current(client)
@@ -129,6 +187,7 @@ class Queue(SyncQueue, Generic[T]):
             retry_delay=retry_delay,
             deliveries_max=deliveries_max,
             dead_letter=dead_letter,
+            unused_ttl=unused_ttl,
             type=type,
         )
         SyncTypedHandle.__init__(self, client, aio)
@@ -146,6 +205,7 @@ class Queue(SyncQueue, Generic[T]):
         retry_delay: Timeout = None,
         deliveries_max: int | None = None,
         dead_letter: Name | None = None,
+        unused_ttl: Timeout = None,
         timeout: Timeout = None,
     ) -> None:
         """Change options of the queue for all programs; None leaves an option as it is.
@@ -166,6 +226,7 @@ class Queue(SyncQueue, Generic[T]):
                 retry_delay=retry_delay,
                 deliveries_max=deliveries_max,
                 dead_letter=dead_letter,
+                unused_ttl=unused_ttl,
                 timeout=timeout,
             )
         )
@@ -180,6 +241,7 @@ class Queue(SyncQueue, Generic[T]):
         priority: int = 0,
         once_for: Timeout = None,
         headers: Mapping[str, str] | None = None,
+        ttl: Timeout = None,
     ) -> bool:
         """Append an item; wait while the queue is full. Return True, or False if an item with the key waits.
 
@@ -194,12 +256,14 @@ class Queue(SyncQueue, Generic[T]):
                 such as "24h". If the item becomes a dead letter or is dropped, you may put it again at once.
             headers: a few texts for who claims the item, such as the context of OpenTelemetry; see
                 `Claim.headers`.
+            ttl: the item is dropped if it still waits so long after it joined the line. It does not expire
+                while it is claimed, but is dropped if it would return after that time.
 
         Raises:
             TypeError: a value of this type cannot be stored.
             ValueTooLarge: it is over 1 MiB, or the headers are over 16 KiB.
             LimitReached: the queue has 1,000,000 keys with `once_for` already.
-            UnsupportedVersion: `priority`, `once_for` and `headers` need `raftcoord upgrade` first.
+            UnsupportedVersion: `priority`, `once_for`, `headers` and `ttl` need `raftcoord upgrade` first.
             CallTimeout: the queue stayed full; the item is not in it.
             OutcomeUnknown: the call timed out after it was sent; the item may be in the queue.
             QueueClosed: the queue was closed while the call waited.
@@ -213,6 +277,7 @@ class Queue(SyncQueue, Generic[T]):
                 priority=priority,
                 once_for=once_for,
                 headers=headers,
+                ttl=ttl,
             )
         )
 
@@ -224,6 +289,7 @@ class Queue(SyncQueue, Generic[T]):
         delay: Timeout = None,
         priority: int = 0,
         headers: Mapping[str, str] | None = None,
+        ttl: Timeout = None,
     ) -> None:
         """Append several items, all or none, next to each other. Otherwise like `put`.
 
@@ -238,6 +304,7 @@ class Queue(SyncQueue, Generic[T]):
                 delay=delay,
                 priority=priority,
                 headers=headers,
+                ttl=ttl,
             )
         )
 
@@ -309,8 +376,29 @@ class Queue(SyncQueue, Generic[T]):
             made = Claim(self._client, self._aio.claim(timeout, on_lost=on_callback_thread(on_lost)))
         return made._awaited()
 
+    def claim_many(
+        self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
+    ) -> list[Claim[T]]:
+        """Wait for an item, and claim up to `count` of those that are there then. Each claim ends by itself.
+
+        Args:
+            count: 1 to 1000. There may be fewer if they have over 4 MiB together.
+            timeout: None waits for ever, 0 does not wait.
+            on_lost: called, without arguments, for each lost claim; it has its own thread.
+
+        Raises:
+            CallTimeout: the queue stayed empty.
+            QueueClosed: the queue was closed while the call waited.
+            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+        """
+        return self._claim_many(Claim, count, timeout, on_lost=on_callback_thread(on_lost))
+
     def claims(
-        self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
+        self,
+        timeout: Timeout = None,
+        *,
+        on_lost: Callable[[], object] | None = None,
+        ack_with_next: bool = False,
     ) -> Iterator[Claim[T]]:
         """Iterate over claims, one item after the other: the loop of a worker.
 
@@ -322,17 +410,35 @@ class Queue(SyncQueue, Generic[T]):
         Args:
             timeout: the loop ends if no item comes for so long. None waits for ever; 0 takes what is there.
             on_lost: called, without arguments, when a claim is lost; it has its own thread.
+            ack_with_next: the end of a block sends its acknowledgement, and does not wait for the answer:
+                that and the next claim share one round trip. If it fails, the loop raises the error in place
+                of one of the next two claims, or at its end. After a `break` it is only logged.
 
         Raises:
             CallTimeout: no replica answered within the timeout.
         """
-        return self._claims(Claim, timeout, on_lost=on_callback_thread(on_lost))
+        return self._claims(Claim, timeout, on_lost=on_callback_thread(on_lost), ack_with_next=ack_with_next)
+
+    def clear(self, timeout: Timeout = None) -> int:
+        """Remove the items that wait, delayed ones included, and return how many there were.
+
+        Claimed items, options and waiting calls stay. More than 5000 items are removed in several parts, and
+        other calls may come in between.
+
+        Args:
+            timeout: bound on each part; None takes the client's own.
+
+        Raises:
+            OutcomeUnknown: the call timed out after it was sent, and may still take effect.
+            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+        """
+        return self._client.run(self._aio.clear(timeout))
 
     def qsize(self, timeout: Timeout = None) -> int:
         """Return how many items wait in the queue, delayed ones included. Claimed items do not count."""
         return self._client.run(self._aio.qsize(timeout))
 
-    def items(self, timeout: Timeout = None) -> Iterator[QueueItem[T]]:
+    def items(self, timeout: Timeout = None, *, delayed: bool = False) -> Iterator[QueueItem[T]]:
         """Iterate over the items that wait, in the order in which they will be taken, and take none.
 
         The delayed ones come last, in the order in which they are due. Claimed items are not among them, as
@@ -341,12 +447,13 @@ class Queue(SyncQueue, Generic[T]):
 
         Args:
             timeout: how long to wait for each page of items; None takes the client's own timeout.
+            delayed: only the delayed ones, at no cost for the others.
 
         Raises:
             CallTimeout: no replica answered in time.
             UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
         """
-        return self._items(timeout)
+        return self._items(timeout, delayed=delayed)
 
     def dead_letters(self, timeout: Timeout = None) -> Queue[T] | None:
         """Return the queue with the items that this one could not deliver; None if they are dropped.

@@ -7,18 +7,47 @@ from typing import Any, TypeVar
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import Stored, unpack_all, unpack_item
-from raftcoord.objects.queue import claim_handle
-from raftcoord.objects.queue.handle import Queue, next_claim
+from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop
+from raftcoord.objects.queue.group_handle import QueueGroup
+from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.listed_handle import QueueItem
-from raftcoord.sync.handle import SyncTypedHandle
+from raftcoord.sync.handle import SyncHandle, SyncTypedHandle
 from raftcoord.sync.lease_handle import SyncLeaseHandle
 
 _C = TypeVar("_C", bound=SyncLeaseHandle)
 _Q = TypeVar("_Q", bound="SyncQueue")
 
 
-class SyncQueue(SyncTypedHandle):
+class SyncClaiming(SyncHandle):
     """Waits for each claim of a loop when the caller's thread asks for it."""
+
+    _aio: QueueGroup[Any] | Queue[Any]
+
+    def _claim_many(
+        self, twin: type[_C], count: int, timeout: Timeout, *, on_lost: Callable[[], object] | None
+    ) -> list[_C]:
+        def begun(claims: list[Claim[Any]]) -> list[_C]:
+            return [twin(self._client, claim) for claim in claims]
+
+        return self._client.run(self._aio.claim_many(count, timeout, on_lost=on_lost), begun)
+
+    def _claims(
+        self, twin: type[_C], timeout: Timeout, *, on_lost: Callable[[], object] | None, ack_with_next: bool
+    ) -> Iterator[_C]:
+        def begun(claim: Claim[Any] | None) -> _C | None:
+            return None if claim is None else twin(self._client, claim)
+
+        loop = ClaimLoop[Any](self._aio, self._aio._sources, timeout, on_lost, ack_with_next=ack_with_next)
+        while (claim := self._client.run(loop.next(), begun)) is not None:
+            yield claim
+
+
+class SyncQueueGroup(SyncClaiming):
+    """Has nothing but claims."""
+
+
+class SyncQueue(SyncTypedHandle, SyncClaiming):
+    """Converts values in the caller's thread."""
 
     _aio: Queue[Any]
 
@@ -27,24 +56,13 @@ class SyncQueue(SyncTypedHandle):
             return unpack_item(self._read, answer.blob)
         return unpack_all(self._read, [item.blob for item in answer])
 
-    def _items(self, timeout: Timeout) -> Iterator[QueueItem[Any]]:
-        page = self._client.run(self._aio._page(None, timeout))
+    def _items(self, timeout: Timeout, *, delayed: bool) -> Iterator[QueueItem[Any]]:
+        page = self._client.run(self._aio._page(None, timeout, delayed=delayed))
         yield from page.items
         while page.place is not None:
-            page = self._client.run(self._aio._page(page.place, timeout))
+            page = self._client.run(self._aio._page(page.place, timeout, delayed=delayed))
             yield from page.items
 
     def _dead_letters(self, twin: Callable[..., _Q], timeout: Timeout) -> _Q | None:
         aio = self._client.run(self._aio.dead_letters(timeout))
         return None if aio is None else twin(aio.name, client=self._client, type=aio._type)
-
-    def _claims(
-        self, twin: type[_C], timeout: Timeout, *, on_lost: Callable[[], object] | None
-    ) -> Iterator[_C]:
-        def begun(claim: claim_handle.Claim[Any] | None) -> _C | None:
-            return None if claim is None else twin(self._client, claim)
-
-        last: Any = None
-        while (claim := self._client.run(next_claim(self._aio, last, timeout, on_lost), begun)) is not None:
-            last = claim._aio
-            yield claim

@@ -15,7 +15,8 @@ from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed, timed
+from raftcoord.objects.queue.options_handle import check_count
 from raftcoord.objects.schedule import released_handle
 from raftcoord.objects.schedule.operations import (
     EVERY,
@@ -26,14 +27,22 @@ from raftcoord.objects.schedule.operations import (
     Look,
     Remove,
     Run,
+    headers_of,
     item_of,
 )
 from raftcoord.objects.store.names_handle import name_within
 from raftcoord.protocol import due_times
 from raftcoord.protocol.errors import Code, Indeterminate, UnsupportedVersion
-from raftcoord.protocol.values import Name, pack_name, pack_value
+from raftcoord.protocol.grants import path_of
+from raftcoord.protocol.values import NAME_BYTES_MAX, Name, pack_name, pack_value
 
-_NO_PLAN: Final = (None, "UTC", None, "last")  # cron, tz, every and missed, if only the name is given
+_NO_PLAN: Final = (
+    None,
+    "UTC",
+    None,
+    "last",
+    0,
+)  # cron, tz, every, missed and priority, if only the name is given
 _OBSTACLES: Final = {
     Code.OK: None,
     Code.STORE_FULL: "the store is full",
@@ -94,7 +103,9 @@ class Schedule(Handle):
             `*/5`, it is due in both.
         every: instead of `cron`: how often, such as "5m", counted from 1970 in UTC: "1d" is due at midnight.
         missed: which of the times that passed without an item get one later: the "last" one, "all" or "none".
-        item: what to put. None puts `{"schedule": name, "due": time}`.
+        item: what to put. None puts `{"schedule": name, "due": time}`. Otherwise `Claim.headers` has
+            these two as texts, the time in ISO 8601 and UTC.
+        priority: of the items, 0 to 9.
         client: the client to use; None takes the current one.
     """
 
@@ -110,6 +121,7 @@ class Schedule(Handle):
         every: Timeout = None,
         missed: Literal["last", "all", "none"] = "last",
         item: Any = None,
+        priority: int = 0,
         client: Client | None = None,
     ) -> None:
         if not isinstance(tz, str | ZoneInfo):
@@ -117,7 +129,7 @@ class Schedule(Handle):
         tz = str(tz)
         self._plan: _Plan | None = None
         self._arguments: dict[str, Any] = {}
-        is_planned = into is not None or item is not None or (cron, tz, every, missed) != _NO_PLAN
+        is_planned = into is not None or item is not None or (cron, tz, every, missed, priority) != _NO_PLAN
         if name is not None and not is_planned:
             super().__init__(name, client)
             return
@@ -141,6 +153,7 @@ class Schedule(Handle):
         queue = getattr(into, "_aio", into)  # that of threads has one for asyncio
         queue = queue if isinstance(queue, Queue) else Queue(into, client=self._client)
         self._arguments = {"cron": cron, "tz": tz, "every": every, "missed": missed, "item": item}
+        self._arguments["priority"] = check_count(priority, PRIORITY_MAX, "priority")
         definition = Definition(
             queue._key,
             text,
@@ -148,7 +161,9 @@ class Schedule(Handle):
             pack_value(self._name),
             pack_name(f"schedule {self._name!r:.400}"),
             self._packed(queue, item),
-            queue._named.yielding,
+            timed(queue._named.yielding),
+            priority,
+            (path_of(pack_name(self._name)) or "")[:NAME_BYTES_MAX],
         )
         self._plan = _Plan(times, zone, queue, definition)
 
@@ -289,7 +304,15 @@ async def put_now(name: Name, client: Client, timeout: Timeout = None) -> Name |
     if state is None:
         return None
     definition = msgspec.convert(state[0], Definition)
-    item = item_of(definition, round(time.time() * 1000))
+    now_ms = round(time.time() * 1000)
+    put = PutTimed(
+        definition.into,
+        [item_of(definition, now_ms)],
+        definition.options,
+        priority=definition.priority,
+        headers=headers_of(definition, now_ms),
+        wait=False,
+    )
     queue = Queue[Any](name_within(client.namespace, definition.into), client=client)
-    await queue._call(Put(definition.into, [item], definition.options, wait=False), timeout)
+    await queue._call(put, timeout)
     return queue.name

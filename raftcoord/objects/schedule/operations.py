@@ -17,7 +17,7 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import Meta, Struct
 
-from raftcoord.objects.queue.operations import Options
+from raftcoord.objects.queue.operations import PRIORITY_MAX, TimedOptions
 from raftcoord.protocol.operation import (
     SEQUENCE_MAX,
     Blob,
@@ -31,7 +31,7 @@ from raftcoord.protocol.operation import (
     WaitOperation,
     WriteOperation,
 )
-from raftcoord.protocol.values import pack_value
+from raftcoord.protocol.values import NAME_BYTES_MAX, pack_value
 
 TURNS_MAX: Final = 250  # in one operation of the leader
 ITEMS_MAX: Final = 100  # of one schedule at a time, after an outage
@@ -62,6 +62,8 @@ class Definition(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
         key: of its items, while it is kept. So at most one waits, unless all times get theirs.
         item: what is put; None: the label and the due time.
         options: of the queue, if it is made.
+        priority: of its items.
+        title: its name as text. With an `item`, that and the due time are the headers.
     """
 
     into: Name
@@ -70,7 +72,9 @@ class Definition(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
     label: Blob
     key: Key
     item: Blob | None = None
-    options: Options | None = None
+    options: TimedOptions | None = None
+    priority: Annotated[int, Meta(ge=0, le=PRIORITY_MAX)] = 0
+    title: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
 
     @property
     def is_too_often(self) -> bool:
@@ -84,6 +88,14 @@ def item_of(definition: Definition, due_ms: int) -> bytes:
     if definition.item is not None:
         return definition.item
     return b"".join((_BEFORE_LABEL, definition.label, _BEFORE_TIME, _packed_time(due_ms)))
+
+
+def headers_of(definition: Definition, due_ms: int) -> bytes | None:
+    """Return the headers of that item; None if it says name and time itself."""
+    if definition.item is None:
+        return None
+    due = datetime.fromtimestamp(due_ms / 1000, UTC).isoformat()
+    return pack_value({"schedule": definition.title, "due": due})
 
 
 @functools.lru_cache(maxsize=1000)

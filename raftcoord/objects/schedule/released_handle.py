@@ -17,12 +17,20 @@ from typing import Any, Final
 from raftcoord.client.handle import Handle
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.operations import Put
-from raftcoord.objects.schedule.operations import ALL, ITEMS_MAX, LATE_MS, NONE, Definition, item_of
+from raftcoord.objects.queue.operations import Put, PutLabelled, TimedOptions
+from raftcoord.objects.schedule.operations import (
+    ALL,
+    ITEMS_MAX,
+    LATE_MS,
+    NONE,
+    Definition,
+    headers_of,
+    item_of,
+)
 from raftcoord.objects.store.operations import Commit, Is, TimeOfDay
 from raftcoord.objects.variable.operations import Get, Set
 from raftcoord.protocol.due_times import Cron, Every
-from raftcoord.protocol.errors import Code
+from raftcoord.protocol.errors import Code, UnsupportedVersion
 from raftcoord.protocol.values import pack_value, unpack_value
 
 logger = get_logger(__name__)
@@ -65,7 +73,8 @@ class Runner:
             return min((due_ms - now_ms) / 1000, _LOOK_AGAIN_S)
         if self._definition.missed == ALL:
             times_ms = [due_ms]
-            while len(times_ms) < self._items_max and (due_ms := self._times.next_ms(due_ms)) <= now_ms:
+            items_max = self._items_max if self._definition.item is None else 1  # each has its own headers
+            while len(times_ms) < items_max and (due_ms := self._times.next_ms(due_ms)) <= now_ms:
                 times_ms.append(due_ms)
             return await self._move(revision, times_ms[-1], times_ms)
         due_ms, *_ = self._times.newest_ms(due_ms, now_ms)
@@ -80,6 +89,19 @@ class Runner:
         logger.warning("schedule_left_to_others name=%r clock_off_ms=%d", self._schedule.name, off_ms)
         return True
 
+    def _put(self, times_ms: list[int]) -> Put:
+        """Return what puts the items of these times. Raises UnsupportedVersion."""
+        definition, options = self._definition, self._queue._named.yielding
+        if isinstance(options, TimedOptions):
+            raise UnsupportedVersion(
+                f"{self._queue._what}: unused_ttl needs version 3 of the cluster: run `raftcoord upgrade`"
+            )
+        values = [item_of(definition, due_ms) for due_ms in times_ms]
+        headers = headers_of(definition, times_ms[0])
+        return PutLabelled(
+            definition.into, values, options, priority=definition.priority, headers=headers, wait=False
+        )
+
     async def _move(self, revision: int | None, last_ms: int, times_ms: list[int]) -> float:
         """Set the time of the last item, and put those that are due, unless another program was faster."""
         if await self._has_wrong_clock():
@@ -87,8 +109,7 @@ class Runner:
         key = self._schedule._key
         changes: list[Any] = [Set(key, pack_value(last_ms))]
         if times_ms:
-            values = [item_of(self._definition, due_ms) for due_ms in times_ms]
-            changes.append(Put(self._queue._key, values, self._queue._named.yielding, wait=False))
+            changes.append(self._put(times_ms))
         code, payload = await self._client.request(Commit([Is(key, revision)], changes), None)
         if len(times_ms) > 1 and code in (Code.FULL, Code.TOO_LARGE):  # one alone may fit
             self._items_max = 1

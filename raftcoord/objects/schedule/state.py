@@ -27,6 +27,7 @@ from raftcoord.machine.outcome import OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
 from raftcoord.machine.waiting import Waiters, encode_waiters
+from raftcoord.objects.queue import items
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.schedule.operations import (
     AHEAD_MS_MAX,
@@ -38,6 +39,7 @@ from raftcoord.objects.schedule.operations import (
     Run,
     TakeTurns,
     Turn,
+    headers_of,
     item_of,
 )
 from raftcoord.protocol import fullness
@@ -206,8 +208,8 @@ class Schedules(ObjectKind[Schedule]):
         variables = self.context.kinds["variables"]
         noted_ms = variables.schedule_done_ms(schedule.name)
         done_ms = noted_ms if noted_ms <= now_ms + AHEAD_MS_MAX else 0
-        values = [item_of(schedule.definition, due_ms) for due_ms in turn.due_ms if due_ms > done_ms]
-        code, missed = self._put(schedule, values) if values else (OK, 0)
+        times_ms = [due_ms for due_ms in turn.due_ms if due_ms > done_ms]
+        code, missed = self._put(schedule, times_ms) if times_ms else (OK, 0)
         if code:
             return code
         self.context.touch(schedule)
@@ -220,18 +222,23 @@ class Schedules(ObjectKind[Schedule]):
         self._plan(schedule)
         return OK
 
-    def _put(self, schedule: Schedule, values: list[bytes]) -> tuple[int, int]:
+    def _put(self, schedule: Schedule, times_ms: list[int]) -> tuple[int, int]:
         """Put items; return the code of a refusal, and how many are not put because one still waits."""
-        code = self.obstacle(schedule, len(values))
+        definition = schedule.definition
+        key = definition.key if schedule.keeper is not None and definition.missed != ALL else None
+        # The leader may have seen a definition with which all times get their items.
+        put_ms = times_ms if key is None else times_ms[-1:]
+        code = self.obstacle(schedule, len(put_ms))
         if code:
             return code, 0
-        definition = schedule.definition
-        is_single = schedule.keeper is not None and definition.missed != ALL
-        put = Put(
-            definition.into, values, definition.options, key=definition.key if is_single else None, wait=False
-        )
-        code, payload = self.context.kinds["queues"].handlers[Put](None, 0, put)
-        return int(code), int(not code and not payload)
+        values = [item_of(definition, due_ms) for due_ms in put_ms]
+        labelled = [
+            items.item_of(value, 0, key, definition.priority, headers_of(definition, due_ms))
+            for value, due_ms in zip(values, put_ms, strict=True)
+        ]
+        put = Put(definition.into, values, definition.options, key=key, wait=False)
+        code, payload = self.context.kinds["queues"].put(None, 0, put, labelled)
+        return int(code), len(times_ms) - (len(put_ms) if payload else 0)
 
     def is_permitted(self, schedule: Schedule) -> bool:
         """Whether the token of whoever keeps a schedule permits what it does; see invariant 3."""

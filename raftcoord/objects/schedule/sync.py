@@ -34,7 +34,9 @@ class Schedule(SyncHandle):
             `*/5`, it is due in both.
         every: instead of `cron`: how often, such as "5m", counted from 1970 in UTC: "1d" is due at midnight.
         missed: which of the times that passed without an item get one later: the "last" one, "all" or "none".
-        item: what to put. None puts `{"schedule": name, "due": time}`.
+        item: what to put. None puts `{"schedule": name, "due": time}`. Otherwise `Claim.headers` has
+            these two as texts, the time in ISO 8601 and UTC.
+        priority: of the items, 0 to 9.
         client: the client to use; None takes the current one.
     """
 
@@ -50,11 +52,20 @@ class Schedule(SyncHandle):
         every: Timeout = None,
         missed: Literal["last", "all", "none"] = "last",
         item: Any = None,
+        priority: int = 0,
         client: Client | None = None,
     ) -> None:
         client = given_or_current(client)
         aio = handle.Schedule(
-            name, into, cron=cron, tz=tz, every=every, missed=missed, item=item, client=client.aio
+            name,
+            into,
+            cron=cron,
+            tz=tz,
+            every=every,
+            missed=missed,
+            item=item,
+            priority=priority,
+            client=client.aio,
         )
         SyncHandle.__init__(self, client, aio)
 

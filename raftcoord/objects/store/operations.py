@@ -132,7 +132,7 @@ class Holds(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 Condition: TypeAlias = Is | Holds
-Change: TypeAlias = (
+_ReleasedChange: TypeAlias = (
     variable.Set
     | variable.Add
     | variable.Delete
@@ -143,6 +143,7 @@ Change: TypeAlias = (
     | event.Set
     | event.Clear
 )
+Change: TypeAlias = _ReleasedChange | queue.PutTimed
 
 
 class Commit(WriteOperation[list[Any]], tag=177):
@@ -160,7 +161,7 @@ class Commit(WriteOperation[list[Any]], tag=177):
     since: ClassVar[int] = 2
     repeated: ClassVar[tuple[type[Any], ...]] = ()  # changes of which an object may have several
     conditions: Annotated[list[Condition], Meta(max_length=PARTS_MAX)]
-    changes: Annotated[list[Change], Meta(max_length=PARTS_MAX)]
+    changes: Annotated[list[_ReleasedChange], Meta(max_length=PARTS_MAX)]
 
     def __post_init__(self) -> None:
         if any(change.waits for change in self.changes):
@@ -182,13 +183,14 @@ class Commit(WriteOperation[list[Any]], tag=177):
 class CommitInOrder(Commit, tag=182):
     """Make all these changes, or none, as `store_commit`. An object may have several, but not a variable.
 
-    Each has the result that it would have after those before it.
+    Each has the result that it would have after those before it. A `queue_put_timed` may be among them.
     """
 
     since: ClassVar[int] = 3
     repeated: ClassVar[tuple[type[Any], ...]] = (
         *(queue.Put, queue.Ack, topic.Publish, event.Set, event.Clear),
     )
+    changes: Annotated[list[Change], Meta(max_length=PARTS_MAX)]
 
 
 def has_several(changes: Sequence[Change], repeated: tuple[type[Any], ...] = ()) -> bool:

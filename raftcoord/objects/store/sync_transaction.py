@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.deadline import Deadline
+from raftcoord.client.handle import each_of
 from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
-from raftcoord.objects.queue.options_handle import ItemOptions
+from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions
 from raftcoord.objects.store import transaction_handle
 from raftcoord.objects.variable.handle import NOT_GIVEN, Unset
 
@@ -75,6 +76,10 @@ class Transaction:
     def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
         """Append an item to a queue; the arguments are those of `Queue.put`. It must not be full."""
         self._aio.put(aio_of(queue, "put"), queue._stored(value), **item)
+
+    def put_many(self, queue: Queue[T], values: Iterable[T], **items: Unpack[ItemsOptions]) -> None:
+        """Append several items as one change; the arguments are those of `Queue.put_many`."""
+        self._aio.put_many(aio_of(queue, "put_many"), map(queue._stored, each_of(values)), **items)
 
     def ack(self, claim: Claim[Any]) -> None:
         """Acknowledge the item of a claim."""

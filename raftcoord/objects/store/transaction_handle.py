@@ -30,8 +30,8 @@ from raftcoord.objects.event import operations as event
 from raftcoord.objects.event.handle import Event
 from raftcoord.objects.queue import operations as queue_operations
 from raftcoord.objects.queue.claim_handle import Claim
-from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.options_handle import ItemOptions, putting
+from raftcoord.objects.queue.handle import Queue, pack_items
+from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions, putting
 from raftcoord.objects.store.operations import (
     PARTS_MAX,
     Change,
@@ -57,7 +57,7 @@ _KINDS: Final[Mapping[str, type[Handle]]] = {  # what each method is about
     **dict.fromkeys(("get", "require", "set", "add", "delete"), Variable),
     **dict.fromkeys(("set_event", "clear_event"), Event),
     "hold": LeaseHandle,
-    "put": Queue,
+    **dict.fromkeys(("put", "put_many"), Queue),
     "ack": Claim,
     "publish": Pub,
 }
@@ -221,6 +221,12 @@ class Transaction:
         blobs = [queue._pack(value)]
         self._change(putting(queue._key, blobs, queue._named.yielding, **item, wait=False), queue)
 
+    def put_many(self, queue: Queue[T], values: Iterable[T], **items: Unpack[ItemsOptions]) -> None:
+        """Append several items as one change; the arguments are those of `Queue.put_many`."""
+        check_part(queue, "put_many")
+        if blobs := pack_items(values, queue._pack):
+            self._change(putting(queue._key, blobs, queue._named.yielding, **items, wait=False), queue)
+
     def ack(self, claim: Claim[Any]) -> None:
         """Acknowledge the item of a claim."""
         check_part(claim, "ack")
@@ -308,7 +314,8 @@ class Transaction:
             if is_old:
                 self._changes = _joined(self._changes)
             changes: list[Any] = [part.operation for part in self._changes]
-            operation = (CommitInOrder if has_several(changes) else Commit)(conditions, changes)
+            is_new = has_several(changes) or any(change.since > Commit.since for change in changes)
+            operation = (CommitInOrder if is_new else Commit)(conditions, changes)
             timeout_s = self._deadline.left_s() or None
             answer = await self._client.request(operation, timeout_s, session=session)
             if is_old or answer[0] not in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION):
@@ -366,11 +373,16 @@ def _joined(changes: Iterable[_Part]) -> list[_Part]:
     """Return one change for each object: a cluster before version 3 takes no more.
 
     Raises:
-        UnsupportedVersion: some changes of an object cannot be joined.
+        UnsupportedVersion: some changes of an object cannot be joined, or one is too new.
     """
     joined: dict[Any, _Part] = {}
     for part in changes:
         change: Any = part.operation
+        if change.since > Commit.since:
+            raise UnsupportedVersion(
+                f"{part.handle._what}: ttl and unused_ttl need version 3 of the cluster: run "
+                "`raftcoord upgrade`"
+            )
         if isinstance(change, queue_operations.Put) and change.options is not None:
             # If this bounded a queue that has more items, the cluster would drop the new one.
             change = replace(change, options=replace(change.options, maxsize=None))

@@ -28,6 +28,7 @@ HOLDS_PER_SESSION_MAX = 50_000
 HOLDERS_MAX = 100_000
 QUEUE_ITEMS_MAX = 10_000_000
 ONCE_KEYS_MAX = 1_000_000
+PLACES_MAX = 30_000
 RETRY_DELAY_MS_MAX = 300_000
 BATCH_ITEMS_MAX = 10_000
 GET_BYTES_MAX = 8_000_000
@@ -89,11 +90,13 @@ def may_refuse(model: Model, session_id: int, operation: Operation[Any]) -> bool
                 for (name, _), length in _lines(kind).items()
             )
         )
-        or (
-            takes
-            and _count_held(model, session_id) + _count_waits(model, session_id) >= HOLDS_PER_SESSION_MAX
-        )
+        or (takes and not may_hold(model, session_id, 1))
     )
+
+
+def may_hold(model: Model, session_id: int, count: int) -> bool:
+    """Whether a session may have so many more grants, now or after a wait."""
+    return _count_held(model, session_id) + _count_waits(model, session_id) + count <= HOLDS_PER_SESSION_MAX
 
 
 def _are_too_many(model: Model, session_id: int, changes: Iterable[Operation[Any]]) -> bool:
@@ -107,8 +110,7 @@ def _are_too_many(model: Model, session_id: int, changes: Iterable[Operation[Any
     made = [(len(_names_of(model.kinds[tag])), count) for tag, count in new.items()]
     if any(count and there + count > OBJECTS_PER_KIND_MAX for there, count in made):
         return True
-    held = _count_held(model, session_id) + _count_waits(model, session_id)
-    return grants > 0 and held + grants > HOLDS_PER_SESSION_MAX
+    return grants > 0 and not may_hold(model, session_id, grants)
 
 
 def passed(model: Model) -> str | None:

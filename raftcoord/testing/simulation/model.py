@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
+from raftcoord.objects.queue.operations import ClaimMany
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fullness import Fullness
 from raftcoord.protocol.operation import Operation, name_of
@@ -132,6 +133,8 @@ class Wait:
     @property
     def place(self) -> Place:
         """The object that it waits for; waits for one place are served in order."""
+        if isinstance(self.operation, ClaimMany):  # it may pass others in one line while it waits in the next
+            return self.kind, b"%d %d" % (self.session, self.sequence)
         return place_of(self.operation)
 
     @property
@@ -211,6 +214,10 @@ class ObjectKind:
     def turn(self, wait: Wait) -> int:
         """Return a number: if two waits can be served, that with the lower one is, or else the older one."""
         return 0
+
+    def rank(self, wait: Wait) -> tuple[int, bytes]:
+        """Return the turn of a wait, and what comes before its age among those with the same turn."""
+        return self.turn(wait), b""
 
     def gave_up(self, wait: Wait) -> None:
         """A wait has ended unserved: it was cancelled, or its session ended."""
@@ -512,7 +519,7 @@ class Model:
 
     def serve_all(self) -> None:
         """Serve all waits that can be served now."""
-        while any(map(self._serve, sorted(self.waits, key=lambda wait: self.kinds[wait.kind].turn(wait)))):
+        while any(map(self._serve, sorted(self.waits, key=lambda wait: self.kinds[wait.kind].rank(wait)))):
             pass
         self._forget()
 

@@ -33,8 +33,8 @@ from raftcoord.machine import (
 )
 from raftcoord.members import contacts
 from raftcoord.objects.lock import state as locks
+from raftcoord.objects.queue import groups, options_handle, queue
 from raftcoord.objects.queue import operations as queue_operations
-from raftcoord.objects.queue import options_handle, queue
 from raftcoord.objects.queue import state as queues
 from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
@@ -114,6 +114,7 @@ STORE_BOUNDS: Final[dict[str, Bound]] = {
     "holders_of_an_object": Bound(queues, "HOLDERS_MAX", (1, 2), (locks, limits)),
     "items_of_a_queue": Bound(queue, "QUEUE_ITEMS_MAX", (3, 5), (limits,)),
     "items_of_a_drain": Bound(queue, "BATCH_ITEMS_MAX", (1, 3), (limits,)),
+    "places_in_several_lines": Bound(groups, "PLACES_MAX", (1, 3), (limits,)),
     "keys_taken_once": Bound(queue, "ONCE_KEYS_MAX", (1, 2), (limits,)),
     "bytes_of_a_get": Bound(queue, "GET_BYTES_MAX", (1, 30), (limits,)),  # and the largest item
     # Over these, a connection is cut off.

@@ -14,6 +14,7 @@ from raftcoord.machine.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import CANCELLED, OK, Applied, Result
 from raftcoord.machine.session import Session
+from raftcoord.objects.queue.items import unplaced
 from raftcoord.objects.queue.operations import Get
 from raftcoord.objects.queue.state import Queues
 from raftcoord.objects.variable.operations import Delete
@@ -187,14 +188,12 @@ def items_return_to_tail() -> Iterator[None]:
     """Items that come back go behind those that were put later."""
     release = Queues.release
 
+    def append(self: Any, queue: Any, items: Any, *place: Any) -> None:
+        self.append(queue, list(map(unplaced, items)))
+
     def broken(self: Any, sessions: Any, holds: Any) -> Any:
-        before = {name: len(queue.items) for name, queue in self.table.items()}
-        names = release(self, sessions, holds)
-        for name, count in before.items():
-            queue = self.table.get(name)
-            if queue is not None:
-                queue.items.rotate(count - len(queue.items))
-        return names
+        with patched(Queues, put_back=append):
+            return release(self, sessions, holds)
 
     with patched(Queues, release=broken):
         yield

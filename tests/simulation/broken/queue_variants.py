@@ -7,7 +7,7 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.objects.queue import items, queue
-from raftcoord.objects.queue.items import Claim, Item, Tracked, item_of, value_of
+from raftcoord.objects.queue.items import Claim, Item, Tracked, item_of, unplaced, value_of
 from raftcoord.objects.queue.operations import Options
 from raftcoord.objects.queue.queue import OnceKeys, Queue
 from raftcoord.objects.queue.state import Queues
@@ -22,7 +22,7 @@ def claims_of_the_dead_lost() -> Iterator[None]:
 
     def broken(self: Any, holds: Any) -> Any:
         changed, back = end_claims(self, holds)
-        return changed + [one.name for _, one, _ in back], []
+        return changed + [one.name for _, one, *_ in back], []
 
     with patched(Queues, _end_claims=broken):
         yield
@@ -35,7 +35,7 @@ def claims_return_in_opposite_order() -> Iterator[None]:
 
     def broken(self: Any, holds: Any) -> Any:
         changed, back = end_claims(self, holds)
-        return changed, [(-number, one, items) for number, one, items in back]
+        return changed, [(-number, one, list(map(unplaced, items)), None) for number, one, items, _ in back]
 
     with patched(Queues, _end_claims=broken):
         yield

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
+from raftcoord.objects.queue.line import Line
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.objects.queue.state import Queues
 from raftcoord.objects.store.transaction_handle import Transaction
@@ -15,7 +16,7 @@ from raftcoord.protocol.operation import SEQUENCE_MAX
 @variant
 def places_move_when_items_are_taken() -> Iterator[None]:
     """A list of items goes on so many items after the head, though some of those were taken meanwhile."""
-    with patched(Queue, count_places=lambda *_: None):
+    with patched(Line, head=lambda *_: 0):
         yield
 
 

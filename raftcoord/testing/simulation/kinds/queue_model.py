@@ -7,14 +7,14 @@ All loans and claims are one list in the order in which they were taken.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftcoord.objects.queue import operations as ops
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fullness import Fullness
-from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.operation import ANSWER_BYTES_MAX, Operation
 from raftcoord.testing.simulation import limits
 from raftcoord.testing.simulation.model import (
     ANYTHING,
@@ -33,7 +33,9 @@ TOO_MANY_CLAIMS: Final[Answer] = (Code.LIMIT, "too many claims on this queue")
 TOO_MANY_KEYS: Final[Answer] = (Code.LIMIT, "too many keys that this queue takes once")
 TOO_LARGE: Final[Answer] = (Code.TOO_LARGE, "these items do not fit into one answer; ask for fewer")
 TOO_MUCH: Final[Answer] = (Code.TOO_LARGE, "more items than the queue's maxsize")
-OPTIONS: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters")
+OPTIONS: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
+TOO_MANY_PLACES: Final[Answer] = (Code.LIMIT, "too many calls wait for several queues")
+_LONG_AGO: Final = -(2**60)
 
 
 @dataclass(eq=False)
@@ -48,6 +50,8 @@ class Item:
     deliveries: int = 0  # as a claim
     due_ms: int = 0
     is_retry: bool = False
+    expires_ms: int | None = None
+    order: int = 0  # among those of its priority
 
 
 @dataclass(eq=False)
@@ -58,19 +62,21 @@ class Queue:
     items: list[Item] = field(default_factory=list)
     delayed: list[Item] = field(default_factory=list)
     once: dict[bytes, int | None] = field(default_factory=dict)  # by key: until when; None: not done yet
+    idle_since_ms: int | None = None
 
     @property
     def waiting(self) -> list[Item]:
         """Everything that is here and that nobody has."""
         return self.items + self.delayed
 
-    def insert(self, item: Item, *, at_head: bool = False) -> None:
+    def insert(self, item: Item) -> None:
         """Put an item among those of its priority."""
-        if at_head:
-            place = sum(other.priority > item.priority for other in self.items)
-        else:
-            place = sum(other.priority >= item.priority for other in self.items)
-        self.items.insert(place, item)
+        self.items = sorted([*self.items, item], key=lambda one: (-one.priority, one.order))
+
+    @property
+    def expires_ms(self) -> int | None:
+        """When it is closed, unless somebody uses it."""
+        return None if self.idle_since_ms is None else self.idle_since_ms + self.options["unused_ttl_ms"]
 
     @property
     def values(self) -> list[bytes]:
@@ -120,6 +126,8 @@ class Queues(ObjectKind):
         self.taken: list[Taken] = []
         self.given_back: list[bytes] = []  # every item that ever came back from a loan
         self.returned: list[bytes] = []  # those of them that no caller had got
+        self.dropped: list[bytes] = []  # items that expired, were cleared, or went with an unused queue
+        self._order = 0
 
     def names(self) -> Iterable[bytes]:
         return self.table
@@ -129,7 +137,7 @@ class Queues(ObjectKind):
             return None
         queue = self.table[name]
         return [
-            [one.value, one.priority, one.headers, one.key, one.deliveries, due]
+            [one.value, one.priority, one.headers, one.key, one.deliveries, due, one.expires_ms and ANYTHING]
             for due, items in ((None, queue.items), (ANYTHING, sorted(queue.delayed, key=lambda x: x.due_ms)))
             for one in items
         ]
@@ -150,17 +158,31 @@ class Queues(ObjectKind):
             is_taken_from = any(taken.queue is queue for taken in self.taken)
             if not (queue.waiting or queue.options or queue.once or is_taken_from or self.line(name)):
                 del self.table[name]
+            is_claimed = any(taken.queue is queue and taken.fence is not None for taken in self.taken)
+            is_used = is_claimed or not all(map(self.turn, self.line(name)))
+            if queue.options.get("unused_ttl_ms") and queue.idle_since_ms is None and not is_used:
+                queue.idle_since_ms = self.store.now_ms
+
+    def count(self) -> int:
+        return len(self.table)
 
     # Getters and putters, each side in a line of its own.
 
     def turn(self, wait: Wait) -> int:
         return int(isinstance(wait.operation, ops.Put))  # if a getter and a putter can be served: the getter
 
+    def rank(self, wait: Wait) -> tuple[int, bytes]:
+        return self.turn(wait), wait.name if self.turn(wait) else b""
+
+    def line(self, name: bytes) -> list[Wait]:
+        return [wait for wait in self.waits() if name in limits.names_in(wait.operation)]
+
     def _is_next(self, session_id: int, sequence: int, operation: ops.Put | ops.Get | ops.Claim) -> bool:
         """Tell whether this command has nobody before it in its line."""
         is_put = isinstance(operation, ops.Put)
         return not any(
-            wait.name == operation.name and isinstance(wait.operation, ops.Put) == is_put
+            operation.name in limits.names_in(wait.operation)
+            and isinstance(wait.operation, ops.Put) == is_put
             for wait in self.waits_before(session_id, sequence)
         )
 
@@ -180,30 +202,41 @@ class Queues(ObjectKind):
         if self.store.wait_of(session_id, sequence) is not None:  # it was let in before
             is_too_much = 0 < queue.options.get("maxsize", 0) < count
             return TOO_MUCH if is_too_much and self._is_next(session_id, sequence, operation) else None
-        named = self._named(operation.options)
-        if operation.options is not None and not operation.options.yields:
+        refusal = self._refusal(operation.name, operation.options, count)
+        if refusal is None:
+            self._open(operation.name, operation.options, is_use=not isinstance(operation, ops.Put))
+        return refusal
+
+    def _refusal(self, queue_name: bytes, given: ops.Options | None, count: int) -> Answer | None:
+        options, named = (self.table.get(queue_name) or Queue()).options, self._named(given)
+        if given is not None and not given.yields:
             for name, value in named.items():
-                if queue.options.get(name, value) != value:
-                    return Code.CONFLICT, [name, queue.options[name]]
-            is_endless = not named.get("deliveries_max", queue.options.get("deliveries_max"))
+                if options.get(name, value) != value:
+                    return Code.CONFLICT, [name, options[name]]
+            is_endless = not named.get("deliveries_max", options.get("deliveries_max"))
             if self.store.version > 1 and "dead_letters" in named and is_endless:
                 return Code.CONFLICT, ["deliveries_max", 0]
-        options = named | queue.options
-        if 0 < options.get("maxsize", 0) < count:
-            return TOO_MUCH
-        self.table[operation.name] = queue
+        return TOO_MUCH if 0 < (named | options).get("maxsize", 0) < count else None
+
+    def _open(self, name: bytes, given: ops.Options | None, *, is_use: bool) -> None:
+        queue = self.table.setdefault(name, Queue())
         if self.store.fullness == Fullness.HAS_ROOM:
-            queue.options = options
-        return None
+            queue.options = self._named(given) | queue.options
+        if is_use:
+            queue.idle_since_ms = None
 
     def do_configure(self, session_id: int, sequence: int, operation: ops.Configure) -> Answer:
-        queue = self.table.setdefault(operation.name, Queue())
-        queue.options |= self._named(operation.options)
+        self._open(operation.name, None, is_use=True)
+        self.table[operation.name].options |= self._named(operation.options)
         return Code.OK, None
+
+    do_configure_timed = do_configure
 
     # Items.
 
-    def do_put(self, session_id: int, sequence: int, operation: ops.Put) -> Answer | None:
+    def do_put(
+        self, session_id: int, sequence: int, operation: ops.Put, headers: Sequence[bytes | None] = ()
+    ) -> Answer | None:
         refusal = self._enter(session_id, sequence, operation, len(operation.values))
         if refusal is not None:
             return refusal
@@ -216,14 +249,18 @@ class Queues(ObjectKind):
             if is_looked_at:
                 return known
         elif is_next and self._has_room(operation.name, len(operation.values)):
-            for value in operation.values:
-                self._add(queue, Item(value, operation.key, **labels), operation.delay_ms)
+            for place, value in enumerate(operation.values):
+                item = Item(value, operation.key, **labels)
+                item.headers = headers[place] if headers else item.headers
+                if isinstance(operation, ops.PutTimed) and operation.ttl_ms:
+                    item.expires_ms = self.store.now_ms + operation.delay_ms + operation.ttl_ms
+                self._add(queue, item, operation.delay_ms)
             if labels.get("once_for_ms") and operation.key is not None:
                 queue.once[operation.key] = None
             return Code.OK, len(queue.waiting)
         return None if operation.wait else (Code.FULL, None)
 
-    do_put_labelled = do_put
+    do_put_labelled = do_put_timed = do_put
 
     @staticmethod
     def _labels(operation: ops.Put) -> dict[str, Any]:
@@ -256,26 +293,67 @@ class Queues(ObjectKind):
 
     def _add(self, queue: Queue, item: Item, delay_ms: int, *, is_retry: bool = False) -> None:
         item.due_ms, item.is_retry = self.store.now_ms + delay_ms, is_retry
-        if delay_ms:
+        self._order += 1
+        if is_retry and item.expires_ms is not None and item.expires_ms <= item.due_ms:
+            self._drop(queue, item)
+        elif delay_ms:
+            self._leaves(item)
             queue.delayed.append(item)
         else:
-            queue.insert(item, at_head=is_retry)
+            if not is_retry or self.store.version < 3:
+                item.order = -self._order if is_retry else self._order
+            queue.insert(item)
+
+    def _leaves(self, item: Item) -> None:
+        """What leaves the line before version 3, and returns after it, stands before all others."""
+        if self.store.version < 3:
+            self._order += 1
+            item.order = _LONG_AGO + self._order
+
+    def _drop(self, queue: Queue, item: Item) -> None:
+        self.dropped.append(item.value)
+        if item.once_for_ms and item.key is not None:
+            del queue.once[item.key]
+
+    @staticmethod
+    def _events(queue: Queue) -> list[tuple[int, str, Any]]:
+        """Return what time will do to a queue, in its order."""
+        events: list[tuple[int | None, str, Any]] = [
+            *((until_ms, "forget", key) for key, until_ms in sorted(queue.once.items())),
+            *((item.due_ms, "due", item) for item in queue.delayed),
+            *((item.expires_ms, "drop", item) for item in sorted(queue.items, key=lambda one: one.priority)),
+            (queue.expires_ms, "close", None),
+        ]
+        timed = [(time_ms, what, part) for time_ms, what, part in events if time_ms is not None]
+        return sorted(timed, key=lambda event: event[0])
 
     def due(self) -> Iterable[tuple[int, int, bytes]]:
-        items = [(item.due_ms, 0, name) for name, queue in self.table.items() for item in queue.delayed]
-        ends = [(until_ms, 0, name) for name, queue in self.table.items() for until_ms in queue.once.values()]
-        return items + [(until_ms, 0, name) for until_ms, _, name in ends if until_ms is not None]
+        return [
+            (event[0], 0, name) for name, queue in self.table.items() for event in self._events(queue)[:1]
+        ]
 
     def expire(self, name: bytes) -> None:
         queue = self.table[name]
-        due_ms = min(item.due_ms for item in queue.delayed) if queue.delayed else None
-        ends = [(until_ms, key) for key, until_ms in queue.once.items() if until_ms is not None]
-        if ends and (due_ms is None or min(ends)[0] <= due_ms):
-            del queue.once[min(ends)[1]]
-            return
-        item = min(queue.delayed, key=lambda item: item.due_ms)  # of equal ones the first
-        queue.delayed.remove(item)
-        self._add(queue, item, 0, is_retry=item.is_retry)
+        _, what, part = self._events(queue)[0]
+        if what == "forget":
+            del queue.once[part]
+        elif what == "due":
+            queue.delayed.remove(part)
+            self._add(queue, part, 0, is_retry=part.is_retry)
+        elif what == "drop":
+            queue.items.remove(part)
+            self._drop(queue, part)
+        else:
+            self.dropped += queue.values
+            self.do_close(0, 0, ops.Close(name))
+
+    def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> Answer:
+        queue = self.table.get(operation.name) or Queue()
+        items = [*queue.items, *sorted(queue.delayed, key=lambda item: item.due_ms)][: operation.count_max]
+        for item in items:
+            (queue.items if item in queue.items else queue.delayed).remove(item)
+            self._drop(queue, item)
+        return Code.OK, len(items)
 
     def do_get(self, session_id: int, sequence: int, operation: ops.Get) -> Answer | None:
         refusal = self._enter(session_id, sequence, operation, operation.count)
@@ -292,27 +370,74 @@ class Queues(ObjectKind):
             if sum(len(item.value) for item in queue.items[:count]) > limits.GET_BYTES_MAX:
                 return TOO_LARGE
             items, queue.items[:count] = queue.items[:count], []
+            for item in items:
+                self._leaves(item)
             self.taken.append(Taken(session_id, sequence, queue, items))
             return Code.OK, [item.value for item in items]
         return None if operation.wait else (Code.EMPTY, None)
+
+    do_get_timed = do_get
+
+    def _has_room_for_claim(self, queue: Queue) -> bool:
+        return sum(one.queue is queue and one.fence is not None for one in self.taken) < limits.HOLDERS_MAX
+
+    def _claim_first(self, session_id: int, sequence: int, queue: Queue) -> list[Any]:
+        """Return fence, value, deliveries and headers."""
+        item = queue.items.pop(0)
+        item.deliveries += 1
+        self._leaves(item)
+        self.taken.append(Taken(session_id, sequence, queue, [item], Number()))
+        return [self.taken[-1].fence, item.value, item.deliveries, item.headers]
 
     def do_claim(self, session_id: int, sequence: int, operation: ops.Claim) -> Answer | None:
         refusal = self._enter(session_id, sequence, operation, 1)
         if refusal is not None:
             return refusal
         queue = self.table[operation.name]
-        if sum(one.queue is queue and one.fence is not None for one in self.taken) >= limits.HOLDERS_MAX:
+        if not self._has_room_for_claim(queue):
             return None if self.store.wait_of(session_id, sequence) else TOO_MANY_CLAIMS
         if self._is_next(session_id, sequence, operation) and queue.items:
-            item = queue.items.pop(0)
-            item.deliveries += 1
-            claim = Taken(session_id, sequence, queue, [item], Number())
-            self.taken.append(claim)
-            headers = [item.headers] if isinstance(operation, ops.ClaimLabelled) else []
-            return Code.OK, [claim.fence, item.value, item.deliveries, *headers]
+            answer = self._claim_first(session_id, sequence, queue)
+            return Code.OK, answer if isinstance(operation, ops.ClaimLabelled) else answer[:-1]
         return None if operation.wait else (Code.EMPTY, None)
 
     do_claim_labelled = do_claim
+
+    def do_claim_many(self, session_id: int, sequence: int, operation: ops.ClaimMany) -> Answer | None:
+        def ready() -> list[tuple[int, Queue]]:
+            """Return the queues from which it can take, the best one first."""
+            found = [
+                (place, queue)
+                for place, name in enumerate(operation.names)
+                if (queue := self.table.get(name)) and queue.items and self._has_room_for_claim(queue)
+                if self._is_next(session_id, sequence, ops.Claim(name))
+            ]
+            return sorted(found, key=lambda one: -one[1].items[0].priority)
+
+        if self.store.wait_of(session_id, sequence) is None:
+            refusal = self._enter_all(operation, waits=operation.wait and not ready())
+            if refusal is not None:
+                return refusal
+        count = operation.count if limits.may_hold(self.store, session_id, ops.CLAIMED_MAX) else 1
+        claims: list[list[Any]] = []
+        while len(claims) < count and ready():
+            place, queue = ready()[0]
+            claims.append([place, *self._claim_first(session_id, sequence, queue)])
+            if sum(len(value) + len(headers or b"") for _, _, value, _, headers in claims) > ANSWER_BYTES_MAX:
+                break
+        return (Code.OK, claims) if claims else None if operation.wait else (Code.EMPTY, None)
+
+    def _enter_all(self, operation: ops.ClaimMany, *, waits: bool) -> Answer | None:
+        options = dict(zip(operation.names, operation.options, strict=False))
+        for place, name in enumerate(operation.names):
+            if (refusal := self._refusal(name, options.get(name), 1)) is not None:
+                return refusal[0], [*refusal[1], place]
+        asked = [operation, *(wait.operation for wait in self.waits())]
+        if waits and sum(len(limits.names_in(one)) - 1 for one in asked) > limits.PLACES_MAX:
+            return TOO_MANY_PLACES
+        for name in operation.names:
+            self._open(name, options.get(name), is_use=True)
+        return None
 
     def do_close(self, session_id: int, sequence: int, operation: ops.Close) -> Answer:
         queue = self.table.pop(operation.name, None)
@@ -327,7 +452,7 @@ class Queues(ObjectKind):
         return Code.OK, len(state or ())
 
     def read_items(self, state: list[Any] | None, operation: ops.Items) -> Answer:
-        items = state or []
+        items = [item for item in state or [] if item[5] is not None or not operation.delayed]
         if operation.after is not None:  # callers check where it goes on
             return Code.OK, [ANYTHING, _RunOf(items)]
         page = items[: operation.count_max]
@@ -352,7 +477,7 @@ class Queues(ObjectKind):
     def _give_back(self, taken: Taken) -> None:
         self.taken.remove(taken)
         for item in reversed(taken.items):
-            taken.queue.insert(item, at_head=True)
+            self._add(taken.queue, item, 0, is_retry=True)
         if taken.fence is None:
             self.given_back += [item.value for item in taken.items]
 
@@ -367,7 +492,7 @@ class Queues(ObjectKind):
             del claim.queue.once[item.key]
         if name is not None:
             letter = Item(item.value, priority=item.priority, headers=item.headers)
-            self.table.setdefault(name, Queue()).insert(letter)
+            self._add(self.table.setdefault(name, Queue()), letter, 0)
 
     def _is_dead(self, taken: Taken) -> bool:
         is_over = taken.fence is not None and taken.queue.is_last(taken.items[0])
@@ -417,16 +542,16 @@ class Queues(ObjectKind):
         return Code.OK, None
 
     def undo(self, session_id: int, target: int) -> Answer | None:
-        for one in self.taken:
-            if (one.session, one.sequence) == (session_id, target) and one.queue in self.table.values():
-                session = self.store.sessions[session_id]
-                if target not in session.answers:
-                    continue
-                if one.fence is not None:
-                    one.items[0].deliveries -= 1
-                else:
-                    self.returned += [item.value for item in one.items]
-                self._give_back(one)
-                session.answers[target] = CANCELLED
-                return Code.OK, len(one.items)
-        return None
+        answers = self.store.sessions[session_id].answers
+        own = [one for one in self.taken if (one.session, one.sequence) == (session_id, target)]
+        own = [one for one in own if one.queue in self.table.values()]
+        if not own or target not in answers:
+            return None
+        for one in own:
+            if one.fence is not None:
+                one.items[0].deliveries -= 1
+            else:
+                self.returned += [item.value for item in one.items]
+            self._give_back(one)
+        answers[target] = CANCELLED
+        return Code.OK, sum(len(one.items) for one in own)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftcoord import aio
-from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.queue.operations import PutLabelled
 from raftcoord.objects.schedule import operations as ops
 from raftcoord.objects.schedule import released_handle
 from raftcoord.protocol.errors import Code, WrongType
@@ -128,6 +128,7 @@ class Schedules(ObjectKind):
             return Code.OK, None
         is_kept, done_ms, runners, one = state
         definition = [one.into, one.times, one.missed, one.label, one.key, ANYTHING, ANYTHING]
+        definition += [one.priority, one.title]
         return Code.OK, [definition, is_kept, done_ms, ANYTHING, ANYTHING, runners, ANYTHING]
 
     def take_turns(self, operation: ops.TakeTurns) -> Answer:
@@ -142,7 +143,7 @@ class Schedules(ObjectKind):
         done_ms = variables.schedule_done_ms(turn.name)
         if done_ms > now_ms + _AHEAD_MS_MAX:
             done_ms = 0
-        due = [ops.item_of(schedule.definition, due_ms) for due_ms in turn.due_ms if due_ms > done_ms]
+        due = [due_ms for due_ms in turn.due_ms if due_ms > done_ms]
         if due and (refused := self._put(turn.name, schedule, due)):
             return refused
         schedule.done_ms = max(turn.last_ms, done_ms)
@@ -150,7 +151,7 @@ class Schedules(ObjectKind):
         self.store.serve_all()
         return Code.OK
 
-    def _put(self, name: bytes, schedule: Schedule, values: list[bytes]) -> Code:
+    def _put(self, name: bytes, schedule: Schedule, times_ms: list[int]) -> Code:
         definition, queues = schedule.definition, self.store.of(Queues)
         if self.store.fullness is not Fullness.HAS_ROOM:
             return Code.STORE_FULL
@@ -160,10 +161,17 @@ class Schedules(ObjectKind):
         if definition.into not in queues.names() and limits.is_full(queues):
             return Code.LIMIT
         is_single = keeper is not None and definition.missed != ops.ALL
-        put = Put(
-            definition.into, values, definition.options, key=definition.key if is_single else None, wait=False
+        times_ms = times_ms[-1:] if is_single else times_ms
+        put = PutLabelled(
+            definition.into,
+            [ops.item_of(definition, due_ms) for due_ms in times_ms],
+            definition.options,
+            key=definition.key if is_single else None,
+            priority=definition.priority,
+            wait=False,
         )
-        code, _ = queues.do_put(0, 0, put) or (Code.FULL, None)
+        headers = [ops.headers_of(definition, due_ms) for due_ms in times_ms]
+        code, _ = queues.do_put(0, 0, put, headers) or (Code.FULL, None)
         self.store.serve_all()
         return code
 

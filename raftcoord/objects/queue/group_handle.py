@@ -1,0 +1,91 @@
+"""Several queues from which one call claims, for asyncio."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Any, ClassVar, Generic, NoReturn
+
+from raftcoord.client.client import Client
+from raftcoord.client.handle import Handle, LateTexts
+from raftcoord.client.timeouts import Timeout
+from raftcoord.client.typed_values import T
+from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop, claim_many, judge, what_of
+from raftcoord.objects.queue.handle import Queue
+from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX, ClaimMany
+from raftcoord.protocol.values import Name
+
+
+class QueueGroup(Handle, Generic[T]):
+    """Claims from several queues with one call, which waits in the line of each.
+
+    The item with the highest priority goes first. Of equal ones, that of the queue that is named first does.
+    `Claim.name` says which queue an item is from. The group itself is nothing in the store.
+
+    It needs `raftcoord upgrade` first; else its calls raise `UnsupportedVersion`.
+
+    Args:
+        queues: 1 to 256 queues, or their names. The options and the type of a `Queue` count here, too.
+        client: the client to use, which is also that of the queues; None takes the current one.
+    """
+
+    KIND: ClassVar[str] = "queue"
+    LATE: ClassVar[LateTexts] = {ClaimMany: "stayed empty"}
+
+    def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
+        if isinstance(queues, str | bytes) or not isinstance(queues, Iterable):
+            raise TypeError(f"give several queues, such as a list, not a single {type(queues).__qualname__}")
+        self._given = list(queues)
+        if not 1 <= len(self._given) <= GROUP_QUEUES_MAX:
+            raise ValueError(f"a group has 1 to {GROUP_QUEUES_MAX} queues, not {len(self._given)}")
+        given: list[Any] = [getattr(one, "_aio", one) for one in self._given]  # that of threads has one
+        if None in given:
+            raise TypeError("a group takes queues or their names, and None is neither")
+        super().__init__(given[0].name if isinstance(given[0], Queue) else given[0], client)
+        own = [one if isinstance(one, Queue) else Queue(one, client=self._client) for one in given]
+        for queue in own:
+            if queue.client is not self._client:
+                raise ValueError(f"{queue._what} belongs to another client than the group: give both client=")
+        self._sources = tuple(queue._sources[0] for queue in own)
+        if len({source.key for source in self._sources}) < len(own):
+            raise ValueError("a group has each queue once")
+
+    def __repr__(self) -> str:
+        return f"<aio.QueueGroup {self.names!r:.200} {self._client!r}>"
+
+    def _options(self) -> dict[str, Any]:
+        return {"queues": self._given}
+
+    @property
+    def _what(self) -> str:
+        return what_of(self._sources)
+
+    def _refuse(self, code: int, payload: Any) -> NoReturn:
+        judge(self._sources, code, payload)
+        super()._refuse(code, payload)
+
+    @property
+    def names(self) -> list[Name]:
+        """The names of the queues, in their order."""
+        return [source.name for source in self._sources]
+
+    def claim(self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None) -> Claim[T]:
+        """Reserve the first item of all queues; see `Queue.claim`. QueueClosed if one of them is closed."""
+        return Claim(self._client, self._sources, timeout, on_lost)
+
+    async def claim_many(
+        self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
+    ) -> list[Claim[T]]:
+        """Wait for an item, and claim up to `count` of all queues, in their order; see `Queue.claim_many`."""
+        return await claim_many(self, self._sources, count, timeout, on_lost)
+
+    async def claims(
+        self,
+        timeout: Timeout = None,
+        *,
+        on_lost: Callable[[], object] | None = None,
+        ack_with_next: bool = False,
+    ) -> AsyncIterator[Claim[T]]:
+        """Iterate over claims of all queues; see `Queue.claims`. It ends when one of them is closed."""
+        loop = ClaimLoop[T](self, self._sources, timeout, on_lost, ack_with_next=ack_with_next)
+        while (claim := await loop.next()) is not None:
+            yield claim

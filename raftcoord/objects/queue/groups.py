@@ -1,0 +1,224 @@
+"""Claims from several queues with one wait, and whose turn it is. The other rules are in `state.py`.
+
+Invariants:
+  1. Such a wait stands in the line of each of its queues, and leaves all of them at once. It takes only from
+     those where it is the first. Snapshots have it in its first queue, and its numbers in the others.
+  2. If a command changes several queues, the older of two waits in a line is served first. So the younger one
+     chooses among all that is left. Putters follow when no getter can be served, by the name of the queue.
+  3. `places` has a bound, because one command may end all these waits.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from itertools import zip_longest
+from typing import Any, Final, Protocol
+
+from raftcoord.machine.context import TOO_MANY_HOLDS, TOO_MANY_WAITERS
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind
+from raftcoord.machine.outcome import OK, WAITING, Result
+from raftcoord.machine.session import Session
+from raftcoord.machine.sizes import PLACE_BYTES
+from raftcoord.machine.waiting import Waiter, Waiters
+from raftcoord.objects.queue.items import Claim
+from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, Options
+from raftcoord.objects.queue.queue import Queue
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import ANSWER_BYTES_MAX
+
+PLACES_MAX: Final = 30_000  # of all waits together, in the lines of other queues than their first
+_PLACE_BYTES: Final = 3 * PLACE_BYTES  # of one of these: [session, sequence] in a list
+_TOO_MANY_PLACES: Final[Result] = (int(Code.LIMIT), "too many calls wait for several queues")
+_EMPTY: Final[Result] = (int(Code.EMPTY), None)
+
+
+class Rules(Protocol):
+    """What is done with one queue; see `Queues`."""
+
+    def refusal(self, name: bytes, named: Options | None, count: int) -> Result | None: ...
+    def use(self, name: bytes, named: Options | None) -> Queue: ...
+    def has_claim(self, queue: Queue) -> bool: ...
+    def hand_out(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]: ...
+    def can_serve_getter(self, queue: Queue) -> bool: ...
+    def serve_getter(self, queue: Queue) -> None: ...
+    def serve_putter(self, queue: Queue) -> bool: ...
+    def settle(self, queue: Queue) -> None: ...
+
+
+class Groups:
+    """Applies `ClaimMany`, and decides in which order the waits for queues are served.
+
+    Attributes:
+        places: see `PLACES_MAX`.
+        changed: amid a command: the queues that are still to be settled.
+    """
+
+    def __init__(self, kind: ObjectKind[Queue], queues: Rules) -> None:
+        self._kind, self._queues, self._context, self._table = kind, queues, kind.context, kind.table
+        self.places = 0
+        self.changed: dict[Queue, None] = {}
+        self._to_serve: list[Queue] = []
+        self._to_restore: list[tuple[Waiters, tuple[int, int]]] = []
+
+    def __repr__(self) -> str:
+        return f"<Groups places={self.places}>"
+
+    def claim(self, session: Session, sequence: int, operation: ClaimMany) -> Result:
+        found = list(map(self._table.get, operation.names))
+        ready = [
+            (place, queue)
+            for place, queue in enumerate(found)
+            if queue is not None and not queue.getters and self._queues.has_claim(queue)
+        ]
+        waits = operation.wait and not ready
+        refusal = self._refusal(session, operation, found, waits=waits)
+        if refusal is not None:
+            return refusal
+        for name, queue, named in zip_longest(operation.names, found, operation.options[: len(found)]):
+            if waits or named is not None or (queue is not None and queue.idle_since_ms is not None):
+                self._change(self._queues.use(name, named))
+        result = _EMPTY
+        if ready:
+            result = OK, self._hand_out(ready, session, sequence, operation.count)
+        elif waits:
+            result = self._register(session, sequence, operation)
+        self.serve()
+        return result
+
+    def _refusal(
+        self, session: Session, operation: ClaimMany, found: list[Queue | None], *, waits: bool
+    ) -> Result | None:
+        if not self._context.may_hold(session):
+            return TOO_MANY_HOLDS
+        if not self._kind.has_room_for(found.count(None)):
+            return TOO_MANY_OBJECTS
+        for place, (name, named) in enumerate(zip(operation.names, operation.options, strict=False)):
+            refusal = None if named is None else self._queues.refusal(name, named, 1)
+            if refusal is not None:
+                return refusal[0], [*refusal[1], place]
+        if waits and not all(queue is None or self._context.may_join(queue.getters) for queue in found):
+            return TOO_MANY_WAITERS
+        return _TOO_MANY_PLACES if waits and self.places + len(found) - 1 > PLACES_MAX else None
+
+    def _hand_out(
+        self, ready: list[tuple[int, Queue]], session: Session, sequence: int, count: int
+    ) -> list[Any]:
+        """Claim the first items of these queues, each with its place among the names; return the answer."""
+        if not self._context.may_hold(session, CLAIMED_MAX):
+            count = 1  # for which the session had room when it asked
+        for _, queue in ready:
+            self._context.touch(queue)
+        heads = sorted((-queue.items.priority, place, queue) for place, queue in ready)  # so, a heap
+        answer: list[Any] = []
+        size_bytes = 0
+        while heads and len(answer) < count and size_bytes <= ANSWER_BYTES_MAX:
+            _, place, queue = heapq.heappop(heads)
+            fence, claim = self._queues.hand_out(queue, session, sequence)
+            value, headers = claim.content.value, claim.headers
+            answer.append([place, fence, value, claim.deliveries, headers])
+            size_bytes += len(value) + len(headers or b"")
+            self._change(queue)
+            if self._queues.has_claim(queue):
+                heapq.heappush(heads, (-queue.items.priority, place, queue))
+        return answer
+
+    # Waiting.
+
+    def _register(self, session: Session, sequence: int, operation: ClaimMany) -> Result:
+        first, *others = map(self._table.__getitem__, operation.names)
+        self._kind.register_wait(first.getters, first.name, session, sequence, operation)
+        waiter, key = session.waits[sequence], (session.id, sequence)
+        for queue in others:
+            queue.getters[key] = waiter
+            self._context.grow(queue, _PLACE_BYTES)
+        self.places += len(others)
+        return WAITING
+
+    def leave(self, waiter: Waiter) -> Waiters:
+        """Remove a wait from the lines of its other queues; return that of its first one."""
+        assert isinstance(waiter.operation, ClaimMany)
+        first, *others = map(self._table.__getitem__, waiter.operation.names)
+        key = waiter.session, waiter.sequence
+        for queue in others:
+            self._change(queue)
+            del queue.getters[key]
+            queue.size_bytes -= _PLACE_BYTES
+        self._context.store_bytes -= len(others) * _PLACE_BYTES
+        self.places -= len(others)
+        self._change(first)
+        return first.getters
+
+    # Serving.
+
+    def _change(self, queue: Queue) -> None:
+        if queue not in self.changed:
+            self._context.touch(queue)
+            self.changed[queue] = None
+        if queue.putters or queue.options.maxsize or (queue.getters and queue.items):
+            self._to_serve.append(queue)
+
+    def note(self, names: Iterable[bytes]) -> None:
+        """These queues have changed, and are served next: together, if a wait may be for several of them."""
+        if self.places or self.changed:
+            for queue in map(self._table.get, names):
+                if queue is not None:
+                    self._change(queue)
+
+    def serve(self, changed_too: Queue | None = None) -> None:
+        """Serve the waits of all queues that have changed, and settle these."""
+        if changed_too is not None and changed_too not in self.changed:
+            self._change(changed_too)
+        queues, stack = self._queues, self._to_serve
+        with_putters: list[bytes] = []
+        while stack or with_putters:
+            if not stack:
+                queue = self._table[heapq.heappop(with_putters)]
+                if queues.serve_putter(queue):
+                    stack.append(queue)
+            elif queues.can_serve_getter(stack[-1]):
+                self._serve_first(stack[-1])
+            elif (queue := stack.pop()).putters:
+                heapq.heappush(with_putters, queue.name)
+        changed, self.changed = self.changed, {}
+        for queue in changed:
+            queues.settle(queue)
+
+    def _serve_first(self, queue: Queue) -> None:
+        """Serve the first getter of a queue, unless older ones in its other queues must be served before."""
+        waiter = queue.first_getter
+        operation = waiter.operation
+        if not isinstance(operation, ClaimMany):
+            self._queues.serve_getter(queue)
+            return
+        ready, before = [], []
+        for place, other in enumerate(map(self._table.__getitem__, operation.names)):
+            if other.items and self._queues.can_serve_getter(other):
+                if other.first_getter is waiter:
+                    ready.append((place, other))
+                else:
+                    before.append(other)
+        for other in before:
+            self._change(other)
+        if not before:
+            session = self._context.sessions[waiter.session]
+            answer = self._hand_out(ready, session, waiter.sequence, operation.count)
+            self._context.complete(self.leave(waiter), waiter, OK, answer)
+
+    # Snapshots.
+
+    def restore_getters(self, queue: Queue, encoded: list[Any]) -> None:
+        """Register the getters of a queue anew, in order; `restored` must follow."""
+        for stored in encoded:
+            if len(stored) > 2:
+                self._kind.restore_waiters(queue.getters, queue.name, [stored])
+            else:  # its first queue may come later
+                session, sequence = stored
+                queue.getters[session, sequence] = stored
+                self._to_restore.append((queue.getters, (session, sequence)))
+
+    def restored(self) -> None:
+        """All queues are there: put the waits into the lines of their other queues."""
+        for getters, (session, sequence) in self._to_restore:
+            getters[session, sequence] = self._context.sessions[session].waits[sequence]
+        self.places, self._to_restore = len(self._to_restore), []

@@ -1,0 +1,138 @@
+"""Claims of several queues and items, expiry and `clear`, as programs with threads and commands use them."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import pytest
+from processes import Run
+from waiting import eventually
+
+from raftcoord import (
+    CallTimeout,
+    Client,
+    InconsistentOptions,
+    Queue,
+    QueueClosed,
+    QueueGroup,
+    Schedule,
+    Transaction,
+)
+
+pytest_plugins = ["cluster_fixtures"]
+
+
+@dataclass
+class Job:
+    number: int
+
+
+def test_a_group_claims_by_priority_and_then_by_its_order(client: Client) -> None:
+    typed, plain = Queue("typed", client=client, type=Job), Queue("plain", client=client)
+    plain.put_many(["p1", "p2"])
+    typed.put(Job(1))
+    plain.put("urgent", priority=3, headers={"a": "b"})
+    group: QueueGroup = pickle.loads(pickle.dumps(QueueGroup([typed, "plain", "none"], client)))  # noqa: S301
+    assert group.names == ["typed", "plain", "none"]
+    with group.claim(timeout=0) as claim:
+        assert (claim.name, claim.value, claim.headers) == ("plain", "urgent", {"a": "b"})
+    claims = group.claim_many(10)
+    assert [(one.name, one.value) for one in claims] == [("typed", Job(1)), ("plain", "p1"), ("plain", "p2")]
+    claims[0].ack()
+    claims[1].nack(0)
+    claims[2].nack(0)
+    assert [(one.value, one.deliveries) for one in plain.claim_many(5, timeout=0)] == [("p1", 2), ("p2", 2)]
+    with pytest.raises(CallTimeout, match=r"group of queue 'typed' and 2 more stayed empty within 0\.05 s"):
+        group.claim_many(2, timeout=0.05)
+
+
+@pytest.mark.parametrize("ack_with_next", [False, True])
+def test_the_loop_of_a_group_ends_when_a_queue_is_closed(client: Client, ack_with_next: bool) -> None:
+    def work() -> list[object]:
+        seen = []
+        for claim in QueueGroup(["one", "two"], client).claims(ack_with_next=ack_with_next):
+            with claim:
+                seen.append(claim.value)
+        return seen
+
+    two = Queue("two", client=client)
+    with ThreadPoolExecutor() as pool:
+        worker = pool.submit(work)
+        two.put_many(range(5))
+        two.join()
+        assert eventually(lambda: any(info.name == "one" for info in client.names(kind="queue")))
+        Queue("one", client=client).close()
+        assert worker.result() == list(range(5))
+
+
+def test_a_late_error_of_an_acknowledgement_ends_the_loop(client: Client) -> None:
+    jobs = Queue("closed", client=client)
+    jobs.put(1)
+    loop = jobs.claims(ack_with_next=True)
+    with next(loop):
+        jobs.close()
+    with pytest.raises(QueueClosed):
+        next(loop)
+
+
+def test_a_group_names_the_queue_whose_options_differ(client: Client) -> None:
+    Queue("second", 5, client).put(1)
+    with pytest.raises(InconsistentOptions, match="queue 'second': its maxsize is 5, not 6"):
+        QueueGroup(["first", Queue("second", 6, client)], client).claim()
+
+
+@pytest.mark.parametrize("queues", ["jobs", [], ["a", "a"], [None], [1.5], range(257)], ids=repr)
+def test_what_is_no_group_is_refused(client: Client, queues: list[str]) -> None:
+    with pytest.raises((TypeError, ValueError)):
+        QueueGroup(queues, client)
+
+
+def test_items_and_unused_queues_go_by_themselves(client: Client) -> None:
+    jobs, replies = Queue("expiring", client=client), Queue("replies", client=client, unused_ttl=0.2)
+
+    def put(transaction: Transaction) -> None:
+        transaction.put(jobs, "brief", ttl=0.1)
+        transaction.put_many(jobs, ["a", "b"], ttl="1h", priority=1)
+        transaction.put(jobs, "later", delay="1h", ttl="1h")
+        transaction.put(replies, "unread")
+
+    client.transact(put)
+    assert eventually(lambda: (jobs.qsize(), replies.qsize()) == (3, 0))
+    [later] = jobs.items(delayed=True)
+    assert later.value == "later"
+    assert later.expires_in_s == pytest.approx((later.due_in_s or 0) + 3600, abs=1)
+    replies.configure(unused_ttl="1h")
+    replies.put_many([1, 2])
+    assert (replies.get(), replies.claim().value) == (1, 2)
+
+
+def test_commands_put_with_a_ttl_and_clear(cli: Run, client: Client) -> None:
+    assert cli("queue", "put", "cleared", "1", "--ttl", "1h", "--delay", "1h").code == 0
+    Queue("cleared", client=client).put_many(range(7000))
+    [item] = map(json.loads, cli("queue", "items", "cleared", "--delayed", "--json").out.splitlines())
+    assert item["expires_in_s"] > item["due_in_s"]
+    assert cli("queue", "clear", "cleared").out == "7001\n"
+
+
+def test_the_item_of_a_schedule_says_its_turn(cli: Run, client: Client) -> None:
+    jobs = Queue("scheduled", client=client)
+    jobs.put("plain")
+    schedule = Schedule(("report", 7), jobs, every=1, item="do", priority=4, client=client)
+    schedule.start()
+    assert eventually(lambda: jobs.qsize() == 2)
+    schedule.stop()
+    with jobs.claim() as claim:
+        due = datetime.fromisoformat(claim.headers["due"])
+        assert (claim.value, claim.headers["schedule"], due.tzinfo, due.microsecond) == (
+            "do",
+            "report/7",
+            UTC,
+            0,
+        )
+    Schedule("rare", jobs, cron="0 0 29 2 *", item="now", priority=1, client=client).start()
+    assert cli("schedule", "run", "rare").code == 0
+    assert jobs.claim().headers["schedule"] == "rare"
