@@ -60,8 +60,8 @@ class Applier:
         applied, commit = journal.applied_index, journal.commit_index
         if applied >= commit:
             return results
-        entries, first = journal.entries, journal.first_index
-        end_at = self._clock.now() + SLICE_S
+        entries, end_at = journal.entries, self._clock.now() + SLICE_S
+        first = entries[0][1]
         for index in range(applied + 1, commit + 1):
             command, _, term = entries[index - first]
             if command[0] == COMMAND[0]:
@@ -75,7 +75,7 @@ class Applier:
                 )
             journal.applied_index = index
             self._compaction.bytes_since += len(command)
-            if self._clock.now() > end_at:
+            if index < commit and self._clock.now() > end_at:
                 break
         return results
 

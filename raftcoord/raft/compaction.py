@@ -108,13 +108,15 @@ class Compaction:
     @property
     def is_due(self) -> bool:
         """Whether enough entries were applied since the last snapshot: fewer if the disk has no room."""
-        entries = self._journal.applied_index - self.snapshot_index
-        if not self._reserves.has_room and self.bytes_since >= self._config.segment_bytes // 2:
+        config, entries = self._config, self._journal.applied_index - self.snapshot_index
+        if not self._reserves.has_room and self.bytes_since >= config.segment_bytes // 2:
             return True
-        logs = FIRST_LOGS if self._clock.now() < self._rests_until else 1
+        if self.bytes_since < config.snapshot_log_bytes and entries < config.snapshot_log_entries:
+            return False
         return (
-            self.bytes_since >= logs * self._config.snapshot_log_bytes
-            or entries >= logs * self._config.snapshot_log_entries
+            self._clock.now() >= self._rests_until
+            or self.bytes_since >= FIRST_LOGS * config.snapshot_log_bytes
+            or entries >= FIRST_LOGS * config.snapshot_log_entries
         )
 
     @property

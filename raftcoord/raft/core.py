@@ -202,10 +202,13 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         role_changed: called with (old, new) in the middle of a message or of the start of an election.
 
     Attributes:
+        leads: whether its role is that of the leader; for what each write passes.
         hurries_until: until then, elections have short timeouts.
     """
 
     role: Role = Role.FOLLOWER
+    _SyncObj__raftElectionDeadline: float
+    leads = False
     hurries_until = float("-inf")
     # Read often, so without a function in between.
     term: int = property(attrgetter("_SyncObj__raftCurrentTerm"))  # type: ignore[assignment]
@@ -247,6 +250,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     def _state_changed(self, _old: int, new: int) -> None:
         old, self.role = self.role, _ROLES[new]
+        self.leads = self.role is Role.LEADER
         self._role_changed(old, self.role)
 
     @property
@@ -266,8 +270,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     @property
     def election_deadline(self) -> float:
-        deadline: float = self._SyncObj__raftElectionDeadline
-        return deadline
+        return self._SyncObj__raftElectionDeadline
 
     @election_deadline.setter
     def election_deadline(self, at: float) -> None:
@@ -315,10 +318,14 @@ class RaftCore(SyncObj):  # type: ignore[misc]
     def follow(self, leader: str, term: int) -> None:
         """Accept the leader of a term. The log stays as it is, because this message names no place in it."""
         if self.role is Role.FOLLOWER and self.term == term and self.leader == leader:
-            if not self._SyncObj__transferInProgress:  # all that the library would do, for each append
+            if not self._SyncObj__transferInProgress:  # all that the library would do
                 self.election_deadline = self._clock.now() + self._SyncObj__generateRaftTimeout()
             return
         self._handle(leader, {"type": "append_entries", "term": term, "commit_index": 0})
+
+    def put_off_election(self, by_s: float) -> None:
+        """The leader was heard again after so long: the same timeout begins anew."""
+        self._SyncObj__raftElectionDeadline += by_s
 
     def step_down(self) -> None:
         """As leader, lead no more; the next leader is unknown."""

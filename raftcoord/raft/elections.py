@@ -48,6 +48,7 @@ class Elections:
 
     Attributes:
         takes_part: whether this replica votes, acknowledges and campaigns.
+        was_routine: whether the newest message of a leader has only said that it is still there.
         was_damaged: when it was started: then it had a reason to lack what it acknowledged.
         others: the voters except for this replica.
         handlers: for the messages that elections need, by type.
@@ -66,7 +67,8 @@ class Elections:
         self._name, self._core, self._journal, self._promise = name, core, journal, promise
         self._outbox, self._clock, self._rng = outbox, runtime.clock, runtime.rng
         self._timeout_s = config.election_timeout_ms / 1000
-        self.takes_part = False
+        self.takes_part = self.was_routine = False
+        self._routine_until, self._routine_term = _NEVER, 0
         self.was_damaged = promise.reached is not None
         self._names: list[str] = []
         self.others: list[str] = []
@@ -120,12 +122,19 @@ class Elections:
         Args:
             committed: how far the leader has committed its log at least.
         """
+        now = self._clock.now()
+        self.was_routine = now < self._routine_until and term == self._routine_term == self._core.term
+        if self.was_routine:  # a term has one leader
+            self._core.put_off_election(now - self._leader_heard_at)
+            self._leader_heard_at = now
+            return True
         if term < self._core.term:
             self._outbox.put(peer, {"type": m.STALE})
             return False
         if term == self._core.term and self._core.role is Role.LEADER:
             logger.error("second_leader peer=%s term=%d", peer, term)
             return False
+        self._routine_term = term
         self.leader_heard(committed=committed)
         self._core.follow(peer, term)
         return True
@@ -142,6 +151,10 @@ class Elections:
         if not is_steady or now - self._told_at >= _GRACE_S:
             self._due_index = self._told_index if is_steady else committed
             self._told_index, self._told_at = committed, now
+            self._routine_until = _NEVER
+        elif self._transfer_term != self._core.term:
+            # Until then, no timeout can pass, and no message of this leader changes anything above.
+            self._routine_until = min(self._told_at + _GRACE_S, now + self._timeout_s / 2)
         self._leader_heard_at = now
         self._core.hurries_until = _NEVER
         self._asked_term = -1  # what others agreed to while the leader was silent is void
@@ -178,7 +191,7 @@ class Elections:
         The members campaign in the order of their names, so that the first one usually wins before the next
         one tries. If its connection broke a moment earlier, it has asked already, and need not ask again.
         """
-        self._leader_heard_at = _NEVER
+        self._leader_heard_at = self._routine_until = _NEVER
         self._hurry([other for other in self._names if other != leader])
         refused, self._refused = self._refused, {}
         for peer, body in refused.items():
@@ -318,5 +331,5 @@ class Elections:
         """The leader asks this replica to take over; that counts for its term only."""
         if self.is_voter:
             if peer == self._core.leader:
-                self._transfer_term = self._core.term
+                self._transfer_term, self._routine_until = self._core.term, _NEVER
             self._core.time_out(peer, body)

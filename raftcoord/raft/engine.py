@@ -8,12 +8,20 @@ Messages, timers and finished background work only record what to do, and ask fo
     end_turn    3. as leader, send new entries to followers, and start a round of reads;
                 4. sync the own journal while the followers do so.
 
+Most turns are routine: commands came, or appends of the same leader, or answers to appends. They skip the
+*chores*: deadlines, reports, files, and the like in the user. Every other event asks for those, and so does
+the time, once in a heartbeat.
+
 Invariants:
   1. No answer, vote or request for votes is sent before the state behind it is synced. Only appends are: a
      leader syncs while its followers do. That ends before the next tick, the first that counts its own copy.
   2. Entries that the user proposes between the two halves of a turn are sent and synced by that turn.
   3. After a failure no message is sent any more, and all open proposals end with an unknown outcome.
   4. Before this replica takes part, only messages about members and reports are heard.
+  5. Any number of proposals may be open. Each is synced here by its own turn, so the leader's copy counts for
+     all of them. They are committed and returned in the order of the log, or lost together.
+  6. Open proposals hold up no read: it waits for what was committed when its round began. They hold up no
+     snapshot, which has what is applied. A transfer refuses new ones, and waits until its target has all.
 """
 
 from __future__ import annotations
@@ -94,7 +102,7 @@ class RaftEngine:
         self._happened = Happened()
         self._background = Background(failed=self.fail, done=self._background_done)
         self._timer = DeadlineTimer(runtime.clock, self._want_tick)
-        self._tick_wanted = True
+        self._tick_wanted = self._has_chores = True
         self._turn_at = self.busy_s = 0.0
         self._upkeep_at = float("-inf")
         self._failure: BaseException | None = None
@@ -296,43 +304,49 @@ class RaftEngine:
     # The turn.
 
     def _want_tick(self) -> None:
-        """Ask for a turn with a tick, after a message, a deadline or a change of peers."""
-        self._tick_wanted = True
+        """Ask for a turn with a tick and chores, after a deadline, a change of peers, or a rare message."""
+        self._tick_wanted = self._has_chores = True
         self._wake()
 
     def begin_turn(self) -> Happened:
         """See `Engine.begin_turn`."""
         self._turn_at = self._clock.now()
+        if self._turn_at >= self._upkeep_at:
+            self._has_chores = True
         if self._running:
             try:
                 if self._journal.pending:
-                    if self._core.role is Role.LEADER:  # since just now: this entry begins its term
+                    if self._core.leads:  # since just now: this entry begins its term
                         self._send_appends()
                     self._sync()
                 if self._outbox.waiting:
                     self._release()
                 if self._tick_wanted:
                     self._tick()
-                if not self._questions.is_at_rest:
+                if self._questions.under_way or self._questions.arrived:
                     self._happened.follower_reads += self._questions.take_ended()
             except Exception as error:
                 self.fail(error)
         happened, self._happened = self._happened, Happened()
+        happened.has_chores = self._has_chores
         return happened
 
     def _tick(self) -> None:
         core, journal, happened = self._core, self._journal, self._happened
         self._tick_wanted = False
-        if core.role is not Role.LEADER:
+        if self._has_chores:
             self._elections.tick()
-        if core.role is Role.LEADER:
-            self._replication.tick()
+            if core.leads:
+                self._replication.tick()
+        elif core.leads:
+            self._replication.commit()
         if journal.applied_index < journal.commit_index:
             happened.applied = self._applier.apply_slice()
+            self._has_chores = self._has_chores or self._compaction.is_due
         if journal.pending:
             self._sync()
         self._participation.tick()
-        if core.role is Role.LEADER:
+        if core.leads:
             self._leadership.tick(happened)
         if journal.applied_index < journal.commit_index:
             self._tick_wanted = True
@@ -343,7 +357,7 @@ class RaftEngine:
         if len(command) - len(COMMAND) > self.config.entry_bytes_max:
             raise ValueError(f"entry of {len(command)} bytes is over {self.config.entry_bytes_max}")
         # No new entries during a transfer: the target must get the whole log.
-        if not self.is_ready_leader or self._leadership.transfer is not None:
+        if not self._leadership.ready_term or self._leadership.transfer is not None:
             return False
         try:
             index = self._journal.append(command)
@@ -374,11 +388,15 @@ class RaftEngine:
         if not self._running:
             return
         try:
-            if self._core.role is Role.LEADER:
+            has_chores, self._has_chores = self._has_chores, self._has_chores and self._tick_wanted
+            if self._core.leads:
+                if has_chores:
+                    self._leadership.changes.look()
                 if self._leadership.proceed():
                     self._tick_wanted = True
             else:
-                self._reports.send(self._core.leader, self._replication.connected)
+                if has_chores:
+                    self._reports.send(self._core.leader, self._replication.connected)
                 if self._questions.arrived:
                     self._questions.begin()
             if self._outbox.waiting:
@@ -387,13 +405,14 @@ class RaftEngine:
                 self._sync()
             now = self._clock.now()
             self.busy_s += now - self._turn_at
-            if now >= self._upkeep_at or self._compaction.is_due:
-                self._upkeep_at = now + self.config.heartbeat_ms / 1000
-                self._maintain_files()
+            if has_chores:
+                if now >= self._upkeep_at or self._compaction.is_due:
+                    self._upkeep_at = now + self.config.heartbeat_ms / 1000
+                    self._maintain_files()
+                self._arm_timer()  # routine only puts deadlines off
         except Exception as error:
             self.fail(error)
             return
-        self._arm_timer()
         if self._tick_wanted:
             self._wake()
 
@@ -424,7 +443,7 @@ class RaftEngine:
         self._sync_s.observe(self._clock.now() - began)
 
     def _arm_timer(self) -> None:
-        if self._core.role is Role.LEADER:
+        if self._core.leads:
             due = self._replication.heartbeat_at
         elif self._elections.takes_part:
             due = self._elections.next_event_at()
@@ -445,7 +464,7 @@ class RaftEngine:
             return None
         leader = self._core.leader
         if leader == self._recovered.folder.id:
-            return self.config.client_address if self._core.role is Role.LEADER else None
+            return self.config.client_address if self._core.leads else None
         if leader is None or leader not in self._replication.connected:
             return None
         return self._participation.contacts.client_address_of(leader)
@@ -469,7 +488,7 @@ class RaftEngine:
     @property
     def is_behind(self) -> bool:
         """See `Engine.is_behind`."""
-        return self._running and self._core.role is not Role.LEADER and self._elections.behind > 0
+        return self._running and not self._core.leads and self._elections.behind > 0
 
     @property
     def age_s(self) -> float | None:
@@ -484,7 +503,7 @@ class RaftEngine:
     def report(self, data: bytes) -> None:
         """See `Engine.report`."""
         if self._is_recovered:  # else there was no room to start, and nobody is connected
-            self._reports.own = data
+            self._reports.own, self._has_chores = data, True
             self._wake()
 
     def reports(self) -> Mapping[str, bytes]:
@@ -493,7 +512,7 @@ class RaftEngine:
 
     async def transfer_leadership(self, target: str | None = None) -> bool:
         """See `Engine.transfer_leadership`."""
-        if not self._running or self._core.role is not Role.LEADER:
+        if not self._running or not self._core.leads:
             raise NotLeaderError("this replica does not lead")
         self._wake()
         try:
@@ -548,7 +567,7 @@ class RaftEngine:
             snapshot_index=self._compaction.snapshot_index,
             log_bytes=journal.log_bytes,
             behind=elections.behind,
-            peers=self._participation.peers(leads=core.role is Role.LEADER),
+            peers=self._participation.peers(leads=core.leads),
             expected=tuple((each.name, each.peer_address) for each in members.current.expected),
             missing=tuple(self._participation.missing(has_leader=leader is not None)),
             founded=tuple(sorted(members.recorded)) if members.has_founded else (),
@@ -628,10 +647,13 @@ class RaftEngine:
         except Exception as error:
             self.fail(error)
             return
-        if not self._changes_nothing(peer):
-            self._want_tick()
-        elif kind == m.REPORT:
-            self._wake()
+        if kind == m.APPEND_REPLY and self._core.leads:
+            if self._changes_nothing(peer):
+                return
+        elif kind != m.APPEND or not self._elections.was_routine:
+            self._has_chores = True
+        self._tick_wanted = True
+        self._wake()
 
     def _receive(self, peer: str, envelope: m.Envelope) -> None:
         """Hand a message to the part that it is for (invariant 4).
@@ -650,16 +672,12 @@ class RaftEngine:
         self._reads.on_question(peer, envelope["term"], body["number"], is_ready=self.is_ready_leader)
 
     def _changes_nothing(self, peer: str) -> bool:
-        """Whether this follower's answer cannot change anything now, because all entries are committed."""
-        core, journal = self._core, self._journal
+        """Whether nothing follows from this follower's answer, such as the second one to the same append."""
         return (
-            core.role is Role.LEADER
-            and journal.commit_index == journal.last_index == journal.applied_index
-            and self._replication.match_index(peer) == journal.last_index
+            self._replication.is_served(peer)
+            and not (self._reads.under_way or self._outbox.waiting)
             and self._leadership.transfer is None
-            and self._reads.is_at_rest
-            and not self._outbox.waiting
-            and not journal.pending
+            and self._leadership.changes.is_idle
         )
 
     # Called by the parts.
@@ -667,6 +685,7 @@ class RaftEngine:
     def _role_changed(self, old: Role, new: Role) -> None:
         """The core's role changes, in the middle of a tick or of a message."""
         logger.info("role_changed from=%s to=%s %r", old.value, new.value, self._core)
+        self._has_chores = True
         self._replication.reset()
         if new is Role.LEADER:
             self._follower.drop_receiver()

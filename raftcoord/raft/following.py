@@ -79,7 +79,7 @@ class Follower:
             reply = append_reply(self._journal.last_index + 1, success=False)
         else:
             reply = take_append(self._journal, peer, body)
-            if reply["success"]:
+            if self._receiver is not None and reply["success"]:
                 self.drop_receiver()  # of an earlier leader, whose log was shorter
         self._outbox.put(peer, reply, [body["term"], envelope["number"]])
 
@@ -189,7 +189,8 @@ def take_append(journal: Journal, leader: str, body: m.Body) -> m.Body:
                 f"leader {leader} asks to replace the committed entry {match + 1} (commit index {commit}): "
                 "this replica's log and that of its leader have diverged"
             )
-        journal.truncate(match + 1 - first)
+        if match < last:
+            journal.truncate(match + 1 - first)
         for entry in entries[held:]:
             journal.add(*entry)
         match = entries[-1][1]

@@ -80,6 +80,7 @@ class Happened(msgspec.Struct):
                      not, only the leader can answer it.
     ready_term       Not 0: this replica is leader in this term, and has applied an entry of it. It may serve.
     failure          The engine has stopped with this error, and will not acknowledge anything any more.
+    has_chores       Look after what seldom changes. Set once in a heartbeat, and after any rare event.
     """
 
     leadership_lost: bool = False
@@ -89,6 +90,7 @@ class Happened(msgspec.Struct):
     follower_reads: list[tuple[Any, bool]] = []
     ready_term: int = 0
     failure: BaseException | None = None
+    has_chores: bool = False
 
 
 class EngineConfig(msgspec.Struct, frozen=True, kw_only=True):

@@ -114,7 +114,7 @@ class Leadership:
 
     def tick(self, happened: Happened) -> None:
         """As leader, report that it may serve (invariant 2), and the reads that may be answered now."""
-        if self.ready_term != self._core.term and self.has_applied_own_term():
+        if not self.ready_term and self.has_applied_own_term():
             self.ready_term = happened.ready_term = self._core.term
             logger.info("leader_ready term=%d", self._core.term)
         if self.reads.under_way:
@@ -134,8 +134,7 @@ class Leadership:
             reads.begin()
         replication.send()
         # Without a follower to wait for, the next tick commits.
-        has_more = bool(reads.under_way) or journal.commit_index < journal.last_index
-        return has_more and replication.is_alone
+        return replication.is_alone and (bool(reads.under_way) or journal.commit_index < journal.last_index)
 
     async def transfer_to(self, name: str | None) -> bool:
         """Let a voter take over, or the most up-to-date one; return whether that succeeded in time.

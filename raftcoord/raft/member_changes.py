@@ -82,6 +82,8 @@ class MemberChanges:
         transfer: lets another voter lead; returns whether that succeeded.
         spawn: runs a coroutine as a task of the engine.
 
+    Attributes:
+        is_idle: whether `proceed` would do nothing now, and need not be called.
     """
 
     def __init__(
@@ -112,16 +114,10 @@ class MemberChanges:
         self._rounds: dict[str, tuple[int, float]] = {}  # how far a newcomer must get, since when
         self._due: dict[Membership, float] = {}  # since when a step that follows by itself is due
         self._transfer_at = 0.0
-        self._is_idle, self._seen_version = False, 0
+        self.is_idle, self._seen_version = False, 0
 
     def __repr__(self) -> str:
         return f"<MemberChanges requests={len(self._requests)} logged={len(self._logged)}>"
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether `proceed` would do nothing now, and need not be called."""
-        is_same = self._seen_version == self._version()  # a newer one lets the log say more
-        return self._is_idle and is_same and not self._contacts.has_lost
 
     @property
     def is_at_rest(self) -> bool:
@@ -139,12 +135,17 @@ class MemberChanges:
             raise RequestImpossible(f"{REQUESTS_MAX} changes of members wait already; try again later")
         request = _Request(change, asyncio.get_running_loop().create_future(), self._clock.now())
         self._requests.append(request)
-        self._is_idle = False
+        self.is_idle = False
         await request.done
+
+    def look(self) -> None:
+        """See whether a replica has lost its folder, or a newer version lets the log say more."""
+        if self._contacts.has_lost or self._seen_version != self._version():
+            self.is_idle = False
 
     def peer_came(self) -> None:
         """A replica has connected: it may be expected, or be at another address than before."""
-        self._is_idle = False
+        self.is_idle = False
 
     def end_leadership(self) -> None:
         """This replica does not lead any more; the next leader goes on with what is in the log."""
@@ -154,7 +155,7 @@ class MemberChanges:
         self._logged.clear()
         self._rounds.clear()
         self._due.clear()
-        self._is_idle = False
+        self.is_idle = False
 
     # The next change.
 
@@ -171,7 +172,7 @@ class MemberChanges:
         if following is None:
             following = next_step(now, sight)
             if following is None:
-                self._is_idle = now.is_settled and not self._requests
+                self.is_idle = now.is_settled and not self._requests
             elif not has_majority(
                 following, self._answering(sight, self._due.setdefault(following, self._clock.now()))
             ):

@@ -5,8 +5,12 @@ Only appends may leave before that: a leader syncs its journal while its followe
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftcoord.peers import messages as m
 from raftcoord.raft.core import RaftCore
+
+_NUMBERED: Final = (m.APPEND, m.SNAPSHOT_CHUNK)
 
 
 class Outbox:
@@ -36,7 +40,7 @@ class Outbox:
         Args:
             echo: term and number of the message that this one answers.
         """
-        if body["type"] in (m.APPEND, m.SNAPSHOT_CHUNK):
+        if body["type"] in _NUMBERED:
             self.number += 1
         envelope = {"term": self._core.term, "epoch": 0, "number": self.number, "echo": echo, "body": body}
         self.waiting.append((peer, envelope))

@@ -39,7 +39,7 @@ import msgspec
 
 from raftcoord.peers import messages as m
 from raftcoord.raft.core import RaftCore
-from raftcoord.raft.interface import EngineConfig, Role
+from raftcoord.raft.interface import EngineConfig
 from raftcoord.raft.outbox import Outbox
 from raftcoord.runtime import Clock
 from raftcoord.storage.journal import Journal
@@ -122,6 +122,9 @@ class State(Enum):
     SNAPSHOT = auto()
 
 
+_REPLICATE: Final = State.REPLICATE  # for each write: Python takes long to find a member of an enum
+
+
 class Progress(msgspec.Struct):
     """The leader's knowledge of one follower in this leadership."""
 
@@ -146,7 +149,7 @@ class Progress(msgspec.Struct):
         unanswered = self.unanswered
         if not unanswered:
             return True
-        if self.state is not State.REPLICATE:
+        if self.state is not _REPLICATE:
             return False
         return len(unanswered) < WINDOW and sum(map(itemgetter(1), unanswered)) < WINDOW_BYTES_MAX
 
@@ -156,6 +159,7 @@ class Replication:
 
     Attributes:
         heartbeat_at: when the next heartbeat is due.
+        is_alone: whether no other member has a vote.
         connected: the replicas that are, members or not.
         handlers: for the answers of followers, by type.
     """
@@ -174,6 +178,7 @@ class Replication:
         self._timeout_s, self._heartbeat_s = config.election_timeout_ms / 1000, config.heartbeat_ms / 1000
         self._peers: list[str] = []
         self._voters: list[str] = []
+        self.is_alone = True
         self._is_heartbeat_due = False
         self.heartbeat_at = 0.0
         self._progress: dict[str, Progress] = {}
@@ -199,14 +204,10 @@ class Replication:
             for progress in self._progress.values()
         )
 
-    @property
-    def is_alone(self) -> bool:
-        """Whether no other member has a vote."""
-        return not self._voters
-
     def set_members(self, *, voters: Collection[str], learners: Collection[str]) -> None:
         """Send to these from now on, and count the voters."""
         self._voters, self._peers = sorted(voters), sorted([*voters, *learners])
+        self.is_alone = not voters
         for peer in [peer for peer in self._progress if peer not in self._peers]:
             self.forget(peer)
             del self._progress[peer]
@@ -304,6 +305,13 @@ class Replication:
         progress = self._progress.get(peer)
         return 0 if progress is None else progress.match_index
 
+    def is_served(self, peer: str) -> bool:
+        """Whether a follower was sent the whole log, and is known to hold nothing that is not committed."""
+        progress, journal = self._progress.get(peer), self._journal
+        return progress is None or (
+            progress.match_index <= journal.commit_index and progress.next_index > journal.last_index
+        )
+
     # Who answers.
 
     def last_answer_at(self, peer: str) -> float:
@@ -330,7 +338,11 @@ class Replication:
     def send(self) -> None:
         """Send each follower the entries that it lacks; if a heartbeat is due, at least an empty append."""
         heartbeat, self._is_heartbeat_due = self._is_heartbeat_due, False
+        last = self._journal.last_index
         for peer in self._peers:
+            progress = self._progress[peer]
+            if progress.next_index > last and not (heartbeat or progress.snapshot_index or progress.sender):
+                continue
             if peer in self.connected and not self._send_to(peer) and heartbeat:
                 self._send_append(peer, [], self._heartbeat_position(peer))
 
@@ -350,6 +362,11 @@ class Replication:
     def _send_to(self, peer: str) -> bool:
         progress, log = self._progress[peer], self._journal.entries
         first, last = log[0][1], log[-1][1]
+        is_plain = progress.state is _REPLICATE and not (progress.unanswered or progress.snapshot_index)
+        if is_plain and first < progress.next_index == last:
+            progress.unanswered.append((self._send_append(peer, [log[-1]], last - 1), len(log[-1][0])))
+            progress.next_index = last + 1  # as after most turns: one new entry
+            return True
         next_index = min(progress.next_index, last + 1)
         if next_index <= first:
             progress.state = State.SNAPSHOT
@@ -358,10 +375,7 @@ class Replication:
             self._probe(progress, next_index)
         sent = False
         while next_index <= last and progress.has_room:
-            if next_index == last:
-                entries, size_bytes = [log[-1]], len(log[-1][0])
-            else:
-                entries, size_bytes = self._entries_from(next_index)
+            entries, size_bytes = self._entries_from(next_index)
             number = self._send_append(peer, entries, next_index - 1)
             progress.unanswered.append((number, size_bytes))
             next_index += len(entries)
@@ -431,7 +445,7 @@ class Replication:
 
     def _on_answer(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         echo = envelope["echo"]
-        if self._core.role is Role.LEADER and echo is not None and echo[0] == self._core.term:
+        if self._core.leads and echo is not None and echo[0] == self._core.term:
             handle = self.on_append_reply if body["type"] == m.APPEND_REPLY else self.on_snapshot_reply
             handle(peer, echo[1], body)
 
@@ -447,46 +461,49 @@ class Replication:
 
     def on_append_reply(self, peer: str, number: int, body: m.Body) -> None:
         """Handle a follower's answer to append `number`. One that was removed meanwhile does not count."""
-        if peer not in self._progress:
+        progress, next_index = self._progress.get(peer), body["next_node_idx"]
+        if progress is None:
             return
-        progress = self._progress[peer]
-        if body["next_node_idx"] > self._journal.last_index + 1:
-            logger.error("reply_beyond_log peer=%s next_index=%d", peer, body["next_node_idx"])
+        if next_index > self._journal.last_index + 1:
+            logger.error("reply_beyond_log peer=%s next_index=%d", peer, next_index)
             return
-        must_hold = self._must_hold.get(peer, 0)
-        if body["success"] and body["next_node_idx"] > must_hold:
+        if not body["success"]:
+            self._on_refusal(peer, progress, number, next_index)
+            return
+        if self._must_hold and next_index > self._must_hold.get(peer, 0):
             self._must_hold.pop(peer, None)  # it does: from now on it may ask to start again
-        if (
-            body["reset"]
-            and self._journal.first_index <= must_hold
-            and body["next_node_idx"] <= must_hold
-            and number > progress.restarted_at
-        ):
+        self._note_answer(progress, number)
+        if progress.state is not _REPLICATE and progress.state is State.PROBE:
+            progress.state = _REPLICATE
+        if progress.match_index < next_index - 1:
+            progress.match_index = next_index - 1
+            if progress.next_index < next_index:  # what is under way is not sent twice
+                progress.next_index = next_index
+        if progress.caught_up_at and progress.match_index >= progress.caught_up_at:
+            progress.snapshot_index = progress.caught_up_at = 0
+
+    def _on_refusal(self, peer: str, progress: Progress, number: int, next_index: int) -> None:
+        """A follower asks to start again at an index."""
+        must_hold, is_new = self._must_hold.get(peer, 0), number > progress.restarted_at
+        if is_new and self._journal.first_index <= must_hold and next_index <= must_hold:
             if not progress.beyond or number < progress.beyond:
-                logger.error("follower_has_older_folder peer=%s next_index=%d", peer, body["next_node_idx"])
+                logger.error("follower_has_older_folder peer=%s next_index=%d", peer, next_index)
                 self._outbox.put(peer, {"type": m.OLDER})
                 return
             # Its log may differ only behind that, where it has entries of an earlier leader: ask again.
-            body, progress.beyond = {**body, "next_node_idx": must_hold + 1}, 0
+            next_index, progress.beyond = must_hold + 1, 0
         self._note_answer(progress, number)
-        next_index = body["next_node_idx"]
-        if body["reset"]:
-            if number <= progress.restarted_at:
-                return  # to a message from before the restart: it would undo the back-off
-            progress.restarted_at = self._outbox.number
-            progress.unanswered.clear()
-            if progress.sender is not None and number > progress.chunk_number:
-                # Answers keep their order, so the follower has dropped a chunk without one: it was installing
-                # that snapshot, or one of an earlier leader. Without this, the transfer would hang for ever.
-                progress.sender.rewind()
-            progress.next_index = next_index
-            if progress.state is State.REPLICATE:
-                progress.state = State.PROBE
-        if body["success"] and progress.state is State.PROBE:
-            progress.state = State.REPLICATE
-        if body["success"] and progress.match_index < next_index - 1:
-            progress.match_index = next_index - 1
-            progress.next_index = max(progress.next_index, next_index)  # what is under way is not sent twice
+        if not is_new:
+            return  # to a message from before the restart: it would undo the back-off
+        progress.restarted_at = self._outbox.number
+        progress.unanswered.clear()
+        if progress.sender is not None and number > progress.chunk_number:
+            # Answers keep their order, so the follower has dropped a chunk without one: it was installing
+            # that snapshot, or one of an earlier leader. Without this, the transfer would hang for ever.
+            progress.sender.rewind()
+        progress.next_index = next_index
+        if progress.state is State.REPLICATE:
+            progress.state = State.PROBE
         if progress.caught_up_at and progress.match_index >= progress.caught_up_at:
             progress.snapshot_index = progress.caught_up_at = 0
 
@@ -508,7 +525,8 @@ class Replication:
 
     def _note_answer(self, progress: Progress, number: int) -> None:
         progress.answered_at = self._clock.now()
-        progress.answered = max(progress.answered, number)
+        if number > progress.answered:
+            progress.answered = number
         unanswered = progress.unanswered
         while unanswered and unanswered[0][0] <= number:
             unanswered.popleft()

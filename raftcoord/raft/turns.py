@@ -28,6 +28,7 @@ class Turns:
     def __init__(self, engine: Engine, serve: Callable[[Happened], None]) -> None:
         self._engine, self._serve = engine, serve
         self._is_asked = False
+        self._loop: asyncio.AbstractEventLoop | None = None  # to look it up takes a system call
 
     def __repr__(self) -> str:
         return f"<Turns asked={self._is_asked} {self._engine!r}>"
@@ -36,7 +37,9 @@ class Turns:
         """Request a turn in the next iteration of the event loop."""
         if not self._is_asked:
             self._is_asked = True
-            asyncio.get_running_loop().call_soon(self._run)
+            if self._loop is None:
+                self._loop = asyncio.get_running_loop()
+            self._loop.call_soon(self._run)
 
     def _run(self) -> None:
         happened = self._engine.begin_turn()

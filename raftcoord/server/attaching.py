@@ -38,7 +38,7 @@ from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER, is_bearer
 from raftcoord.runtime import Rng
 from raftcoord.server.batcher import Batcher
 from raftcoord.server.config import SECRET_BYTES_MIN, Limits
-from raftcoord.server.connection import Connection, ConnectionState, ProtocolViolation, shown
+from raftcoord.server.connection import TOO_MUCH_WORK, Connection, ConnectionState, ProtocolViolation, shown
 from raftcoord.server.deferred_work import DeferredWork
 from raftcoord.server.judge import ADMINISTRATION, KNOWS_NOTHING, TOKEN_NEEDED, Judge
 from raftcoord.server.requests import Requests
@@ -276,7 +276,7 @@ class HelloHandler:
             connection.handler = _handle_early_message
             begin = self._begin_attach if options.session else self._begin_open
             if not begin(connection, options):
-                refuse(connection, Code.BUSY, "this replica has too much work; try again later")
+                refuse(connection, Code.BUSY, TOO_MUCH_WORK)
 
     def _answer_without_leading(self, connection: Connection, message: Any) -> None:
         """Name the leader. If there will be one soon, wait for it: else all clients ask again and again."""

@@ -17,6 +17,10 @@ Invariants:
      repeated: a session is attached behind a read barrier, so this replica has applied the rise as well.
   6. The commands of a token stay in order. If it has filled several batches, those of others go between them.
   7. Batches are proposed, applied and answered in one order, however many are in flight (`pipeline.py`).
+     Each batch gets its own results. If one is lost with the leadership, all behind it are, and none of them
+     counts as in flight any more. Clients repeat their commands, and the machine applies each only once.
+  8. A batch counts for invariant 4 until it is answered. Invariant 6 moves commands only between batches that
+     wait: what is in flight is in the log. So a token waits for at most `BATCHES_IN_FLIGHT_MAX` more.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -65,7 +66,7 @@ def fullness_of(store_bytes: int, store_bytes_max: int, before: Fullness) -> Ful
 
 
 class Capacity:
-    """Compares the store with its limits in every turn.
+    """Compares the store with its limits.
 
     Args:
         store_bytes_max: the limit in the settings; 0 for none.
@@ -97,6 +98,7 @@ class Capacity:
         self._look_at_disks_at = 0.0
         self._seen_bytes = 0  # the size of the store in the last look
         self._warned_percent = 0
+        self._calm_below_bytes: float = 0  # a smaller store changes nothing
 
     def __repr__(self) -> str:
         return f"<Capacity leading={self._is_leading} under_way={self._is_under_way} {self.fill()!r}>"
@@ -131,14 +133,20 @@ class Capacity:
         is_full = self._machine.fullness is not Fullness.HAS_ROOM
         self._without_room = self._voters() if is_full else set()  # those who are silent count as before
         self._look_at_disks_at = 0.0
+        self.look()
 
     def stop_leading(self) -> None:
         """Another replica leads, or none."""
         self._is_leading = self._is_under_way = self._awaits_reports = False
         self._limit = limit_in_force({"": self._own}, is_detected_in_force=False)
 
+    def look_at_size(self) -> None:
+        """Entries were applied: `look` at once if the store is anywhere near a limit."""
+        if self._machine.store_bytes >= self._calm_below_bytes:
+            self.look()
+
     def look(self) -> None:
-        """Report the own disk, and have the log say what has changed; called in every turn."""
+        """Report the own disk, and have the log say what has changed; one of the chores."""
         if self._engine.has_room != self._reports.own.has_room or not self._has_reported:
             self._report()
         if not self._is_leading or self._is_under_way:
@@ -157,6 +165,9 @@ class Capacity:
             self._log(limit)
         if fullness is not self._machine.fullness:
             self._tell(fullness)
+        is_calm = fullness is Fullness.HAS_ROOM and not (self._is_under_way or self._warned_percent)
+        warns_at = self._limit.bytes_max * WARNINGS_PERCENT[0] // 100 if self._limit.bytes_max else math.inf
+        self._calm_below_bytes = min([warns_at, *self._limit.fits.values()]) if is_calm else 0
 
     def _look_at_disks(self) -> None:
         full = self._without_room = self._find_without_room()

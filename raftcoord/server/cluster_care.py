@@ -89,7 +89,7 @@ class ClusterCare:
         self.reports.update(release=release.name, version=release.newest, run=self._machine.run)
 
     def look(self) -> None:
-        """Report whether this replica still applies its log, and its disk's pace; called in every turn."""
+        """Report whether this replica still applies its log, and its disk's pace; one of the chores."""
         if self._engine.is_behind != self.reports.own.behind:
             self.reports.update(behind=self._engine.is_behind)
         now = self._clock.now()

@@ -281,21 +281,26 @@ class Gateway:
             self._failed(happened.failure)
         if happened.leadership_lost:
             self._stop_leading()
-        if self.batcher.is_leading:
+        if self.batcher.is_leading and (happened.applied or happened.reads):
             self._answer(happened)
         if happened.applied or happened.restored:
             self._follow_state(happened)
         if happened.ready_term or self._beginning.is_waiting:
             self._lead()
-        self._hello.look()
+        if happened.has_chores or happened.ready_term:
+            self._hello.look()
         if happened.follower_reads or self.reads.waiting.collected:
             self.reads.serve(happened)
-        self.connections.flush()
-        if happened.applied:
-            self.expiry_clock.look()
-        self.capacity.look()
-        self.care.look()
-        self.batcher.propose()
+        if self.connections.shared.unwritten:
+            self.connections.flush()
+        if happened.has_chores:
+            self.capacity.look()
+            self.care.look()
+        if self.batcher.is_leading:
+            if happened.applied:
+                self.expiry_clock.look()
+                self.capacity.look_at_size()
+            self.batcher.propose()
         if self.barrier.collected:
             self._engine.read_barrier(self.barrier.take())
 
@@ -321,13 +326,13 @@ class Gateway:
         """The state has changed: tell those who go by it, and those who wait for a change."""
         if not self.batcher.is_leading:
             self.batcher.follow(self._machine.now_ms)
-        disproved: set[str] = set()
-        changed: dict[bytes, None] = {}
+        disproved: list[str] = []
+        changed: list[bytes] = []
         for applied, _ in happened.applied:
-            disproved.update(applied.disproved)
-            changed.update(dict.fromkeys(applied.changed))
+            disproved += applied.disproved
+            changed += applied.changed
         if disproved or happened.restored:
-            self._close_disproved(disproved, happened)
+            self._close_disproved(set(disproved), happened)
         self._judge.begin_to_observe(self.connections)
         if happened.restored:
             self.subscribers.restored()

@@ -252,6 +252,7 @@ class Subscribers:
         """Answer requests: these topics have new messages, or were deleted, or these variables changed."""
         if not self._waits:
             return
+        names = dict.fromkeys(names)
         if self._watches:
             names = dict.fromkeys([*names, *(folder for name in names for folder in folders_of(name))])
         for name in names:

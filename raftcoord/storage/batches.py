@@ -139,10 +139,10 @@ class _Stamped:
         head = _STAMPED_HEAD.pack(_MAGIC, len(body), number, zlib.crc32(body), *reached)
         check = _CRC.pack(zlib.crc32(head, (seed + offset) & _U32))
         logical = b"".join((head, check, STAMP, body))
-        padding = bytes(-(offset + _stamped_bytes(len(logical), offset)) % _ALIGNMENT)
         step, first = SECTOR_BYTES - 1, _first_stamp(offset)
         if len(logical) <= first:
-            return logical + STAMP + padding
+            return logical + STAMP + bytes(-(offset + len(logical) + 1) % _ALIGNMENT)
+        padding = bytes(-(offset + _stamped_bytes(len(logical), offset)) % _ALIGNMENT)
         view = memoryview(logical)
         parts = [view[at : at + step] for at in range(first, len(logical), step)]
         return STAMP.join((view[:first], *parts, padding))

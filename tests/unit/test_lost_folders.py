@@ -241,6 +241,7 @@ def test_where_folders_are_is_noted_as_soon_as_the_version_has_risen() -> None:
     assert not changes.proceed()
     assert changes.is_idle
     version[0] = 2
+    changes.look()
     assert not changes.is_idle
     assert changes.proceed()
     assert b"/data" in log.changes[0]
