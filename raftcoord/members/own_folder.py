@@ -15,6 +15,7 @@ from raftcoord.storage.eligibility import Fact, Found, Step
 from raftcoord.storage.errors import FatalError, os_error_text
 from raftcoord.storage.giving_up import give_up
 from raftcoord.storage.identity import BeginsAgain, DataFolder, DataFolderError, Excluded
+from raftcoord.storage.reserve import is_out_of_room
 from raftcoord.storage.setting_aside import set_aside
 from raftcoord.storage.synced_mark import SyncedMark
 
@@ -48,6 +49,8 @@ def follow(found: Found, disk: Disk, folder: DataFolder | None = None) -> FatalE
     """
     refusal: OSError | None = None
     for step, advice in found.what_follows():
+        if step is Step.JOIN_ANEW and is_out_of_room(refusal):
+            continue  # with room, it can keep its folder; and a new one would need more
         try:
             match step:
                 case Step.GO_ON:

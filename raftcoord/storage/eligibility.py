@@ -6,7 +6,8 @@ know, and say later: so no answer is kept. `members/own_folder.py` does what fol
 Invariants:
   1. A replica goes on with its identity only if it can keep what it has promised with it.
   2. The first row counts whose facts were all found. If the disk refuses what follows, the next one counts.
-     For each trouble, the last row needs nothing else: so there always is an answer.
+     For each trouble, the last row needs nothing else: so there always is an answer. But no folder is
+     given up for want of room: its replica waits for some.
 """
 
 from __future__ import annotations

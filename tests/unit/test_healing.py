@@ -284,11 +284,8 @@ async def test_the_only_member_that_is_left_is_not_healed(what: str) -> None:
         assert PROMISE not in last.disk.files
 
 
-async def test_a_disk_without_room_for_healing_is_no_reason_to_end(
-    running: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The process waits for room, and starts the replica again."""
-    monkeypatch.setattr(own_folder, "is_at_its_place", lambda *_: False)
+async def test_a_disk_without_room_for_healing_is_no_reason_to_end(running: Cluster) -> None:
+    """The process waits for room, and starts the replica again: with its folder, and with its promise."""
     _, damaged, _ = await acknowledged_by_two(running)
     flip(damaged, b"acknowledged")
     for path in [path for path in damaged.disk.files if path.endswith(".reserve")]:
