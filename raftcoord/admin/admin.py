@@ -177,7 +177,7 @@ class Admin:
     def add_member(
         self, name: str, peer: str, *, learner: bool = False, timeout: float = TIMEOUT_S
     ) -> list[str]:
-        """Let a new replica join, which is started with `raftcoord serve --join`. Return warnings.
+        """Let a new replica join, which has the members under `peers` or `join`. Return warnings.
 
         It copies the data without a vote first, and becomes a voter by itself once it keeps up.
 

@@ -51,13 +51,14 @@ def _cells(member: dict[str, Any]) -> tuple[str, ...]:
 )
 @operator_options
 def add(name: str, peer: str, learner: bool) -> None:
-    """Let a new replica join. Start it with: raftcoord serve --join HOST:PORT
+    """Let a new replica join.
 
+    Start it with an empty folder, and with the members under `peers` or `join` in its settings.
     It copies the data first, and becomes a voter by itself once it keeps up.
     """
     cluster = administrator()
     _warn(cluster.add_member(name, peer, learner=learner))
-    say(f"{name} may join now: start it at {peer} with --join")
+    say(f"{name} may join now: start it at {peer} with an empty folder")
     _print_join(cluster)
 
 
@@ -77,11 +78,11 @@ def remove(name: str) -> None:
 def replace(name: str, peer: str) -> None:
     """Replace a replica by a new one with the same name.
 
-    Start the new one with an empty folder, the same name, and: raftcoord serve --join HOST:PORT
+    Start the new one with an empty folder, the same name, and the members under `peers` or `join`.
     """
     cluster = administrator()
     _warn(cluster.replace_member(name, peer))
-    say(f"{name} may be replaced now: start the new one at {peer} with --join and an empty folder")
+    say(f"{name} may be replaced now: start the new one at {peer} with an empty folder")
     _print_join(cluster)
 
 
