@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from hashlib import sha256
 from typing import Any, Final
 
 from raftcoord.peers.peer_link import PeerLink
@@ -80,7 +81,11 @@ class Impostor(asyncio.Protocol):
             if len(message) != 4 or message[0] != MAGIC:  # a replica, which waits for a proof
                 self._transport.close()
             elif message[2] == PROVE:
-                answer = {"nonce": b"n" * 32, "proofs": [b"p" * 32], "certificate": CERTIFICATE}
+                answer = {
+                    "nonce": b"n" * 32,
+                    "proofs": [b"p" * 32],
+                    "certificate": sha256(CERTIFICATE).digest(),
+                }
                 self._transport.write(encode_frame([MAGIC, PROTOCOL_VERSION, int(Code.OK), answer]))
             else:
                 self._fail(Violation("nobody in between", "a client with a token greets an impostor"))

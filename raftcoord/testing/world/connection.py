@@ -13,10 +13,10 @@ import errno
 import os
 from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord.runtime.network import ProtocolFactory
-from raftcoord.runtime.tls import SIMULATED
 from raftcoord.testing.world.process import Process
 
 if TYPE_CHECKING:
@@ -119,7 +119,8 @@ class SimTransport(asyncio.Transport):
         super().__init__()
         self._network = network
         self._process = process
-        self._extra_info = {"peername": peername, SIMULATED: certificate}
+        tls = SimpleNamespace(getpeercert=lambda _binary: certificate) if certificate else None
+        self._extra_info = {"peername": peername, "sslcontext": tls, "ssl_object": tls}
         self._protocol: Any = None
         self._received: deque[bytes] = deque()
         self._is_reading = True
