@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 import zlib
 from functools import partial
@@ -10,6 +11,7 @@ import pytest
 from engine_cluster import Cluster, Member, SlowValues, cluster, unstarted
 from jumping_time import let_pass, until
 from msgspec.structs import replace
+from test_lost_folders import settled
 
 from raftcoord.backup.survivor import read_folder
 from raftcoord.members import own_folder
@@ -310,3 +312,21 @@ async def test_before_its_cluster_has_formed_a_replica_does_not_heal() -> None:
                 data[HEADER_BYTES:] = bytes(len(data) - HEADER_BYTES)
         with pytest.raises(JournalDamaged, match="had been synced"):
             await members["a"].start()
+
+
+async def test_no_folder_is_given_up_if_only_the_copy_of_the_damage_has_no_room(running: Cluster) -> None:
+    await settled(running)  # so that it could take its own place as a new member
+    _, damaged, _ = await acknowledged_by_two(running)
+    flip(damaged, b"acknowledged")
+
+    def refuse_copies(kind: str, path: str) -> None:
+        if kind == "create" and path.startswith("/data/damaged/"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    damaged.disk.on_operation = refuse_copies
+    with pytest.raises(FatalError) as refused:
+        await damaged.start()
+    assert is_out_of_room(refused.value)
+    damaged.disk.on_operation = None
+    await damaged.start()
+    assert PROMISE in damaged.disk.files
