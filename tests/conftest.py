@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import signal
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -15,7 +16,6 @@ from typing import Final
 
 import pytest
 from _pytest.runner import runtestprotocol
-from hypothesis import settings
 
 from raftcoord.client import client
 from raftcoord.local.ports import ReservedPort
@@ -25,18 +25,14 @@ from raftcoord.sync import client as sync_client
 # clusters run at a time. They come first, the longest folder before all: all others are given to the workers
 # file by file, and fill the time that is left.
 WITH_PROCESSES: Final = ("integration", "manual", "dask", "jepsen")
+# One worker would need longer for `integration` than the others for all the rest. Two share it, from here on.
+SECOND_HALF: Final = "test_first_release.py"
 
 # A test that hangs fails after this time with the stacks of all threads, and ends what it started. No test is
 # near it, also on a busy machine. If that does not end it, `faulthandler_exit_on_timeout` ends the process.
 LIMIT_S: Final = 600
 
 WORKERS_MAX: Final = 8
-
-# How many examples Hypothesis tries, unless a test says another number: others in each run.
-# A busy machine makes an example slow, which is no failure.
-settings.register_profile("everyday", max_examples=10, deadline=None)
-settings.register_profile("thorough", max_examples=100, deadline=None)
-settings.load_profile("everyday")
 
 # A shell that runs the tests in the background has them ignore SIGINT. The processes that they start would
 # inherit that, and could not be interrupted.
@@ -46,6 +42,29 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="rewrite the transcripts from what happens now")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Say how many examples Hypothesis tries, unless a test says another number: others in each run."""
+    if all(Path(__file__).with_name("accidents") in Path(one).resolve().parents for one in config.args):
+        return  # each of these tests starts a pytest of its own, and none needs Hypothesis
+    from hypothesis import settings
+
+    # A busy machine makes an example slow, which is no failure.
+    settings.register_profile("everyday", max_examples=10, deadline=None)
+    settings.register_profile("thorough", max_examples=100, deadline=None)
+    settings.load_profile("everyday")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and tests stay until the end: searching them for garbage again and again finds none."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
@@ -87,7 +106,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             # By a signal, and not by a thread that ends the process: other tests go on, fixtures clean up.
             item.add_marker(pytest.mark.timeout(LIMIT_S, method="signal"))
         folder, file = group_of(item.path)
-        item.add_marker(pytest.mark.xdist_group(folder if folder in WITH_PROCESSES else file))
+        half = "-2" if folder == "integration" and file >= SECOND_HALF else ""
+        item.add_marker(pytest.mark.xdist_group(folder + half if folder in WITH_PROCESSES else file))
 
 
 @pytest.fixture(autouse=True, scope="module")

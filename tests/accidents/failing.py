@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from typing import Any
 
 import pytest
 
 from raftcoord import Client, Queue, Variable
+
+if "raftcoord.testing.accidents.one_test" in sys.modules:
+    from raftcoord.testing.accidents import one_run
+
+    one_run.WAITS_S_MAX = 30.0  # only in the interpreter that runs a test: minutes cost seconds
 
 
 def worker() -> None:

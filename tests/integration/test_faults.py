@@ -41,7 +41,7 @@ def cluster(raftcoord_cluster: LocalCluster) -> LocalCluster:
 
 @pytest.fixture
 def client(cluster: LocalCluster) -> Iterator[Client]:
-    with Client(cluster.address, session_ttl="1m") as client:
+    with Client(cluster.address) as client:  # with a longer session, it waits longer for a silent leader
         yield client
 
 

@@ -30,7 +30,7 @@ from typing import Any
 
 # Of other packages, and of the standard library: they look at the system when they are imported.
 IMPORTED_BEFORE = """
-    asyncio click distributed multiprocessing.reduction rich.console socket subprocess tempfile urllib.request
+    asyncio click multiprocessing.reduction rich.console socket subprocess tempfile urllib.request
     uuid zoneinfo
 """
 MODULES = "errno fcntl mmap os resource select signal socket termios time"
