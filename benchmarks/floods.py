@@ -127,7 +127,10 @@ def _running(function: object, *arguments: object) -> Iterator[BaseProcess]:
 async def _writes_ms(address: str, seconds: float) -> list[float]:
     """Return how long each of a program's writes took, in order of length."""
     times: list[float] = []
+    began = time.perf_counter()
     async with aio.Client(address) as client:
+        if (took_s := time.perf_counter() - began) > SETTLES_S:
+            print(f"a new client got in after {took_s:.1f} s", flush=True)
         variable = aio.Variable("flooded", client=client)
         await variable.set(0)
         ends = time.perf_counter() + seconds

@@ -21,6 +21,10 @@ Invariants:
   7. At most `Bounds.accepted_of_turn` connections are accepted in one turn, so that a flood is no more than
      one of the things that the process does.
   8. If the system has no file for a connection, this file waits, and says so once in a while.
+  9. An address *stalls* if `STALLS_MAX` of its handshakes had no greeting in time within the last `WAIT_S`.
+     If all places are taken, it loses `SHED_AT_ONCE` connections every `SHED_EVERY_S`, of those whose
+     handshake has not begun. Else the system's queue would move as slowly as invariant 6 lets that address,
+     and clients from everywhere would give up in it.
 """
 
 from __future__ import annotations
@@ -34,6 +38,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import islice
 from typing import Final, TypeVar
 
 import msgspec
@@ -50,6 +55,9 @@ WAIT_S: Final = 5.0
 PATIENCE_S: Final = 0.5  # a client that has not gone on for so long may lose its place to another one
 HANDSHAKES_OF_TURN: Final = 2
 GREETED_LATER_MAX: Final = 32
+STALLS_MAX: Final = 2 * GREETED_LATER_MAX  # a machine that stands still for a moment has half as many
+SHED_AT_ONCE: Final = 4
+SHED_EVERY_S: Final = 0.008  # so the system's queue of 1,024 passes in two seconds
 _ESTABLISHED: Final = 1  # the state of a connection in Linux
 _FAILED_PAUSE_S: Final = 1.0
 _TLS_RECORD: Final = (
@@ -113,7 +121,9 @@ class Listener(asyncio.AbstractServer):
         self._thread = ThreadPoolExecutor(1, "raftcoord-handshakes")  # it starts with the first one
         self._first_steps = 0  # of handshakes, which it has to do
         self._greeted_later: Counter[str] = Counter()  # by host
+        self._stalls: Counter[str] = Counter()  # by host
         self._timer: asyncio.TimerHandle | None = None
+        self._room_timer: asyncio.TimerHandle | None = None
         self._is_accepting = False
         self._seldom = Seldom(self._loop.time)
         self._accept()
@@ -139,8 +149,9 @@ class Listener(asyncio.AbstractServer):
         for listening in self._sockets:
             listening.close()
         self._sockets = []
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._room_timer):
+            if timer is not None:
+                timer.cancel()
         for waiting in list(self._waiting):
             self._drop(waiting)
         self._thread.shutdown(wait=False, cancel_futures=True)
@@ -169,7 +180,9 @@ class Listener(asyncio.AbstractServer):
                 return
             if len(self._waiting) >= self.bounds.waiting_max and not self._make_room():
                 self._pause()  # until one of them goes on, or has taken too long
-                self._loop.call_later(PATIENCE_S, self._accept_again)
+                if self._room_timer is None:
+                    wait_s = SHED_EVERY_S if self._stalling() else PATIENCE_S
+                    self._room_timer = self._loop.call_later(wait_s, self._shed)
                 return
             try:
                 accepted, address = listening.accept()
@@ -206,6 +219,23 @@ class Listener(asyncio.AbstractServer):
         for each in silent:
             self._drop(each)
         return bool(silent)
+
+    def _stalling(self) -> set[str]:
+        return {host for host, count in self._stalls.items() if count >= STALLS_MAX}
+
+    def _shed(self) -> None:
+        """Drop the oldest connections of addresses that stall (invariant 9), and try to accept again."""
+        self._room_timer = None
+        if len(self._waiting) >= self.bounds.waiting_max and (hosts := self._stalling()):
+            theirs = (each for each in self._waiting if each.task is None and each.host in hosts)
+            idle = (each for each in theirs if each.is_queued or not _has_spoken(each))
+            for each in list(islice(idle, SHED_AT_ONCE)):
+                if each.is_queued:
+                    self._queues[each.host].remove(each)
+                    if not self._queues[each.host]:
+                        del self._queues[each.host]
+                self._drop(each)
+        self._accept_again()
 
     def _end_late(self) -> None:
         """Drop the connections that have taken too long."""
@@ -280,7 +310,7 @@ class Listener(asyncio.AbstractServer):
                 # One after the other is forgotten: else a flood would have all its handshakes at once.
                 counts_for_s = PATIENCE_S * (1 + later[host] / GREETED_LATER_MAX)
                 later[host] += 1
-                self._loop.call_later(counts_for_s, self._forget_greeting, waiting)
+                self._loop.call_later(counts_for_s, self._miss_greeting, waiting)
                 self._begin(waiting, is_encrypted=True)
         self._begin_soon()
 
@@ -300,12 +330,16 @@ class Listener(asyncio.AbstractServer):
         self._first_steps -= 1
         self._begin_soon()
 
+    def _miss_greeting(self, waiting: _Waiting) -> None:
+        if waiting.is_greeted_later:
+            self._stalls[waiting.host] += 1
+            self._loop.call_later(WAIT_S, _count_down, self._stalls, waiting.host)
+            self._forget_greeting(waiting)
+
     def _forget_greeting(self, waiting: _Waiting) -> None:
         if waiting.is_greeted_later:
             waiting.is_greeted_later = False
-            self._greeted_later[waiting.host] -= 1
-            if not self._greeted_later[waiting.host]:
-                del self._greeted_later[waiting.host]
+            _count_down(self._greeted_later, waiting.host)
             self._begin_soon()
 
     def _begin(self, waiting: _Waiting, *, is_encrypted: bool) -> None:
@@ -347,6 +381,12 @@ class Listener(asyncio.AbstractServer):
         self._leave(waiting)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler({"message": "a connection was not made", "exception": error})
+
+
+def _count_down(counts: Counter[str], host: str) -> None:
+    counts[host] -= 1
+    if not counts[host]:
+        del counts[host]
 
 
 def _has_spoken(waiting: _Waiting) -> bool:

@@ -61,6 +61,13 @@ async def is_served(host: str, port: int, *, source: str = "127.0.0.1", tls: boo
     return answer == b"\0hello"
 
 
+def client_hello() -> bytes:
+    hello = ssl.MemoryBIO()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        client_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+    return hello.read()
+
+
 async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytest.LogCaptureFixture) -> None:
     async with listening() as (_, host, port):
         client = socket.socket()
@@ -88,10 +95,7 @@ async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> No
             begun += 1
             return super().to_accept()
 
-    hello = ssl.MemoryBIO()
-    with contextlib.suppress(ssl.SSLWantReadError):
-        client_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
-    said = hello.read()
+    said = client_hello()
     async with listening(certificate=Counting(NO_FILES, MonotonicClock())) as (_, host, port):
         began = jumping_loop().time()
         for _ in range(4 * listener.GREETED_LATER_MAX):
@@ -103,6 +107,30 @@ async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> No
         assert jumping_loop().time() - began < listener.PATIENCE_S
         assert begun == listener.GREETED_LATER_MAX
         assert await is_served(host, port, source="127.0.0.2", tls=True)
+
+
+async def test_an_address_whose_handshakes_stall_does_not_block_the_line() -> None:
+    said = client_hello()
+
+    async def stall(host: str, port: int) -> None:
+        while True:
+            reader, writer = await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0))
+            with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+                writer.write(said)
+                await reader.read()
+
+    async with listening(waiting_max=32, accepted_of_turn=1) as (server, host, port):
+        flood = [asyncio.ensure_future(stall(host, port)) for _ in range(300)]
+        await let_pass(3)
+        began = jumping_loop().time()
+        assert await is_served(host, port, tls=True)
+        assert jumping_loop().time() - began < 2, "a replica that dials waits no longer"
+        assert sum(map(len, server._queues.values())) <= 32
+        for task in flood:
+            task.cancel()
+        await asyncio.wait(flood)
+        await let_pass(3 * WAIT_S)
+        assert (server._stalls, server._queues, server._waiting) == ({}, {}, {})
 
 
 class Stalling(Certificate):
