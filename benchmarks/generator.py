@@ -7,7 +7,8 @@ side, and so that its use of the CPU is known: a generator that is short of CPU 
 Invariants:
   1. All systems are driven by the same loop: each connection sends its next request when the answer to
      the one before has come.
-  2. Only requests that were sent and answered within the measured window count.
+  2. Throughput counts the answers that come within the measured window, whenever they were asked for: else a
+     slow system would lose one call on each connection. Latencies are those of all calls that touch it.
 """
 
 from __future__ import annotations
@@ -57,12 +58,12 @@ class Job:
 
 
 async def _drive(step: Step, start: float, stop: float, latencies: list[float], late: list[float]) -> None:
-    """Make one call after the other, and keep the latencies of those that begin in the window."""
+    """Make one call after the other, and keep the latencies of those that end in the window or after it."""
     clock = time.perf_counter
     while (sent := clock()) < stop:
         await step()
         answered = clock()
-        if sent >= start:
+        if answered >= start:
             # One that is answered after the window does not count, but it has kept somebody waiting.
             (latencies if answered <= stop else late).append(answered - sent)
 
@@ -107,8 +108,6 @@ async def generate(job: Job) -> Load:
     await asyncio.gather(*(driver.close() for driver in drivers))
     operations = len(latencies)
     latencies = sorted(latencies + late)
-    if not latencies:
-        sys.exit(f"no call began within the window of {job.seconds:g} s: choose a longer one with --seconds")
     return Load(
         operations=operations,
         seconds=job.seconds,

@@ -109,6 +109,7 @@ def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) ->
         is_shared=case.is_shared,
         listeners=case.listeners,
         seconds=seconds,
+        warmup_s=system.warmup_s,
     )
     return replace(job, warmup_s=0, seconds=FAILOVER_S) if case.measure == "failover" else job
 

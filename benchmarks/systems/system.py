@@ -73,6 +73,7 @@ class System:
         connect: makes a driver for an address. Only generators call it: it imports the client.
         measures: what a driver can be asked to do.
         setups: the ways to drive it that are tried.
+        warmup_s: how long each load runs before it is measured.
         connections_max: more than this many clients do not fit on one machine.
     """
 
@@ -84,4 +85,5 @@ class System:
     connect: Callable[[str], Driver]
     measures: frozenset[str]
     setups: tuple[Setup, ...] = (Setup(1, True), Setup(2, True))
+    warmup_s: float = 0.5
     connections_max: int = 10_000

@@ -162,5 +162,6 @@ ZOOKEEPER: Final = System(
     start=_start,
     connect=ZookeeperDriver,
     measures=frozenset({"set", "get", "lock", "update", "queue", "claim", "watch"}),
+    warmup_s=1.5,  # Java compiles while it runs
     connections_max=100,  # each client of kazoo has three threads
 )

@@ -6,11 +6,12 @@ import asyncio
 import json
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from benchmarks import path_of_a_set, report
+from benchmarks import generator, path_of_a_set, report
 from benchmarks.audience import Audience
 from benchmarks.failover import longest_pause_s
 from benchmarks.figures import Figure, Load, Series, percentile
@@ -50,6 +51,20 @@ def test_generators_side_by_side_add_up() -> None:
         operations=400, seconds=2, median_ms=2, p99_ms=5, generator_cpu=0.75, generator_cpu_max=0.5
     )
     assert joined.per_second == 200
+
+
+async def test_each_answer_in_the_window_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+
+    async def step() -> None:
+        nonlocal now
+        now += 3
+
+    monkeypatch.setattr(generator, "time", SimpleNamespace(perf_counter=lambda: now))
+    latencies: list[float] = []
+    late: list[float] = []
+    await generator._drive(step, 4, 10, latencies, late)
+    assert (latencies, late) == ([3, 3], [3]), "one in 3 s, although only one has begun and ended there"
 
 
 class _Radio:
