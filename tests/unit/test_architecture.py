@@ -44,6 +44,7 @@ FUNCTION_LINES_MAX = 60
 PACKAGES = frozenset(
     {"admin", "backup", "protocol", "machine", "runtime", "storage", "members", "peers", "raft", "server"}
     | {"client", "sync", "local", "testing", "cli", "console", "demo", "dask", "objects"}
+    | {"brokers", "celery", "dramatiq"}
 )
 # A folder in `objects` has all there is to know about one kind of object; who may see what goes by file name.
 OPERATIONS, STATE, KINDS = "objects: operations", "objects: state", "objects: kinds"
@@ -69,6 +70,9 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     "admin": frozenset({"backup", "client", "protocol", "runtime"}),
     "local": frozenset({"admin", "protocol", "runtime"}),
     "dask": frozenset({"client", "sync", HANDLE, SYNC_HANDLE, OPERATIONS, "protocol", TOP}),
+    "brokers": frozenset({"client", "sync", OPERATIONS, "protocol", TOP}),
+    "celery": frozenset({"brokers", "client", "sync", HANDLE, OPERATIONS, "protocol", TOP}),
+    "dramatiq": frozenset({"brokers", "client", "protocol", TOP}),
     "console": frozenset({"admin", "client", HANDLE, OPERATIONS, "protocol", TOP}),
     "cli": frozenset({"admin", "backup", "console", "server", "client", "local", "protocol", "runtime"})
     | {"demo", HANDLE, OPERATIONS, TOP},
@@ -80,6 +84,7 @@ MAY_IMPORT_LAZILY: dict[str, frozenset[str]] = {
     "client": frozenset({"local", HANDLE}),
     "sync": frozenset({"local", HANDLE, SYNC_HANDLE}),
     "dask": frozenset({"local"}),
+    "brokers": frozenset({"local"}),
     TOP: frozenset({"local"}),
 }
 PURE_PACKAGES = frozenset({"machine", "protocol", OPERATIONS, STATE, KINDS})
@@ -109,6 +114,9 @@ HOME_OF_LIBRARY = {
     "pysyncobj": frozenset({"raft"}),
     "dask": frozenset({"dask"}),
     "distributed": frozenset({"dask"}),
+    "celery": frozenset({"celery"}),
+    "kombu": frozenset({"celery"}),
+    "dramatiq": frozenset({"dramatiq"}),
     "click": frozenset({"cli", "testing"}),
     "rich": frozenset({"cli", "demo", "testing"}),
     "prometheus_client": frozenset({"server"}),

@@ -1,0 +1,220 @@
+"""Claims messages ahead for a worker, on the loop thread, while the worker's own threads do other things.
+
+Invariants:
+  1. There is one wait in the cluster, however many queues there are. Among equal priorities they take turns.
+  2. A message that was claimed is in `held` until it is settled. So `close` can give all of them back.
+  3. No more are claimed than `prefetch` permits. If that falls, the wait that has begun still counts.
+  4. A forked child never touches what its parent has claimed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from concurrent.futures import Future
+from typing import Any, Final
+
+from raftcoord import aio
+from raftcoord.client import forking
+from raftcoord.client.logs import get_logger
+from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
+from raftcoord.protocol.errors import (
+    ClientClosed,
+    LockLost,
+    OutcomeUnknown,
+    QueueClosed,
+    RaftcoordError,
+    SessionLost,
+)
+from raftcoord.sync.client import Client
+from raftcoord.sync.loop_thread import is_exiting, submit
+
+logger = get_logger(__name__)
+
+AHEAD_MAX: Final = 100  # messages that are claimed and not yet taken
+HELD_MAX: Final = 10_000  # messages that are not yet settled, whatever `prefetch` says
+
+Claim = aio.Claim[Any]
+Ending = Callable[[Claim], Coroutine[Any, Any, object]]
+
+
+async def acknowledge(claim: Claim) -> None:
+    """End a claim whose message is done."""
+    await claim.ack()
+
+
+async def give_back(claim: Claim) -> None:
+    """End a claim whose message is for another worker."""
+    await claim.nack(delay=0)
+
+
+class Intake:
+    """The messages that one consumer has claimed. Any thread may call its methods, but not the loop thread.
+
+    Args:
+        wake: is called on the loop thread when `take` has something new.
+    """
+
+    def __init__(self, client: Client, wake: Callable[[], object]) -> None:
+        self._client, self._wake = client, wake
+        self._generation = forking.generation
+        self._arrived: deque[Claim] = deque()
+        self._failure: RaftcoordError | None = None
+        # All that follows belongs to the loop thread.
+        self._held: set[Claim] = set()
+        self._prefetch = 0
+        self._has_room = asyncio.Event()
+        self._changing = asyncio.Lock()
+        self._claiming: asyncio.Task[None] | None = None
+        self._settling: set[asyncio.Task[Any]] = set()
+
+    def consume(self, queues: Iterable[str]) -> None:
+        """Claim from these queues from now on. Give back what has arrived from others, and was not taken.
+
+        Raises:
+            ValueError: they are more than one wait takes, or a name is too long.
+        """
+        handles = [aio.Queue[Any](name, client=self._client.aio) for name in queues]
+        if len(handles) > GROUP_QUEUES_MAX:
+            raise ValueError(f"a worker consumes at most {GROUP_QUEUES_MAX} queues: share them among workers")
+        self._run(self._consume(handles))
+
+    def set_prefetch(self, count: int) -> None:
+        """Hold at most so many messages that are not settled; 0 for no bound."""
+        self._prefetch = count
+        submit(self._look_for_room())
+
+    def take(self) -> Claim | None:
+        """Return the next message that has arrived; None if there is none.
+
+        Raises:
+            RaftcoordError: the cluster has refused something, once for each time.
+        """
+        if self._failure is not None:
+            failure, self._failure = self._failure, None
+            raise failure
+        try:
+            claim = self._arrived.popleft()
+        except IndexError:
+            return None
+        if len(self._arrived) == AHEAD_MAX // 2:
+            submit(self._look_for_room())
+        return claim
+
+    def take_now(self, queue: str) -> Claim | None:
+        """Ask the cluster for the first message of a queue, whatever the prefetch says."""
+        return self._client.run(self._claim_now(queue))
+
+    def settle(self, claim: Claim, ending: Ending) -> Future[None]:
+        """End a claim, without waiting for the answer. If the cluster refuses that, `take` raises."""
+        return submit(self._settle(claim, ending))
+
+    def give_back_all(self) -> None:
+        """Give back all messages that are not settled, and wait for all answers."""
+        self._run(self._give_back_all())
+
+    def close(self) -> None:
+        """Claim nothing more, and give back all."""
+        self.consume(())
+        self.give_back_all()
+
+    def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        if (
+            self._generation == forking.generation and not is_exiting()
+        ):  # the end of the session gives all back
+            self._client.run(coroutine)
+        else:
+            coroutine.close()
+
+    async def _consume(self, queues: list[aio.Queue[Any]]) -> None:
+        names = {queue.name for queue in queues}
+        async with self._changing:
+            if self._claiming is not None:
+                self._claiming.cancel()
+                await asyncio.wait({self._claiming})
+            self._claiming = None
+            for claim in self._arrived.copy():
+                if claim.name not in names and self._withdraw(claim):
+                    self._start(claim, give_back)
+            if names:  # in a context of its own: the call that starts it ends long before it does
+                self._claiming = _task_apart(self._claim_all(deque(queues)))
+
+    def _withdraw(self, claim: Claim) -> bool:
+        """Return whether a message has arrived and was not taken; then it never will be."""
+        try:
+            self._arrived.remove(claim)
+        except ValueError:
+            return False
+        return True
+
+    def _room(self) -> int:
+        held_max = min(self._prefetch or HELD_MAX, HELD_MAX)
+        return min(held_max - len(self._held), AHEAD_MAX - len(self._arrived))
+
+    async def _look_for_room(self) -> None:
+        self._has_room.set()
+
+    async def _claim_all(self, queues: deque[aio.Queue[Any]]) -> None:
+        while True:
+            while self._room() <= 0:
+                self._has_room.clear()
+                await self._has_room.wait()
+            try:
+                claims = await aio.QueueGroup(queues, client=self._client.aio).claim_many(self._room())
+            except (QueueClosed, SessionLost):  # the next wait is for a new queue, or in a new session
+                if not self._client.closed:
+                    continue
+                return
+            except RaftcoordError as error:
+                self._fail(error)
+                return
+            self._held.update(claims)
+            self._arrived.extend(claims)
+            self._wake()
+            queues.rotate(-1 - [queue.name for queue in queues].index(claims[-1].name))
+
+    async def _claim_now(self, name: str) -> Claim | None:
+        async for claim in aio.Queue[Any](name, client=self._client.aio).claims(timeout=0):
+            self._held.add(claim)
+            return claim
+        return None
+
+    async def _settle(self, claim: Claim, ending: Ending) -> None:
+        if (task := self._start(claim, ending)) is not None:
+            await task
+
+    def _start(self, claim: Claim, ending: Ending) -> asyncio.Task[None] | None:
+        if claim not in self._held:  # it was given back
+            return None
+        self._held.remove(claim)
+        task = _task_apart(self._end(claim, ending))
+        self._settling.add(task)
+        task.add_done_callback(self._settling.discard)
+        self._has_room.set()  # the next claim travels with this call
+        return task
+
+    async def _end(self, claim: Claim, ending: Ending) -> None:
+        try:
+            await ending(claim)
+        except (LockLost, QueueClosed, ClientClosed, OutcomeUnknown) as error:
+            # Another worker has the message, or nobody needs it, or the client repeats the call.
+            logger.info("message_not_settled queue=%r error=%r", claim.name, error)
+        except RaftcoordError as error:
+            self._fail(error)
+
+    async def _give_back_all(self) -> None:
+        for claim in list(self._held):
+            self._withdraw(claim)
+            self._start(claim, give_back)
+        if self._settling:
+            await asyncio.wait(self._settling)
+
+    def _fail(self, error: RaftcoordError) -> None:
+        self._failure = error
+        self._wake()
+
+
+def _task_apart(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    return asyncio.get_running_loop().create_task(coroutine, context=contextvars.Context())

@@ -1,0 +1,180 @@
+"""The result backend: each result is a variable below `results/`, with a time to live.
+
+Invariants:
+  1. A result with the state SUCCESS is never replaced, also if two workers run the same task at once.
+  2. What a worker writes is repeated through an outage, as the retry policy says. Each write bears that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Final, TypeVar
+
+from celery import states
+from celery.backends.asynchronous import AsyncBackendMixin
+from celery.backends.base import BaseKeyValueStoreBackend
+from celery.exceptions import BackendStoreError
+from celery.utils.log import get_logger
+from kombu.utils.encoding import bytes_to_str
+from kombu.utils.functional import retry_over_time
+
+from raftcoord import UNSET, Client, aio
+from raftcoord.brokers.clients import SCHEME, client_at, outages_as, place_of, without_token
+from raftcoord.celery.chords import Chord
+from raftcoord.celery.transport import NAMESPACE, with_settings
+from raftcoord.celery.waiting import ResultConsumer, Stored
+from raftcoord.protocol.errors import StoreFull, ValueTooLarge
+
+logger = get_logger(__name__)
+
+RESULTS: Final = "results/"
+_READS_MAX: Final = 1000  # at a time
+
+_T = TypeVar("_T")
+
+
+class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
+    """Keeps the results of tasks. The URL `raftcoord://` means the cluster of the broker, if that is one."""
+
+    key_t = staticmethod(bytes_to_str)
+    supports_autoexpire = supports_native_join = persistent = True
+    supports_result_compression = supports_failure_expires = True
+
+    def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
+        super().__init__(app=app, url=url or SCHEME, **kwargs)
+        conf, url, options = app.conf, self.url, {}
+        if url in (SCHEME, conf.broker_url) and str(conf.broker_url).startswith(SCHEME):
+            url, options = conf.broker_url.partition(";")[0], conf.broker_transport_options
+        options = {**options, **conf.result_backend_transport_options}
+        self._place = with_settings(place_of(url, NAMESPACE), options)
+        self._retry_policy = {**self.retry_policy, **options.get("retry_policy", {})}
+        self._failure_expires = self.prepare_expires(conf.get("result_failure_expires"))
+        self.result_consumer = ResultConsumer(
+            self, self.app, self.accept, self._pending_results, self._pending_messages
+        )
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+
+    def as_uri(self, include_password: bool = False) -> str:
+        return str(self.url) if include_password else without_token(self.url)
+
+    @property
+    def client(self) -> Client:
+        """The client of this process."""
+        return client_at(self._place)
+
+    def variable(self, key: str) -> aio.Variable[Any]:
+        """Return the variable of a key of Celery."""
+        return aio.Variable(RESULTS + bytes_to_str(key), client=self.client.aio)
+
+    def exception_safe_to_retry(self, error: Exception) -> bool:
+        return isinstance(error, ConnectionError)
+
+    def repeated(self, write: Callable[[], _T]) -> _T:
+        """Call a function until it meets no outage, or the retry policy ends."""
+
+        def attempt() -> _T:
+            with outages_as():
+                return write()
+
+        def pause_s(error: Exception, pauses_s: Any, attempts: int) -> Any:
+            logger.warning("The result backend does not answer, attempt %d: %s", attempts + 1, error)
+            return next(pauses_s)
+
+        result: _T = retry_over_time(attempt, ConnectionError, errback=pause_s, **self._retry_policy)
+        return result
+
+    def _write(self, write: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        self.repeated(lambda: self.client.run(write()))
+
+    # Keys and values
+
+    def _read(self, keys: Iterable[str]) -> list[Stored | None]:
+        variables = [self.variable(key) for key in keys]
+        with outages_as():
+            values = self.client.run(_values_of(variables)) if variables else []
+        return [None if value is None else Stored(*value) for value in values]
+
+    def stored(self, task_ids: Iterable[str]) -> list[Stored | None]:
+        """Return what is known of tasks."""
+        return self._read(map(self.get_key_for_task, task_ids))
+
+    def get(self, key: str) -> Any:
+        return self.mget([key])[0]
+
+    def mget(self, keys: Iterable[str]) -> list[Any]:
+        return [stored and stored.encoded for stored in self._read(keys)]
+
+    def set(self, key: str, value: Any) -> None:
+        self._write(lambda: self.variable(key).set([None, value], ttl=self.expires or None))
+
+    def delete(self, key: str) -> None:
+        self._write(self.variable(key).delete)
+
+    def expire(self, key: str, value: float | None) -> None:
+        self._write(lambda: self.variable(key).touch(value or None))
+
+    def forget(self, task_id: str) -> None:
+        super().forget(task_id)
+        self.result_consumer.cancel_for(task_id)
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
+    ) -> Any:
+        meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
+        meta["task_id"] = bytes_to_str(task_id)
+        variable, stored = self.variable(self.get_key_for_task(task_id)), Stored(state, self.encode(meta))
+        ttl_s = self._failure_expires if state == states.FAILURE else self.expires
+        try:
+            self._write(lambda: _set_unless_done(variable, stored, ttl_s or None))
+        except (ValueTooLarge, StoreFull) as error:
+            raise BackendStoreError(str(error), state=state, task_id=task_id) from error
+        return result
+
+    # Chords
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
+        Chord(self, header_result_args[0]).keep_structure(header_result_args)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self.repeated(lambda: Chord(self, group_id).begin(chord_size))
+
+    def add_to_chord(self, group_id: str, result: Any) -> None:
+        self.repeated(lambda: Chord(self, group_id).add_member(result.id))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if request.group and request.id:
+            self.repeated(lambda: Chord(self, request.group).note_part(request, state, result))
+
+
+async def _values_of(variables: list[aio.Variable[Any]]) -> list[Any]:
+    if len(variables) == 1:
+        return [await variables[0].get(default=None)]
+    values = []
+    for first in range(0, len(variables), _READS_MAX):
+        values += await asyncio.gather(
+            *(one.get(default=None) for one in variables[first : first + _READS_MAX])
+        )
+    return values
+
+
+async def _set_unless_done(variable: aio.Variable[Any], stored: Stored, ttl_s: float | None) -> None:
+    """Invariant 1. Most tasks store one state only, and that takes one round trip."""
+    value = list(stored)
+    if await variable.compare_and_set(UNSET, value, ttl=ttl_s):
+        return
+
+    def replace(present: Any) -> Any:
+        if Stored(*present).state == states.SUCCESS:
+            raise _IsDone
+        return value
+
+    with contextlib.suppress(_IsDone):
+        await variable.update(replace, default=[None, None], ttl=ttl_s)
+
+
+class _IsDone(Exception):
+    """Ends an update without a change."""

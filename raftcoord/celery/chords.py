@@ -1,0 +1,146 @@
+"""Chords: the members note their results, and whichever worker finds them complete sends the callback.
+
+What is below `chords/GROUP/`:
+
+| name | kind | what |
+|---|---|---|
+| `parts` | queue | the result of each member that has ended, with its task id as the key |
+| `size` | variable | how many members were sent |
+| `added` | queue | an item for each member that a task has added, with its task id as the key |
+| `ending` | lock | held while a worker sends the callback |
+| `ended` | variable | set when the callback, or its error, is on its way |
+
+Invariants:
+  1. A member counts once, however often it runs. No step conflicts with another member's.
+  2. A member that runs again after a crash completes what its first run left undone. So with `acks_late` no
+     callback is lost. It is sent twice only if a worker crashes between sending it and setting `ended`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Final
+
+from celery import states
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import GroupResult, allow_join_result
+from celery.utils.log import get_logger
+from kombu.exceptions import OperationalError
+
+from raftcoord import Lock, LockLost, Queue, ValueTooLarge, Variable, aio
+
+logger = get_logger(__name__)
+
+_LAST: Final = 2**62  # the place of a member that has none
+
+
+class Chord:
+    """One chord, as a `Backend` keeps it."""
+
+    def __init__(self, backend: Any, group_id: str) -> None:
+        self._backend, self._group_id, self._client = backend, group_id, backend.client
+        self._folder = f"chords/{group_id}/"
+        self._ttl_s: float | None = getattr(backend, "chord_expires", backend.expires) or None
+
+    def _variable(self, name: str) -> Variable[Any]:
+        return Variable(self._folder + name, client=self._client)
+
+    def _queue(self, name: str) -> Queue[Any]:
+        return Queue(self._folder + name, client=self._client)
+
+    def keep_structure(self, header: Any) -> None:
+        """Store the header if it has groups within: the callback gets their results as lists."""
+        if not hasattr(header[1], "fully_consumed"):  # a generator: its tasks must be sent while it runs
+            group = self._backend.app.GroupResult(*header)
+            if any(isinstance(member, GroupResult) for member in group.results):
+                group.save(backend=self._backend)
+
+    def begin(self, size: int) -> None:
+        """Say how many members there are, before the last of them is sent."""
+        with self._client.pipeline() as writes:
+            writes.delete(self._variable("ended"))  # a task that runs again sends its chord again
+            writes.set(self._variable("size"), size, ttl=self._ttl_s)
+
+    def add_member(self, task_id: str) -> None:
+        """Wait for one more member."""
+        self._client.run(self._put("added", None, task_id))
+
+    def note_part(self, request: Any, state: str, result: Any) -> None:
+        """A member has ended."""
+        place = _LAST if request.group_index is None else request.group_index
+        try:
+            is_complete = self._note(request.id, place, state, result)
+        except ValueTooLarge as error:  # else the callback would wait for ever
+            is_complete = self._note(request.id, place, states.FAILURE, ChordError(str(error)))
+        if is_complete:
+            with contextlib.suppress(LockLost), Lock(self._folder + "ending", client=self._client):
+                self._end(maybe_signature(request.chord, app=self._backend.app))
+
+    def _note(self, task_id: str, place: int, state: str, result: Any) -> bool:
+        encoded = self._backend.encode([task_id, state, self._backend.encode_result(result, state)])
+        is_complete: bool = self._client.run(self._put_and_count([place, encoded], task_id))
+        return is_complete
+
+    async def _put(self, name: str, item: Any, key: str) -> None:
+        queue = aio.Queue[Any](self._folder + name, client=self._client.aio)
+        puts = [queue.put(item, 0, key=key)]
+        renewals = [] if self._ttl_s is None else [queue.configure(unused_ttl=self._ttl_s)]
+        await asyncio.gather(*puts, *renewals)
+
+    async def _put_and_count(self, item: Any, key: str) -> bool:
+        """Return whether the chord may be complete, or has ended."""
+        await self._put("parts", item, key)
+        client = self._client.aio
+        parts, added, size, ended = await asyncio.gather(
+            aio.Queue[Any](self._folder + "parts", client=client).qsize(),
+            aio.Queue[Any](self._folder + "added", client=client).qsize(),
+            aio.Variable[int](self._folder + "size", client=client).get(default=None),
+            aio.Variable[bool](self._folder + "ended", client=client).get(default=False),
+        )
+        return bool(ended or (size is not None and parts >= size + added))
+
+    def _end(self, callback: Any) -> None:
+        ended, parts, added = self._variable("ended"), self._queue("parts"), self._queue("added")
+        if not ended.get(default=False):
+            items = [item.value for item in parts.items()]
+            # After the parts: a member adds others before it notes its own.
+            size = self._variable("size").get(default=None)
+            if size is None or len(items) < size + added.qsize():
+                return
+            self._send(callback, [encoded for _, encoded in sorted(items, key=lambda item: item[0])])
+            with self._client.pipeline() as writes:
+                writes.set(ended, True, ttl=self._ttl_s)
+                writes.delete(self._variable("size"))
+        parts.close()
+        added.close()
+
+    def _send(self, callback: Any, parts: list[Any]) -> None:
+        """Send the callback with the results, or mark it as failed."""
+        try:
+            callback.delay(self._results(parts))
+        except Exception as error:
+            # What a member has raised is of any type, but has no cause: it was stored, and made anew.
+            if isinstance(error, ConnectionError | OperationalError) and error.__cause__ is not None:
+                raise ConnectionError(str(error)) from error  # an outage: the backend repeats all of this
+            logger.exception("Chord %r raised: %r", self._group_id, error)
+            failure = error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
+            self._backend.chord_error_from_stack(callback, failure)
+
+    def _results(self, parts: list[Any]) -> list[Any]:
+        header = GroupResult.restore(self._group_id, backend=self._backend)
+        if header is None:
+            return [self._result_of(part) for part in parts]
+        header.on_ready()
+        with allow_join_result():
+            timeout_s = self._backend.app.conf.result_chord_join_timeout
+            return list(header.join_native(timeout=timeout_s, propagate=True))
+
+    def _result_of(self, part: Any) -> Any:
+        task_id, state, result = self._backend.decode(part)
+        if state in states.EXCEPTION_STATES:
+            result = self._backend.exception_to_python(result)
+        if state in states.PROPAGATE_STATES:
+            raise ChordError(f"Dependency {task_id} raised {result!r}") from result
+        return result

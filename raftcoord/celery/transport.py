@@ -1,0 +1,451 @@
+"""The broker: a transport of kombu. A message that is not acknowledged is a claim of its worker's session.
+
+All connections of a process share one client, which finds a new leader below Celery. So a connection here is
+lost only if that client's session ends.
+
+Invariants:
+  1. A message leaves the cluster when it is acknowledged or rejected. If its channel closes or its session
+     ends before, it returns to its queue.
+  2. If the session ends, a connection that consumes raises `ConnectionError` before it delivers anything
+     more. Celery then drops what it had reserved, and binds its temporary queues again.
+  3. A forked child that closes an inherited connection changes nothing in the cluster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import socket
+import time
+import uuid
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from amqp.protocol import queue_declare_ok_t
+from kombu.transport import base, virtual
+
+from raftcoord import Client, ClientState, Variable, __version__
+from raftcoord.brokers.clients import SCHEME, Place, client_at, outages_as, place_of, without_token
+from raftcoord.brokers.intake import AHEAD_MAX, Claim, Intake, acknowledge, give_back
+from raftcoord.celery import publishing, routing
+from raftcoord.celery.messages import Payload, delivered
+from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_of
+from raftcoord.client import forking
+from raftcoord.client.addresses import PORT_DEFAULT
+from raftcoord.client.logs import get_logger
+from raftcoord.protocol.addresses import join_address
+from raftcoord.protocol.errors import RaftcoordError, UnsupportedVersion
+from raftcoord.sync.loop_thread import is_exiting
+
+logger = get_logger(__name__)
+
+NAMESPACE: Final = "celery"
+VERSION_NEEDED: Final = 3
+_EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
+_tags: Final = itertools.count(1)
+
+
+def with_settings(place: Place, options: dict[str, Any]) -> Place:
+    """Return a place with what transport options say about its client."""
+    return place._replace(**{name: options[name] for name in ("session_ttl", "timeout") if name in options})
+
+
+def place_of_connection(connection: Any) -> Place:
+    """Return where a `kombu.Connection` leads. Raises ValueError."""
+    url = connection.hostname or SCHEME
+    if "://" in url:
+        place = place_of(url, NAMESPACE)
+    else:  # kombu has taken it apart: it is one of several URLs
+        address = join_address(url, connection.port or PORT_DEFAULT)
+        namespace = connection.virtual_host.strip("/") or NAMESPACE
+        place = Place(address, namespace, connection.password or connection.userid)
+    return with_settings(place, connection.transport_options)
+
+
+class _Consumer(NamedTuple):
+    queue: str
+    no_ack: bool
+    callback: Callable[[Any], object]
+
+
+class Channel(virtual.Channel):
+    """Publishes and consumes. Of kombu's own class it keeps exchanges, and the form of messages."""
+
+    def __init__(self, connection: Transport, **kwargs: Any) -> None:
+        super().__init__(connection, **kwargs)
+        self._transport, self._client = connection, connection.raftcoord
+        self._by_tag: dict[str, _Consumer] = {}
+        # By `no_ack`: the prefetch does not count for consumers that acknowledge nothing.
+        self._intakes: dict[bool, Intake] = {}
+        self._unacknowledged: dict[int, Claim] = {}
+
+    # Queues and bindings
+
+    def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
+        return base.to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **declared: Any) -> Any:
+        name = queue or f"amq.gen-{uuid.uuid4()}"
+        target = self._transport.declared(name) if passive else self._transport.declare(name, declared)
+        handle = queue_of(self._client, target)
+        with outages_as():
+            if target.unused_ttl_ms is not None and not passive:
+                handle.configure(unused_ttl=target.unused_ttl_ms / 1000)
+            return queue_declare_ok_t(name, handle.qsize(), 0)
+
+    def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
+        exchange = exchange or "amq.direct"
+        exchange_type = self.state.exchanges.get(exchange, {}).get("type", "direct")
+        if exchange_type not in _EXCHANGE_TYPES:
+            raise ValueError(
+                f"raftcoord has no exchanges of type {exchange_type!r}: use direct, topic or fanout"
+            )
+        self._transport.bind(
+            Binding(exchange, exchange_type, routing_key or "", self._transport.declared(queue))
+        )
+
+    def queue_unbind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
+        wanted = queue, routing_key or ""
+        self._transport.unbind(
+            exchange or "amq.direct", lambda one: (one.target.name, one.routing_key) == wanted
+        )
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        self._transport.unbind(exchange, lambda binding: True)
+        self.state.exchanges.pop(exchange, None)
+
+    def get_table(self, exchange: str) -> list[tuple[str, None, str]]:
+        with outages_as():
+            return [
+                (one.routing_key, None, one.target.name)
+                for _, one in routing.bindings_of(self._client, exchange)
+            ]
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
+        handle = queue_of(self._client, Target(queue))
+        with outages_as():
+            if not (if_empty and handle.qsize()):
+                self._transport.unbind(None, lambda binding: binding.target.name == queue)
+                self._transport.forget(queue)
+                handle.close()
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        with outages_as():
+            return queue_of(self._client, Target(queue)).clear()
+
+    # Publishing
+
+    def basic_publish(self, message: Payload, exchange: str, routing_key: str, **_: Any) -> None:
+        message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        with outages_as():
+            if exchange:
+                targets = publishing.targets_of(self._client, exchange, routing_key or "")
+            else:
+                targets = [self._transport.declared(routing_key)]
+            publishing.publish(self._client, message, targets, self._transport.place.timeout)
+
+    def create_publish_batch(self, max_size: int) -> _Batch:
+        """Return what publishes within `Producer.batch`."""
+        return _Batch(self, max_size)
+
+    # Consuming
+
+    def _intake(self, *, no_ack: bool) -> Intake:
+        if no_ack not in self._intakes:
+            self._intakes[no_ack] = Intake(self._client, self._transport.wake)
+        return self._intakes[no_ack]
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        self._intake(no_ack=False).set_prefetch(prefetch_count)
+
+    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any) -> None:
+        self._transport.listen()
+        self._by_tag[consumer_tag] = _Consumer(queue, bool(no_ack), callback)
+        self._follow_consumers(no_ack=bool(no_ack))
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        if (consumer := self._by_tag.pop(consumer_tag, None)) is not None:
+            self._follow_consumers(no_ack=consumer.no_ack)
+
+    def _follow_consumers(self, *, no_ack: bool) -> None:
+        names = (QUEUES + one.queue for one in self._by_tag.values() if one.no_ack == no_ack)
+        self._intake(no_ack=no_ack).consume(dict.fromkeys(names))
+
+    @property
+    def is_consuming(self) -> bool:
+        return bool(self._by_tag)
+
+    def deliver(self) -> bool:
+        """Call the consumer of a message that has arrived; return whether there was one."""
+        for no_ack, intake in list(self._intakes.items()):
+            while True:
+                with outages_as():
+                    claim = intake.take()
+                if claim is None:
+                    break
+                queue = str(claim.name).removeprefix(QUEUES)
+                consumers = (one for one in list(self._by_tag.values()) if one[:2] == (queue, no_ack))
+                if (consumer := next(consumers, None)) is None:  # another thread has just cancelled it
+                    intake.settle(claim, give_back)
+                elif (message := self._message_of(claim, no_ack=no_ack)) is not None:
+                    consumer.callback(message)
+                    return True
+        return False
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        with outages_as():
+            while (claim := self._intake(no_ack=bool(no_ack)).take_now(QUEUES + queue)) is not None:
+                if (message := self._message_of(claim, no_ack=bool(no_ack))) is not None:
+                    return message
+        return None
+
+    def _message_of(self, claim: Claim, *, no_ack: bool) -> Any:
+        """Return a `kombu.Message`; None if the item is something else, which is dropped."""
+        intake = self._intake(no_ack=no_ack)
+        try:
+            payload = delivered(claim)
+        except (ValueError, RaftcoordError):  # as Celery does; each worker in turn would fail at it
+            logger.error("item_dropped queue=%r reason='it is no message of kombu'", claim.name)
+            intake.settle(claim, acknowledge)
+            return None
+        payload["properties"]["delivery_tag"] = tag = next(_tags)
+        if no_ack:
+            intake.settle(claim, acknowledge)
+        else:
+            self._unacknowledged[tag] = claim
+        return self.Message(payload, channel=self)
+
+    def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        tags = (
+            [tag for tag in list(self._unacknowledged) if tag <= delivery_tag] if multiple else [delivery_tag]
+        )
+        for tag in tags:
+            if (claim := self._unacknowledged.pop(tag, None)) is not None:
+                self._intake(no_ack=False).settle(claim, acknowledge)
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
+        if (claim := self._unacknowledged.pop(delivery_tag, None)) is not None:
+            settled = self._intake(no_ack=False).settle(claim, give_back if requeue else acknowledge)
+            if requeue:  # so that the next `basic_get` finds it
+                settled.result()
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        for tag in list(self._unacknowledged):
+            self.basic_reject(tag, requeue=True)
+
+    def close(self) -> None:
+        self._by_tag.clear()
+        self._unacknowledged.clear()
+        for intake in self._intakes.values():
+            intake.close()
+        super().close()
+
+
+class _Batch:
+    """What kombu's `Producer.batch` publishes through: messages wait here, so that an error discards them."""
+
+    def __init__(self, channel: Channel, size_max: int) -> None:
+        self.channel, self._size_max = channel, size_max
+        self._waiting: list[tuple[Payload, dict[str, Any]]] = []
+
+    def publish(self, message: Payload, **where: Any) -> None:
+        self._waiting.append((message, where))
+        if len(self._waiting) >= self._size_max:
+            self.flush()
+
+    def flush(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        with publishing.pipeline():
+            for message, where in waiting:
+                self.channel.basic_publish(message, **where)
+
+    def discard(self) -> None:
+        self._waiting.clear()
+
+    close = discard
+
+
+class Transport(virtual.Transport):
+    """One connection of kombu. The loop thread claims messages, and a pair of sockets tells the worker.
+
+    Attributes:
+        raftcoord: the client of this process, once the connection is established.
+    """
+
+    Channel = Channel
+    can_parse_url = True
+    driver_type = driver_name = "raftcoord"
+    default_port = PORT_DEFAULT
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, batch_publish=True, exchange_type=_EXCHANGE_TYPES
+    )
+    connection_errors = recoverable_connection_errors = (
+        *virtual.Transport.connection_errors,
+        ConnectionError,
+    )
+    recoverable_channel_errors = ()
+
+    raftcoord: Client
+    place: Place
+
+    def __init__(self, client: Any, **kwargs: Any) -> None:
+        super().__init__(client, **kwargs)
+        self._id, self._generation = uuid.uuid4().hex, forking.generation
+        self._declared: dict[str, Target] = {}
+        self._temporary: set[str] = set()  # queues
+        self._own_bindings: set[Any] = set()  # the variables of those
+        self._sockets: tuple[socket.socket, socket.socket] | None = None  # to read, to write
+        self._hub: Any = None
+        self._turns = itertools.count()
+        self._is_lost = False
+
+    @property
+    def default_connection_params(self) -> dict[str, Any]:
+        return {"port": self.default_port}
+
+    def driver_version(self) -> str:
+        return __version__
+
+    def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
+        if uri is None or "://" not in uri:
+            place = place_of_connection(self.client)
+            uri = f"{SCHEME}{f':{place.token}@' if place.token else ''}{place.address}/{place.namespace}"
+        return uri if include_password else without_token(uri, mask)
+
+    def establish_connection(self) -> Any:
+        self.place = place_of_connection(self.client)
+        self.raftcoord = client_at(self.place)
+        with outages_as():
+            self.raftcoord.connect(self.client.connect_timeout or None)
+        if (self.raftcoord.aio.cluster_version or VERSION_NEEDED) < VERSION_NEEDED:
+            raise UnsupportedVersion(
+                f"Celery needs version {VERSION_NEEDED} of the cluster: update the replicas, and run "
+                "`raftcoord upgrade`"
+            )
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        super().close_connection(connection)
+        bindings, self._own_bindings, self._is_lost = self._own_bindings, set(), False
+        if self._sockets is not None:
+            self.raftcoord.aio.remove_listener(self._on_state)
+        if self._generation != forking.generation:  # the hub shares its poll set with the parent
+            return
+        self.unregister_from_event_loop(connection, self._hub)
+        for end in self._sockets or ():
+            end.close()
+        self._sockets = None
+        if bindings and self.raftcoord.state is ClientState.CONNECTED and not is_exiting():
+            with contextlib.suppress(RaftcoordError):  # then they go with the session
+                self._delete(bindings)
+
+    # Queues and bindings
+
+    def declare(self, queue: str, declared: dict[str, Any]) -> Target:
+        """Remember what is said of a queue."""
+        arguments = declared.get("arguments") or {}
+        is_temporary = declared.get("auto_delete") or declared.get("exclusive")
+        if is_temporary:
+            self._temporary.add(queue)
+        unused_ttl_ms = arguments.get("x-expires") or (TEMPORARY_MS if is_temporary else None)
+        target = self._declared[queue] = Target(queue, arguments.get("x-message-ttl"), unused_ttl_ms)
+        return target
+
+    def declared(self, queue: str) -> Target:
+        """Return what this connection knows of a queue."""
+        return self._declared.get(queue) or Target(queue)
+
+    def forget(self, queue: str) -> None:
+        """The queue is deleted."""
+        self._declared.pop(queue, None)
+        self._temporary.discard(queue)
+
+    def bind(self, binding: Binding) -> None:
+        """Store a binding."""
+        is_temporary = binding.target.name in self._temporary
+        with outages_as():
+            if is_temporary:
+                self.listen()
+            variable = routing.bind(self.raftcoord, binding, self._id if is_temporary else None)
+        if is_temporary:
+            self._own_bindings.add(variable.name)
+
+    def unbind(self, exchange: str | None, is_meant: Callable[[Binding], bool]) -> None:
+        """Delete some bindings of an exchange, or of all."""
+        with outages_as():
+            names = {name for name, one in routing.bindings_of(self.raftcoord, exchange) if is_meant(one)}
+            self._delete(names)
+        self._own_bindings -= names
+
+    def _delete(self, names: set[Any]) -> None:
+        with self.raftcoord.pipeline() as writes:
+            for name in names:
+                writes.delete(Variable[Any](name, client=self.raftcoord))
+
+    # Waiting for messages
+
+    def listen(self) -> socket.socket:
+        """Learn of messages, and of the end of the session, from now on; return the socket that tells."""
+        if self._sockets is None:
+            self._sockets = socket.socketpair()
+            self._sockets[1].setblocking(False)
+            self.raftcoord.aio.add_listener(self._on_state)
+        return self._sockets[0]
+
+    def _on_state(self, state: ClientState) -> None:
+        is_affected = self._own_bindings or any(channel.is_consuming for channel in list(self.channels))
+        if state is ClientState.LOST and is_affected and self._generation == forking.generation:
+            self._is_lost = True
+            self.wake()
+
+    def wake(self) -> None:
+        """End the wait of `drain_events` or of the hub; from any thread."""
+        if (sockets := self._sockets) is not None:
+            with contextlib.suppress(OSError):  # it is full, and so readable; or it was just closed
+                sockets[1].send(b"!")
+
+    def _deliver_one(self) -> bool:
+        if self._is_lost:
+            self._is_lost, self._own_bindings = False, set()
+            raise ConnectionError("the session has ended, and its messages have returned to their queues")
+        channels = deque(self.channels)
+        channels.rotate(next(self._turns))  # so that a busy channel holds up no other
+        return any(channel.deliver() for channel in channels)
+
+    def _wait(self, timeout_s: float | None) -> bool:
+        """Return whether `wake` was called, after a wait of at most so long."""
+        waking = self.listen()
+        waking.settimeout(timeout_s)
+        try:
+            waking.recv(4096)
+        except (BlockingIOError, TimeoutError):
+            return False
+        return True
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        end = None if timeout is None else time.monotonic() + timeout
+        while not self._deliver_one():
+            if not self._wait(None if end is None else max(0.0, end - time.monotonic())):
+                raise TimeoutError("no message came in time")
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self._hub = loop
+        loop.add_reader(self.listen().fileno(), self._on_readable)
+        self.wake()
+
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        if self._hub is not None and self._sockets is not None:
+            self._hub.remove(self._sockets[0].fileno())
+        self._hub = None
+
+    def _on_readable(self) -> None:
+        self._wait(0)
+        try:
+            for _ in range(AHEAD_MAX):  # the hub has timers, and the pool's answers, too
+                if not self._deliver_one():
+                    return
+        except BaseException:
+            self.wake()
+            raise
+        self.wake()

@@ -1,0 +1,60 @@
+"""What a worker of Celery does otherwise because the cluster holds its delayed tasks."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from typing import Any, Final
+
+from celery.worker import control
+from celery.worker.consumer.mingle import Mingle
+from celery.worker.request import Request
+from kombu.serialization import prepare_accept_content
+
+from raftcoord.brokers.clients import outages_as
+from raftcoord.celery.messages import is_task, payload_of
+from raftcoord.celery.routing import Target, queue_of
+from raftcoord.celery.transport import Transport
+
+LISTED_MAX: Final = 1000  # delayed tasks in one answer
+LISTED_BYTES_MAX: Final = 256 * 1024  # of their items: the answer is a message, too
+_ETA_PRIORITY: Final = 6  # which Celery's own timer gives to such tasks
+
+
+def prepare() -> None:
+    """Change the worker of this process; one with another broker notices nothing."""
+    # A new worker must learn from the others which tasks are revoked: it may get one that was delayed.
+    Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
+    control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
+
+
+def _scheduled(state: Any, **options: Any) -> list[dict[str, Any]]:
+    """List of currently scheduled ETA/countdown tasks."""
+    tasks: list[dict[str, Any]] = control.scheduled(state, **options)
+    if isinstance(state.consumer.connection.transport, Transport):
+        with outages_as():
+            tasks += itertools.islice(_delayed(state.consumer), LISTED_MAX)
+    return tasks
+
+
+def _delayed(consumer: Any) -> Iterator[dict[str, Any]]:
+    """Iterate over the first delayed tasks in the queues of a worker."""
+    client, channel = consumer.connection.transport.raftcoord, consumer.connection.default_channel
+    accepted = prepare_accept_content(consumer.app.conf.accept_content)  # a body is decoded only if it may be
+    bytes_left = LISTED_BYTES_MAX
+    for name in consumer.app.amqp.queues.consume_from:
+        for item in queue_of(client, Target(name)).items(delayed=True):
+            try:
+                payload = payload_of(item.value)
+            except ValueError:
+                continue
+            if not is_task(payload) or payload["headers"]["task"] not in consumer.app.tasks:
+                continue
+            bytes_left -= sum(map(len, item.value))
+            if bytes_left < 0:
+                return
+            payload["properties"]["delivery_tag"] = None
+            message = channel.Message(payload, channel=channel, accept=accepted)
+            request = Request(message, app=consumer.app, hostname=consumer.hostname)
+            eta = request.eta and request.eta.isoformat()
+            yield {"eta": eta, "priority": _ETA_PRIORITY, "request": request.info()}

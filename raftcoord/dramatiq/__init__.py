@@ -1,0 +1,219 @@
+"""Dramatiq on raftcoord: `dramatiq.set_broker(raftcoord.dramatiq.Broker("raftcoord://a,b,c"))`.
+
+A queue of Dramatiq is the queue `queues/NAME`, and its dead letters are in `dead/NAME`. The cluster holds
+delayed messages, so there are no delay queues.
+
+Invariants:
+  1. A message that a worker has is a claim of its session. If the worker crashes, the message returns.
+  2. One transaction ends the claim of a failed message and makes it a dead letter.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+try:
+    import dramatiq
+    from dramatiq import errors
+except ImportError as error:
+    raise ImportError("raftcoord.dramatiq needs Dramatiq: pip install 'raftcoord[dramatiq]'") from error
+
+from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, aio
+from raftcoord.brokers.clients import SCHEME, client_at, outages_as, place_of
+from raftcoord.brokers.intake import Claim, Ending, Intake, acknowledge, give_back
+from raftcoord.client.logs import get_logger
+from raftcoord.client.timeouts import Timeout, parse_duration
+
+__all__ = ["Broker"]
+
+logger = get_logger(__name__)
+
+_QUEUES: Final = "queues/"
+_DEAD: Final = "dead/"
+_outages: Final = functools.partial(outages_as, errors.ConnectionClosed)
+
+
+class Broker(dramatiq.Broker):
+    """Keeps the messages of Dramatiq in a cluster. It connects on first use.
+
+    Args:
+        url: `raftcoord://host:7400,host:7400/namespace`. Without hosts, it takes RAFTCOORD_ADDRESS or the
+            cluster of `raftcoord up`. The namespace is "dramatiq" unless it names one.
+        middleware: None takes Dramatiq's defaults.
+        session_ttl: how long after the crash of a worker its messages return.
+        timeout: how long a call tries to reach the replicas.
+        dead_letter_ttl: how long a failed message is kept.
+    """
+
+    def __init__(
+        self,
+        url: str = SCHEME,
+        *,
+        middleware: list[dramatiq.Middleware] | None = None,
+        session_ttl: Timeout = "10s",
+        timeout: Timeout = "30s",
+        dead_letter_ttl: Timeout = "7d",
+    ) -> None:
+        self._place = place_of(url, "dramatiq")._replace(session_ttl=session_ttl, timeout=timeout)
+        self._dead_letter_ttl_s = parse_duration(dead_letter_ttl, what="dead_letter_ttl")
+        super().__init__(middleware=middleware)
+
+    @property
+    def client(self) -> Client:
+        """The client of this process."""
+        try:
+            return client_at(self._place)
+        except ConnectionError as error:
+            raise errors.ConnectionFailed(str(error)) from error
+
+    def _queue(self, folder: str, queue_name: str) -> Queue[bytes]:
+        return Queue(folder + queue_name, client=self.client)
+
+    def declare_queue(self, queue_name: str) -> None:
+        """Have workers consume a queue. The cluster makes it with its first message."""
+        if queue_name not in self.queues:
+            self.emit_before("declare_queue", queue_name)
+            self.queues[queue_name] = None
+            self.emit_after("declare_queue", queue_name)
+
+    def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
+        """Send a message, and return once a majority of the replicas has it. The delay is in milliseconds."""
+        self.emit_before("enqueue", message, delay)
+        with _outages():
+            queue = self._queue(_QUEUES, message.queue_name)
+            queue.put(message.encode(), self._place.timeout, delay=max(delay or 0, 0) / 1000)
+        self.emit_after("enqueue", message, delay)
+        return message
+
+    def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> dramatiq.Consumer:
+        """Return the consumer of one queue, for a worker."""
+        return _Consumer(self.client, queue_name, prefetch, timeout / 1000, self._dead_letter_ttl_s)
+
+    def flush(self, queue_name: str) -> None:
+        """Drop the messages of a queue that wait or are delayed, and its dead letters."""
+        with _outages():
+            for folder in (_QUEUES, _DEAD):
+                self._queue(folder, queue_name).clear()
+
+    def flush_all(self) -> None:
+        """Flush each declared queue."""
+        for queue_name in self.get_declared_queues():
+            self.flush(queue_name)
+
+    def join(self, queue_name: str, *, timeout: int | None = None) -> None:
+        """Wait until each message of a queue is done; for tests. The timeout is in milliseconds."""
+        with _outages():
+            try:
+                self._queue(_QUEUES, queue_name).join(None if timeout is None else timeout / 1000)
+            except NotConnected:
+                raise
+            except CallTimeout:
+                raise errors.QueueJoinTimeout(queue_name) from None
+
+    def dead_letters(self, queue_name: str = "default") -> Iterator[dramatiq.Message[Any]]:
+        """Iterate over the messages of a queue that have failed for good, the oldest first."""
+        with _outages():
+            for item in self._queue(_DEAD, queue_name).items():
+                if (message := _message_of(item.value)) is not None:
+                    yield message
+
+    def retry_dead_letters(self, queue_name: str = "default") -> int:
+        """Move the dead letters back into their queue, with all their retries anew; return how many."""
+        dead, moved = self._queue(_DEAD, queue_name), 0
+        with _outages():
+            for _, letter in zip(
+                range(dead.qsize()), dead.claims(timeout=0), strict=False
+            ):  # some fail again
+                with letter:
+                    self.client.transact(functools.partial(self._move_back, letter, queue_name))
+                moved += 1
+        return moved
+
+    def _move_back(self, letter: Any, queue_name: str, transaction: Any) -> None:
+        message = _message_of(letter.value)
+        if message is not None:
+            message.options.pop("retries", None)
+        transaction.ack(letter)
+        transaction.put(
+            self._queue(_QUEUES, queue_name), letter.value if message is None else message.encode()
+        )
+
+
+def _message_of(item: Any) -> dramatiq.Message[Any] | None:
+    """Return None if an item is no message."""
+    try:
+        return dramatiq.Message.decode(item)
+    except Exception:  # the encoder is the user's
+        return None
+
+
+class _Delivery(dramatiq.MessageProxy):
+    """A message with its claim. After a pause, a worker ends it through another consumer."""
+
+    def __init__(self, message: dramatiq.Message[Any], claim: Claim, intake: Intake) -> None:
+        super().__init__(message)
+        self._claim, self._intake = claim, intake
+
+    def end(self, ending: Ending) -> None:
+        self._intake.settle(self._claim, ending).result()
+
+
+class _Consumer(dramatiq.Consumer):
+    def __init__(
+        self, client: Client, queue_name: str, prefetch: int, timeout_s: float, dead_s: float
+    ) -> None:
+        self._dead = aio.Queue[bytes](_DEAD + queue_name, client=client.aio)
+        self._timeout_s, self._dead_s = timeout_s, dead_s
+        self._has_news = threading.Event()
+        self._intake = Intake(client, self._has_news.set)
+        self._intake.set_prefetch(prefetch)
+        self._intake.consume([_QUEUES + queue_name])
+
+    def __next__(self) -> dramatiq.MessageProxy | None:
+        claim = self._take()
+        if claim is None and self._has_news.wait(self._timeout_s):
+            claim = self._take()
+        if claim is None:
+            return None
+        message = _message_of(claim.value)
+        if message is None:
+            logger.error("item_is_dead_letter queue=%r reason='it is no message of Dramatiq'", claim.name)
+            self._intake.settle(claim, self._burial(claim.value))
+            return None
+        return _Delivery(message, claim, self._intake)
+
+    def _take(self) -> Claim | None:
+        self._has_news.clear()
+        with _outages():
+            return self._intake.take()
+
+    def _burial(self, item: Any) -> Ending:
+        """Return what makes the message of a claim a dead letter."""
+
+        async def bury(claim: Claim) -> None:
+            def move(transaction: aio.Transaction) -> None:
+                transaction.ack(claim)
+                transaction.put(self._dead, item, ttl=self._dead_s)
+
+            try:
+                await claim.client.transact(move)
+            except RaftcoordError:  # such as a full store: the message is not lost, and comes again later
+                await claim.nack()
+
+        return bury
+
+    def ack(self, message: Any) -> None:
+        message.end(acknowledge)
+
+    def nack(self, message: Any) -> None:
+        message.end(self._burial(message.encode()))  # with the traceback that the worker has added
+
+    def requeue(self, messages: Iterable[Any]) -> None:
+        for message in messages:
+            message.end(give_back)
+
+    def close(self) -> None:
+        self._intake.consume(())  # threads may still work on what was taken
