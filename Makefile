@@ -16,7 +16,7 @@ JEPSEN_ARGS ?=
 MUTATE_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test compatible package pins simulate jepsen mutate coverage docs generate picture lint format bench bench-dask clean
+.PHONY: help demo check unit-tests test compatible package pins simulate jepsen mutate coverage docs generate picture lint format bench bench-dask celery-suites clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -83,6 +83,10 @@ bench: $(VENV)/.installed-bench ## Measure, side by side with etcd, and with Zoo
 
 bench-dask: $(VENV)/.installed-bench ## Measure raftcoord.dask side by side with Dask's own objects (BENCH_ARGS="calls" selects)
 	$(BIN)/python -m benchmarks.dask $(BENCH_ARGS)
+
+celery-suites: $(VENV)/.installed-bench ## The tests of Celery and kombu, on Redis and on raftcoord (CELERY=CLONE KOMBU=CLONE)
+	$(PIP) install pydantic pytest-rerunfailures
+	$(BIN)/python .ci/celery_suites.py $(if $(CELERY),--celery $(CELERY)) $(if $(KOMBU),--kombu $(KOMBU))
 
 clean: ## Remove all that these targets have made
 	rm -rf build .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -57,10 +57,6 @@ def test_a_page_does_what_it_says(
         text = text.replace(UP + shown, "")
     else:
         environment = {**environment, ADDRESS_ENVIRONMENT: address}
-    for folder in ("data_in", "processed"):
-        (tmp_path / folder).mkdir()
-    (tmp_path / "data_out").symlink_to("data_in")
-    environment = {**environment, "CELERY_BROKER_URL": "filesystem://"}  # which has these three folders
     Reader(tmp_path, environment, {MANUAL_ADDRESS: address}).follow(text)
 
 

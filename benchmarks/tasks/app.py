@@ -1,0 +1,64 @@
+"""The app of Celery that the measurements run. The variable BROKER names its broker and backend."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from celery import Celery, schedules
+
+import raftcoord.celery  # noqa: F401
+
+BROKER: Final = os.environ.get("BROKER", "memory://")
+TICK_S: Final = 1.0  # of an entry that the cluster runs
+OFTEN_S: Final = 0.5  # of one that stays with beat
+
+
+def make_app(url: str) -> Any:
+    """Return the app for a broker."""
+    app = Celery("measured", broker=url, backend=url, set_as_current=False)
+    app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, beat_scheduler="raftcoord")
+    app.conf.broker_transport_options = {"session_ttl": float(os.environ.get("SESSION_TTL_S", "10"))}
+    app.conf.beat_schedule = {
+        "tick": {"task": "note", "schedule": TICK_S, "args": ["tick"], "options": {"missed": "all"}},
+        "often": {"task": "note", "schedule": schedules.schedule(OFTEN_S), "args": ["often"]},
+    }
+    app.task(name="nothing", ignore_result=True, shared=False)(nothing)
+    app.task(name="add", shared=False)(add)
+    app.task(name="times", shared=False)(times)
+    app.task(name="now", shared=False)(now)
+    app.task(name="note", bind=True, shared=False)(note)
+    return app
+
+
+def nothing() -> None:
+    """Do nothing, and store no result."""
+
+
+def add(one: int, other: int) -> int:
+    """Return a result."""
+    return one + other
+
+
+def times(text: str, count: int) -> str:
+    """Return a large result."""
+    return text * count
+
+
+def now() -> float:
+    """Return when this task ran."""
+    return time.monotonic()
+
+
+def note(task: Any, what: Any, work_s: float = 0.0) -> Any:
+    """Work for some time, and then note that in a file, which no crash of a broker touches."""
+    time.sleep(work_s)
+    what = sum(what) if isinstance(what, list) else what  # the results of a chord
+    with Path(os.environ["NOTES"]).open("a") as notes:
+        notes.write(f"{task.request.id} {what} {task.request.get('due') or '-'} {time.time()}\n")
+    return what
+
+
+app: Final = make_app(BROKER)

@@ -1,0 +1,75 @@
+"""The brokers that are compared, and processes of Celery that use them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
+from benchmarks.systems.servers import HOST, Servers, ask, free_ports
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+
+
+class Broker(NamedTuple):
+    """A broker that runs. It keeps the results, too."""
+
+    url: str
+    address: str
+    cluster: RaftcoordCluster | None = None
+
+
+@contextlib.contextmanager
+def raftcoord_broker(folder: Path) -> Iterator[Broker]:
+    """Run three replicas."""
+    with raftcoord_cluster(folder) as cluster:
+        yield Broker(f"raftcoord://{cluster.address}/celery", cluster.address, cluster)
+
+
+@contextlib.contextmanager
+def redis_broker(folder: Path) -> Iterator[Broker]:
+    """Run one Redis as most teams do: it syncs once a second."""
+    (port,) = free_ports(1)
+    with Servers("redis", folder) as servers:
+        settings = {
+            "port": str(port),
+            "bind": HOST,
+            "appendonly": "yes",
+            "appendfsync": "everysec",
+            "save": "",
+        }
+        servers.run(
+            "redis-server", *(part for name, value in settings.items() for part in (f"--{name}", value))
+        )
+        servers.wait_for(lambda: f"{HOST}:{port}" if "PONG" in ask(port, b"PING\r\n") else None)
+        yield Broker(f"redis://{servers.address}/0", servers.address)
+
+
+class Program:
+    """A command of Celery for the app in `app.py`, with all processes that it starts."""
+
+    def __init__(self, broker: Broker, log: Path, *arguments: str, **environment: str) -> None:
+        self._command = [sys.executable, "-m", "celery", "--app", "benchmarks.tasks.app", *arguments]
+        self._environment = {**os.environ, "BROKER": broker.url, "C_FORCE_ROOT": "1", **environment}
+        self._log = log
+        self.start()
+
+    def start(self) -> None:
+        with self._log.open("ab") as log:
+            self.process = subprocess.Popen(
+                self._command, stdout=log, stderr=log, cwd=ROOT, env=self._environment, start_new_session=True
+            )
+
+    def kill(self) -> None:
+        """End it as a crash of its machine does."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+
+    close = kill

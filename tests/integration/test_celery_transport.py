@@ -1,0 +1,250 @@
+"""kombu on a real replica: what a connection publishes, routes, holds and gives back."""
+
+import contextlib
+import os
+import uuid
+
+import pytest
+from celery import Celery, group
+from kombu import Connection, Consumer, Exchange, Producer
+from kombu import Queue as KombuQueue
+from kombu.exceptions import OperationalError
+from waiting import eventually
+
+import raftcoord.celery
+from raftcoord import AccessDenied, Admin, AuthenticationFailed, Client, LocalCluster, Queue, ValueTooLarge
+
+pytest_plugins = ["cluster_fixtures"]
+
+
+@pytest.fixture
+def namespace():
+    return uuid.uuid4().hex
+
+
+@pytest.fixture
+def url(cluster, namespace):
+    return f"raftcoord://{cluster.address}/{namespace}"
+
+
+@pytest.fixture
+def connection(url):
+    with Connection(url) as connection:
+        yield connection
+        connection.connect()
+        client = connection.transport.raftcoord
+    client.close()
+
+
+@pytest.fixture
+def store(cluster, namespace):
+    with Client(cluster.address, namespace=namespace, set_as_default=False) as client:
+        yield client
+
+
+def send(connection, queue, *bodies, **options):
+    for body in bodies:
+        Producer(connection).publish(body, routing_key=queue, **options)
+
+
+@contextlib.contextmanager
+def consuming(connection, *queues, **options):
+    """Yields a function that returns the next message."""
+    arrived = []
+
+    def receive():
+        connection.drain_events(timeout=30)
+        return arrived.pop()
+
+    queues = [KombuQueue(queue) if isinstance(queue, str) else queue for queue in queues]
+    with connection.channel() as channel, Consumer(channel, queues, on_message=arrived.append, **options):
+        yield receive
+
+
+def waiting_in(store, queue):
+    return Queue(f"queues/{queue}", client=store).qsize()
+
+
+def test_what_is_not_acknowledged_returns_in_its_order(connection, store):
+    send(connection, "q", 1, 2, 3, 4, 5)
+    with consuming(connection, "q", prefetch_count=3) as receive:
+        first, second, third = receive(), receive(), receive()
+        assert (first.payload, second.payload, third.payload) == (1, 2, 3)
+        assert waiting_in(store, "q") == 2
+        with pytest.raises(TimeoutError):
+            connection.drain_events(timeout=0)
+        second.ack()
+        assert receive().payload == 4
+    with consuming(connection, "q") as receive:
+        again = [receive() for _ in range(4)]
+    assert [(one.payload, one.delivery_info["redelivered"]) for one in again] == [
+        (1, True),
+        (3, True),
+        (4, True),
+        (5, False),
+    ]
+
+
+def test_ten_queues_have_one_wait_and_take_turns(connection, store):
+    send(connection, "0", "a", "a", "a")
+    send(connection, "9", "b", "b")
+    send(connection, "5", "urgent", priority=9)
+    with consuming(connection, *map(str, range(10)), prefetch_count=1) as receive:
+        order = []
+        for _ in range(6):
+            order.append((message := receive()).payload)
+            message.ack()
+        assert order[0] == "urgent"
+        assert order[1:] in (list("ababa"), list("babaa"))
+        assert eventually(lambda: [one.waiting for one in store.names("queues/")] == [1] * 10)
+
+
+def test_exchanges_route_for_a_publisher_that_has_declared_nothing(connection, url, store):
+    for name, kind, key in (
+        ("a", "topic", "x.#"),
+        ("b", "topic", "*.z"),
+        ("c", "fanout", ""),
+        ("d", "direct", "x"),
+    ):
+        KombuQueue(name, Exchange(kind, kind), key)(connection).declare()
+    KombuQueue("a", Exchange("topic", "topic"), "x.*")(connection).declare()  # it gets each message once
+    with Connection(url) as other:
+        for exchange in ("topic", "fanout", "direct", "unknown"):
+            for key in ("x", "x.z", "y.z", "y"):
+                Producer(other).publish(key, exchange=exchange, routing_key=key)
+    assert [waiting_in(store, name) for name in "abcd"] == [2, 2, 4, 1]
+    KombuQueue("a")(connection).delete()
+    KombuQueue("b", Exchange("topic", "topic"), "*.z")(connection).unbind_from(Exchange("topic"), "*.z")
+    assert connection.default_channel.get_table("topic") == []
+    assert KombuQueue("c")(connection).purge() == 4
+    assert [waiting_in(store, name) for name in "abcd"] == [0, 2, 0, 1]
+
+
+def test_a_temporary_queue_goes_with_its_last_consumer(connection, url, store):
+    news = KombuQueue("news", Exchange("all", "fanout"), auto_delete=True, expires=0.2)
+    with Connection(url) as first, consuming(first, news) as receive:
+        with Connection(url) as second:
+            news(second).declare()
+        Producer(connection).publish("still bound", exchange="all")
+        assert receive().payload == "still bound"
+    assert list(store.names("bindings/")) == []
+    assert eventually(lambda: not list(store.names()))  # with the message that was not acknowledged
+
+
+def test_messages_expire(connection, store):
+    short = KombuQueue("short", Exchange("e"), "k", message_ttl=0.05)
+    send(connection, "q", "expires", expiration=0.05)
+    send(connection, "q", "stays")
+    Producer(connection).publish("expires", exchange="e", routing_key="k", declare=[short])
+    assert eventually(lambda: (waiting_in(store, "q"), waiting_in(store, "short")) == (1, 0))
+    assert KombuQueue("q")(connection).get(no_ack=True).payload == "stays"
+
+
+def test_the_end_of_the_session_is_a_lost_connection(cluster, connection, store):
+    send(connection, "q", 1, 2)
+    with consuming(connection, "q", prefetch_count=1) as receive:
+        message = receive()
+        Admin(cluster.address).end_session(connection.transport.raftcoord.session_id)
+        assert eventually(lambda: connection.transport._is_lost)
+        with pytest.raises(connection.recoverable_connection_errors, match="the session has ended"):
+            receive()
+        message.ack()  # too late
+    assert waiting_in(store, "q") == 2
+
+
+def test_a_foreign_item_stops_no_consumer(connection, store, caplog):
+    Queue("queues/q", client=store).put({"private": 1})
+    send(connection, "q", "a message")
+    with consuming(connection, "q", no_ack=True) as receive:
+        assert receive().payload == "a message"
+    assert waiting_in(store, "q") == 0
+    assert "item_dropped" in caplog.text
+    assert "private" not in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_child_that_closes_the_connection_takes_nothing_from_its_parent(connection, url, store):
+    send(connection, "q", 1)
+    with consuming(connection, KombuQueue("q", Exchange("e"), auto_delete=True)) as receive:
+        message = receive()
+        if (child := os.fork()) == 0:
+            code = 1
+            try:
+                connection.close()
+                send(Connection(url), "of the child", 2)
+                code = 0
+            finally:
+                os._exit(code)
+        assert os.waitpid(child, 0)[1] == 0
+        assert (waiting_in(store, "q"), waiting_in(store, "of the child")) == (0, 1)
+        assert len(list(store.names("bindings/"))) == 1
+        message.requeue()
+        assert receive().payload == 1
+
+
+def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, url, store):
+    def entries():
+        return cluster.status(0)["commit_index"]
+
+    with Celery(broker=url, set_as_current=False) as app:
+        before = entries()
+        with raftcoord.celery.pipeline():
+            for number in range(300):
+                app.send_task("t", [number])
+        assert waiting_in(store, "celery") == 300
+        group([app.signature("t", [number]) for number in range(300, 600)], app=app).delay()
+        assert waiting_in(store, "celery") == 600
+        assert entries() - before < 600
+    with consuming(connection, "celery", no_ack=True) as receive:
+        assert [receive().payload[0] for _ in range(600)] == [[number] for number in range(600)]
+
+
+def test_a_batch_of_kombu_is_discarded_by_an_error(connection, store):
+    producer = Producer(connection)
+    with contextlib.suppress(KeyError), producer.batch(max_size=2):
+        for number in range(3):
+            producer.publish(number, routing_key="q")
+        raise KeyError
+    assert waiting_in(store, "q") == 2
+
+
+def test_a_refusal_is_not_repeated_as_an_outage(connection):
+    with pytest.raises(ValueTooLarge):
+        send(connection, "q", "x" * 2**20, retry=True, retry_policy={"errback": pytest.fail})
+
+
+def test_an_outage_is_no_timeout(nobody):
+    with Connection(f"raftcoord://{nobody}", connect_timeout=0.05) as connection:
+        with pytest.raises(OperationalError, match=nobody) as raised:
+            connection.ensure_connection(max_retries=0)
+        assert not isinstance(raised.value.__cause__, TimeoutError)
+        connection.transport.raftcoord.close()
+
+
+def test_a_url_without_hosts_starts_no_cluster(monkeypatch, tmp_path, cluster):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr("raftcoord.local.shared_cluster._own.address", None)
+    monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
+    with Connection("raftcoord:///nearby") as connection:
+        with pytest.raises(OperationalError, match="raftcoord up"):
+            connection.ensure_connection(max_retries=0)
+        monkeypatch.setenv("RAFTCOORD_ADDRESS", cluster.address)
+        send(connection, "q", 1)
+        connection.transport.raftcoord.close()
+
+
+def test_a_token_permits_a_namespace():
+    with LocalCluster(1) as cluster:
+        token = Admin(cluster.address, secret=cluster.secret).add_token("shop", write=["shop/"])
+        for url, error in (
+            (f"raftcoord://:{token}@{cluster.address}/shop", None),
+            (f"raftcoord://:{token}@{cluster.address}/bank", AccessDenied),
+            (f"raftcoord://{cluster.address}/shop", AuthenticationFailed),
+        ):
+            with Connection(url) as connection, pytest.raises(error) if error else contextlib.nullcontext():
+                try:
+                    with consuming(connection, "q", "other") as receive:
+                        send(connection, "q", 1)
+                        assert receive().payload == 1
+                finally:
+                    connection.transport.raftcoord.close()

@@ -1,0 +1,228 @@
+"""Celery with real workers and beats: results, chords, delays, control, events, and crashes."""
+
+import contextlib
+import signal
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import celery.exceptions
+import pytest
+from celery import chain, chord, group, states
+from celery.beat import BeatLazyFunc
+from waiting import eventually
+
+from benchmarks.tasks import crashes
+from benchmarks.tasks.app import make_app
+from benchmarks.tasks.brokers import Broker, Program, raftcoord_broker
+from raftcoord import Queue, Schedule
+from raftcoord.celery import waiting
+from raftcoord.celery.beat import Scheduler
+from raftcoord.celery.messages import payload_of
+
+pytest_plugins = ["cluster_fixtures"]
+
+WAIT_S = 60
+
+
+@contextlib.contextmanager
+def app_at(cluster):
+    with make_app(f"raftcoord://{cluster.address}/{uuid.uuid4().hex}") as app:
+        app.conf.result_backend = "raftcoord://"
+        yield app
+        app.backend.client.close()
+
+
+@pytest.fixture(scope="module")
+def served(cluster, tmp_path_factory, no_client_is_left):
+    """An app with one worker, which has a pool of processes."""
+    folder = tmp_path_factory.mktemp("celery")
+    with app_at(cluster) as app:
+        broker, options = Broker(app.conf.broker_url, cluster.address), ("-c2", "-nw@test", "--task-events")
+        program = Program(broker, folder / "log", "worker", *options, NOTES=str(folder / "notes"))
+        with contextlib.closing(program):
+            assert app.tasks["add"].delay(1, 2).get(WAIT_S) == 3
+            yield app
+            program.process.send_signal(signal.SIGTERM)
+            assert program.process.wait(WAIT_S) == 0
+
+
+@pytest.fixture
+def app(cluster):
+    """An app without a worker."""
+    with app_at(cluster) as app:
+        yield app
+
+
+def tasks_in(app):
+    items = Queue("queues/celery", client=app.backend.client).items()
+    return [payload_of(item.value)["headers"]["argsrepr"] for item in items]
+
+
+def test_chains_groups_and_chords(served):
+    add, total = served.tasks["add"], served.tasks["note"]
+    assert chain(add.s(1, 1), add.s(2), group(add.s(1), add.s(2)), total.s())().get(WAIT_S) == 11
+    assert group(add.s(n, n) for n in range(30))().get(WAIT_S) == list(range(0, 60, 2))
+    in_order = chord([add.s([n], []) for n in range(30)], add.s([]))()
+    assert in_order.get(WAIT_S) == [[n] for n in range(30)]
+    failure = chord([add.s(1, 1), add.s(1, "one")], total.s())().get(WAIT_S, propagate=False)
+    assert isinstance(failure, celery.exceptions.ChordError)
+    assert "TypeError" in str(failure)
+    assert eventually(
+        lambda: {one.name.rpartition("/")[2] for one in served.backend.client.names("chords/")} == {"ended"}
+    )
+
+
+def test_a_result_that_is_too_large_is_a_failure(served):
+    with pytest.raises(celery.exceptions.BackendStoreError):
+        chain(served.tasks["times"].s("x", 2**20))().get(WAIT_S)
+
+
+def test_the_cluster_holds_a_delayed_task_and_inspect_shows_it(served):
+    later, soon = (served.tasks["add"].apply_async((n, 1), countdown=n) for n in (3600, 0.3))
+    assert soon.get(WAIT_S) == 1.3
+    inspect = served.control.inspect(["w@test"], timeout=WAIT_S)
+    (scheduled,) = inspect.scheduled()["w@test"]
+    assert (scheduled["request"]["id"], scheduled["request"]["args"]) == (later.id, [3600, 1])
+    assert tasks_in(served) == ["(3600, 1)"]
+    assert "raftcoord://" in inspect.conf()["w@test"]["broker_url"]
+    assert served.control.purge() == 1
+
+
+def test_an_expired_task_is_revoked(served):
+    with pytest.raises(celery.exceptions.TaskRevokedError):
+        served.tasks["add"].apply_async((1, 1), countdown=0.2, expires=0.1).get(WAIT_S)
+
+
+def test_events(served):
+    seen, results = [], []
+    with served.connection() as connection:
+        receiver = served.events.Receiver(connection, handlers={"task-succeeded": seen.append})
+        receiver.on_consume_ready = lambda *_, **__: results.append(served.tasks["add"].delay(20, 22))
+        for _ in receiver.itercapture(timeout=WAIT_S):
+            if seen and seen[-1]["uuid"] == results[0].id:
+                break
+    assert seen[-1]["result"] == "42"
+
+
+def test_success_is_never_replaced_and_results_expire(app):
+    backend = app.backend
+    backend.mark_as_started("1")
+    backend.mark_as_done("1", "first")
+    backend.mark_as_failure("1", KeyError())
+    assert app.AsyncResult("1").get(timeout=0) == "first"
+    backend.expires = 0.05
+    backend.mark_as_done("2", "brief")
+    assert eventually(lambda: app.AsyncResult("2").state == states.PENDING)
+    with pytest.raises(celery.exceptions.TimeoutError):
+        app.AsyncResult("2").get(timeout=0)
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_threads_wait_for_more_results_than_are_followed(app, monkeypatch, is_shared):
+    app.conf.result_backend_thread_safe = is_shared
+    monkeypatch.setattr(waiting, "_places", waiting.UnderWay())
+    monkeypatch.setattr(waiting, "FOLLOWED_MAX", 2)
+    monkeypatch.setattr(waiting, "TURN_S", 0.05)
+    backend, consumers = app.backend, set()
+    follow = waiting.ResultConsumer._follow
+    monkeypatch.setattr(
+        waiting.ResultConsumer, "_follow", lambda self, *a, **k: (consumers.add(self), follow(self, *a, **k))
+    )
+
+    def followed():
+        return [consumer._followed for consumer in list(consumers)]
+
+    never, *others = (
+        app.GroupResult(name, [app.AsyncResult(f"{name}{n}") for n in range(3)]) for name in "abc"
+    )
+    with ThreadPoolExecutor() as threads:
+        with pytest.raises(celery.exceptions.TimeoutError):
+            never.get(0.01)  # its members go on waiting, and take all places
+        waits = [threads.submit(one.get, WAIT_S) for one in others]
+        assert eventually(lambda: sum(map(len, followed())) >= 9)
+        for member in (member for one in others for member in one):
+            backend.mark_as_done(member.id, member.id)
+        assert [wait.result() for wait in waits] == [["b0", "b1", "b2"], ["c0", "c1", "c2"]]
+    never.forget()
+    assert not any(followed())
+
+
+def member(app, number):
+    callback = app.tasks["add"].s([])
+    return SimpleNamespace(id=f"m{number}", group="g", group_index=number, chord=callback)
+
+
+def test_a_member_that_runs_again_counts_once_and_completes_its_chord(app, monkeypatch):
+    backend = app.backend
+    backend.set_chord_size("g", 2)
+    backend.add_to_chord("g", SimpleNamespace(id="m2"))
+    for number in (1, 1, 2, 1):
+        backend.on_chord_part_return(member(app, number), states.SUCCESS, number)
+    assert tasks_in(app) == []
+    with monkeypatch.context() as crash, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        crash.setattr("raftcoord.celery.chords.Chord._send", lambda *_: signal.default_int_handler(2, None))
+        backend.on_chord_part_return(member(app, 0), states.SUCCESS, 0)
+    start = threading.Barrier(4)
+
+    def again(number):
+        start.wait()
+        app.backend.on_chord_part_return(member(app, number), states.SUCCESS, number)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(again, (0, 0, 1, 2)))
+    assert tasks_in(app) == ["([0, 1, 2], [])"]
+
+
+def beat_of(app, **entries):
+    app.conf.beat_schedule = {
+        name: {"task": "add", "args": (0, 0), **entry} for name, entry in entries.items()
+    }
+    return contextlib.closing(Scheduler(app))
+
+
+def test_the_cluster_runs_entries_without_beat_and_the_newest_beat_decides(app, caplog):
+    def kept():
+        return [one.name for one in app.backend.client.names("beat/", kind="schedule")]
+
+    each_second = {"schedule": 1, "args": (1, 2), "options": {"priority": 5, "missed": "all"}}
+    wrong = {"schedule": 3600, "args": ()}
+    lazy = {"schedule": 3600, "args": (BeatLazyFunc(int), 1)}
+    with beat_of(app, often=each_second, old={"schedule": 3600}, lazy=lazy, wrong=wrong) as beat:
+        beat.tick()
+    assert "missing 2 required" in caplog.text
+    assert kept() == ["beat/measured/often", "beat/measured/old"]
+    with app.connection() as connection, connection.SimpleQueue("celery") as queue:
+        first, second = queue.get(timeout=WAIT_S), queue.get(timeout=WAIT_S)
+    assert first.payload[0] == second.payload[0] == [1, 2]
+    assert first.headers["id"] != second.headers["id"]
+    assert Schedule("beat/measured/often", client=app.backend.client).status().times == "every 1s"
+    with beat_of(app, often={**each_second, "options": {"countdown": 1}}, new={"schedule": 3600}) as beat:
+        beat.tick()
+    assert [one.name for one in app.backend.client.names("sent/")] == ["sent/measured/often"]
+    assert kept() == ["beat/measured/new"]
+
+
+def test_what_stays_with_beat_is_sent_once_for_all_beats(app):
+    now = [app.now()]
+    each_hour = {"schedule": celery.schedules.schedule(3600, nowfun=lambda: now[0]), "args": (1, 2)}
+    with beat_of(app, own=each_hour) as first, beat_of(app, own=each_hour) as second:
+        for hours in range(4):
+            for beat in (first, second, second, first)[:: -1 if hours % 2 else 1]:
+                beat.tick()
+            assert tasks_in(app) == ["[1, 2]"] * hours
+            now[0] += celery.schedules.timedelta(hours=1)
+        letters_of = first._letters_of
+        first._letters_of = lambda entry: (second.tick(), letters_of(entry))[
+            1
+        ]  # between its look and its send
+        first.tick()
+        assert len(tasks_in(app)) == 4
+
+
+def test_nothing_is_lost_when_workers_beats_and_the_leader_are_killed(tmp_path):
+    with raftcoord_broker(tmp_path) as broker:
+        assert (
+            crashes.run(broker, tmp_path, crashes.Plan(kills=4, pause_s=1, per_s=10, session_ttl_s=2)) == []
+        )
