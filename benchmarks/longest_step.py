@@ -32,7 +32,8 @@ from raftcoord.backup.restore import begin_cluster
 from raftcoord.local.ports import reserve
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.operations import Get
+from raftcoord.objects.queue.groups import PLACES_MAX, places_of
+from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX, ClaimMany, Get, Put, PutTimed
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.operation import Operation
@@ -86,16 +87,36 @@ def _fill(data_dir: Path, variables: int) -> None:
     begin_cluster(machine, (5, 1), str(data_dir), "r1", wall_clock_ms())
 
 
-def _end_waits() -> list[float]:
-    """Return the time in ms of each batch while the waits of a session end, the longest first."""
-    machine, session = _filled(HELD, lambda number: Get(pack_name(f"queue-{number}"), 1))
-    steps, commands = [], [Command(0, 0, 0, ExpireSessions([session]))]
+def _batches_ms(machine: Machine, now_ms: int, *first: Command[Any]) -> list[float]:
+    """Return the time in ms of each batch until nothing more is due, the longest first."""
+    steps, commands = [], list(first)
     while commands or machine.next_deadline_ms() is not None:
         began = time.thread_time()
-        machine.apply(0, commands)
+        machine.apply(now_ms, commands)
         steps.append(1000 * (time.thread_time() - began))
         commands = []
     return sorted(steps, reverse=True)
+
+
+def _end_waits() -> list[float]:
+    machine, session = _filled(HELD, lambda number: Get(pack_name(f"queue-{number}"), 1))
+    return _batches_ms(machine, 0, Command(0, 0, 0, ExpireSessions([session])))
+
+
+def _serve_groups() -> list[float]:
+    """One put ends as many waits for the most queues as there can be; they share only that queue."""
+
+    def wait(number: int) -> ClaimMany:
+        return ClaimMany([b"q", *(b"%d.%d" % (number, one) for one in range(GROUP_QUEUES_MAX - 1))], 1, [])
+
+    count = PLACES_MAX // places_of(wait(0))
+    machine, session = _filled(count, wait)
+    return _batches_ms(machine, 0, Command(session, count + 1, 0, Put(b"q", [VALUE] * count)))
+
+
+def _expire_items() -> list[float]:
+    machine, _ = _filled(HELD // BATCH, lambda number: PutTimed(b"q", [VALUE] * BATCH, ttl_ms=1))
+    return _batches_ms(machine, 1)
 
 
 async def _write(client: aio.Client, numbers: Iterator[int]) -> None:
@@ -175,6 +196,9 @@ def main() -> None:
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     figures = list(_longest_requests(sys.argv[1:]))
+    if not sys.argv[1:] or "queue" in sys.argv[1:]:
+        figures.append(_longest("a put that ends all waits for 256 queues", _serve_groups()))
+        figures.append(_longest("40,000 items that expire at once", _expire_items()))
     if sys.argv[1:]:
         return
     figures.append(_longest("the end of a session with 40,000 waits", _end_waits()))

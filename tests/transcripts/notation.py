@@ -10,6 +10,7 @@
     pause +500                     time passes until the next command
     due                            when the leader has to let time pass next
     restored                       the machine is replaced by one restored from its snapshot
+    upgrade                        the cluster gets version 3; it begins with version 1
     counts                         what there is; zeros are left out
 
 Indented lines are output: `OK 3` the result, `=> s2#1 OK 3` a wait that was completed by the command,
@@ -36,6 +37,7 @@ from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import sessions
+from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Blob, Blobs, Name, Operation, WaitOperation, name_of
 from raftcoord.protocol.requests import Command
@@ -48,7 +50,12 @@ _FLAGS = {
     **dict.fromkeys(("now", "exclusive", "lasting", "goes", "false"), False),
 }
 
-_QUEUE_OPTIONS = {"max": "maxsize", "retry": "retry_delay_ms", "deliveries": "deliveries_max"}
+_QUEUE_OPTIONS = {
+    "max": "maxsize",
+    "retry": "retry_delay_ms",
+    "deliveries": "deliveries_max",
+    "unused": "unused_ttl_ms",
+}
 
 Show = Callable[[Any], Any]  # of an answer, as the transcript has it
 
@@ -92,12 +99,12 @@ def _release_one(_name: str, fence: str) -> lock.Release:
 
 
 def _queue_options(words: Sequence[str]) -> queue.Options | None:
-    """max=3 (items), retry=100 (milliseconds), deliveries=2, dead=NAME; yields, if others may differ."""
+    """max=3 (items), retry=100, unused=100 (ms), deliveries=2, dead=NAME; yields, if others may differ."""
     given = dict(word.partition("=")[::2] for word in words)
     if not given:
         return None
     dead = given.pop("dead", None)
-    return queue.Options(
+    return (queue.TimedOptions if "unused" in given else queue.Options)(
         dead_letters=None if dead is None else pack_name(dead),
         yields=given.pop("yields", None) is not None,
         **{_QUEUE_OPTIONS[word]: int(number) for word, number in given.items()},
@@ -107,16 +114,20 @@ def _queue_options(words: Sequence[str]) -> queue.Options | None:
 def _put(name: str, values: str, *words: str) -> queue.Put:
     """After the values: delay=100, key=NAME, labels, the options of the queue, wait or now.
 
-    Labels are priority=9, once=100 (milliseconds) and headers=TEXT.
+    Labels are priority=9, once=100 and ttl=100 (milliseconds), and headers=TEXT.
     """
     *others, wait = words
     given = {word.partition("=")[0]: word.partition("=")[2] for word in others}
     delay_ms, key = int(given.pop("delay", "0")), given.pop("key", None)
     priority, once_for_ms = int(given.pop("priority", "0")), int(given.pop("once", "0"))
+    ttl_ms = int(given.pop("ttl", "0"))
     headers = pack_value(given.pop("headers")) if "headers" in given else None
     options = _queue_options([word for word in others if word.partition("=")[0] in given])
     packed_key = None if key is None else pack_name(key)
     fields = pack_name(name), _values(values), options, delay_ms, packed_key
+    if ttl_ms or "unused" in given:
+        labels = delay_ms, packed_key, priority, once_for_ms, headers, ttl_ms
+        return queue.PutTimed(*fields[:2], queue.timed(options), *labels, wait=_FLAGS[wait])
     if priority or once_for_ms or headers:
         return queue.PutLabelled(*fields, priority, once_for_ms, headers, wait=_FLAGS[wait])
     return queue.Put(*fields, wait=_FLAGS[wait])
@@ -135,6 +146,10 @@ def _claim(name: str, *words: str) -> queue.Claim:
 def _claim_labelled(name: str, *words: str) -> queue.Claim:
     claim = _claim(name, *words)
     return queue.ClaimLabelled(claim.name, claim.options, wait=claim.wait)
+
+
+def _claim_many(names: str, count: str, wait: str) -> queue.ClaimMany:
+    return queue.ClaimMany(list(map(pack_name, names.split(","))), _number(count), [], wait=_FLAGS[wait])
 
 
 def _nack(name: str, fence: str, *delay: str) -> queue.Nack:
@@ -191,6 +206,7 @@ _OTHER_WORDS: dict[str, tuple[Callable[..., Operation[Any]], Show]] = {
     "queue get": (_get, _plain),
     "queue claim": (_claim, _plain),
     "queue claim_labelled": (_claim_labelled, _plain),
+    "queue claim_many": (_claim_many, _plain),
     "queue nack": (_nack, _plain),
     "queue configure": (_configure, _plain),
     "topic publish": (_publish, _plain),
@@ -314,6 +330,8 @@ class Player:
         if words[0] == "time":
             self.now_ms += int(words[1]) - 1
             return self._apply()
+        if words[0] == "upgrade":
+            return self._apply(Command(0, 0, 0, RaiseVersion(3, "0.3.0")))
         if words[0] == "expire":
             ids = [self.ids[label] for label in words[1:]]
             return self._apply(Command(0, 0, 0, sessions.ExpireSessions(ids)))

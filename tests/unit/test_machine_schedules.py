@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from machine_harness import Client, Harness, by_leader
 
-from raftcoord.objects.queue.operations import Close, Configure, Get, Options, Size
+from raftcoord.objects.queue.operations import Close, Configure, Get, Items, Options, Size
 from raftcoord.objects.schedule.operations import (
     ALL,
     LAST,
@@ -70,6 +70,24 @@ def cluster() -> Cluster:
 @pytest.fixture
 def client(cluster: Cluster) -> Client:
     return cluster.open()
+
+
+def test_each_item_says_its_turn_in_its_headers(cluster: Cluster, client: Client) -> None:
+    client.send(Keep(NAME, definition(item=b"\x01", priority=3, title="tick")))
+    assert cluster.take(BEGIN, BEGIN + 1500, seen_ms=0) == Code.OK
+    _, (_, items) = cluster.ask(Items(JOBS, 10))
+    assert [(item.priority, unpack_value(item.headers)) for item in items] == [
+        (3, {"schedule": "tick", "due": "2026-09-21T14:13:20+00:00"}),
+        (3, {"schedule": "tick", "due": "2026-09-21T14:13:21.500000+00:00"}),
+    ]
+
+
+def test_a_turn_with_all_times_may_meet_a_schedule_that_wants_the_last(
+    cluster: Cluster, client: Client
+) -> None:
+    client.send(Keep(NAME, definition(LAST)))
+    assert cluster.take(BEGIN, BEGIN + 1000, seen_ms=0) == Code.OK
+    assert (cluster.taken(client), cluster.machine.schedules.missed) == ([1000], 1)
 
 
 def test_a_due_time_has_one_item_however_often_it_is_logged(cluster: Cluster, client: Client) -> None:

@@ -27,10 +27,15 @@ from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import ANSWER_BYTES_MAX
 
-PLACES_MAX: Final = 30_000  # of all waits together, in the lines of other queues than their first
-_PLACE_BYTES: Final = 3 * PLACE_BYTES  # of one of these: [session, sequence] in a list
+PLACES_MAX: Final = 24_000  # of all waits for several queues together; see `places_of`
+_PLACE_BYTES: Final = 3 * PLACE_BYTES  # in another line than the first: [session, sequence] in a list
 _TOO_MANY_PLACES: Final[Result] = (int(Code.LIMIT), "too many calls wait for several queues")
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
+
+
+def places_of(operation: Any) -> int:
+    """Return what a wait counts for: its queues and four more, as it costs to end it; 0 with one queue."""
+    return len(operation.names) + 4 if len(operation.names) > 1 else 0
 
 
 class Rules(Protocol):
@@ -47,7 +52,7 @@ class Rules(Protocol):
 
 
 class Groups:
-    """Applies `ClaimMany`, and decides in which order the waits for queues are served.
+    """Applies `ClaimMany`, and serves all waits for queues while one of them is for several.
 
     Attributes:
         places: see `PLACES_MAX`.
@@ -80,7 +85,10 @@ class Groups:
                 self._change(self._queues.use(name, named))
         result = _EMPTY
         if ready:
-            result = OK, self._hand_out(ready, session, sequence, operation.count)
+            answer = self.hand_out(ready, session, sequence, operation.count)
+            for place in dict.fromkeys(claimed[0] for claimed in answer):
+                self._change(self._table[operation.names[place]])
+            result = OK, answer
         elif waits:
             result = self._register(session, sequence, operation)
         self.serve()
@@ -99,26 +107,27 @@ class Groups:
                 return refusal[0], [*refusal[1], place]
         if waits and not all(queue is None or self._context.may_join(queue.getters) for queue in found):
             return TOO_MANY_WAITERS
-        return _TOO_MANY_PLACES if waits and self.places + len(found) - 1 > PLACES_MAX else None
+        return _TOO_MANY_PLACES if waits and self.places + places_of(operation) > PLACES_MAX else None
 
-    def _hand_out(
+    def hand_out(
         self, ready: list[tuple[int, Queue]], session: Session, sequence: int, count: int
     ) -> list[Any]:
         """Claim the first items of these queues, each with its place among the names; return the answer."""
-        if not self._context.may_hold(session, CLAIMED_MAX):
+        if count > 1 and not self._context.may_hold(session, CLAIMED_MAX):
             count = 1  # for which the session had room when it asked
-        for _, queue in ready:
-            self._context.touch(queue)
-        heads = sorted((-queue.items.priority, place, queue) for place, queue in ready)  # so, a heap
+        heads = [(-queue.items.priority, place, queue) for place, queue in ready]
+        heapq.heapify(heads)
         answer: list[Any] = []
         size_bytes = 0
-        while heads and len(answer) < count and size_bytes <= ANSWER_BYTES_MAX:
+        while heads and size_bytes <= ANSWER_BYTES_MAX:
             _, place, queue = heapq.heappop(heads)
+            self._context.touch(queue)
             fence, claim = self._queues.hand_out(queue, session, sequence)
             value, headers = claim.content.value, claim.headers
             answer.append([place, fence, value, claim.deliveries, headers])
             size_bytes += len(value) + len(headers or b"")
-            self._change(queue)
+            if len(answer) == count:
+                break
             if self._queues.has_claim(queue):
                 heapq.heappush(heads, (-queue.items.priority, place, queue))
         return answer
@@ -132,7 +141,7 @@ class Groups:
         for queue in others:
             queue.getters[key] = waiter
             self._context.grow(queue, _PLACE_BYTES)
-        self.places += len(others)
+        self.places += places_of(operation)
         return WAITING
 
     def leave(self, waiter: Waiter) -> Waiters:
@@ -145,7 +154,7 @@ class Groups:
             del queue.getters[key]
             queue.size_bytes -= _PLACE_BYTES
         self._context.store_bytes -= len(others) * _PLACE_BYTES
-        self.places -= len(others)
+        self.places -= places_of(waiter.operation)
         self._change(first)
         return first.getters
 
@@ -165,10 +174,8 @@ class Groups:
                 if queue is not None:
                     self._change(queue)
 
-    def serve(self, changed_too: Queue | None = None) -> None:
+    def serve(self) -> None:
         """Serve the waits of all queues that have changed, and settle these."""
-        if changed_too is not None and changed_too not in self.changed:
-            self._change(changed_too)
         queues, stack = self._queues, self._to_serve
         with_putters: list[bytes] = []
         while stack or with_putters:
@@ -188,7 +195,7 @@ class Groups:
         """Serve the first getter of a queue, unless older ones in its other queues must be served before."""
         waiter = queue.first_getter
         operation = waiter.operation
-        if not isinstance(operation, ClaimMany):
+        if not isinstance(operation, ClaimMany) or len(operation.names) == 1:
             self._queues.serve_getter(queue)
             return
         ready, before = [], []
@@ -202,7 +209,7 @@ class Groups:
             self._change(other)
         if not before:
             session = self._context.sessions[waiter.session]
-            answer = self._hand_out(ready, session, waiter.sequence, operation.count)
+            answer = self.hand_out(ready, session, waiter.sequence, operation.count)
             self._context.complete(self.leave(waiter), waiter, OK, answer)
 
     # Snapshots.
@@ -221,4 +228,5 @@ class Groups:
         """All queues are there: put the waits into the lines of their other queues."""
         for getters, (session, sequence) in self._to_restore:
             getters[session, sequence] = self._context.sessions[session].waits[sequence]
-        self.places, self._to_restore = len(self._to_restore), []
+        waits = {getters[key] for getters, key in self._to_restore}
+        self.places, self._to_restore = sum(places_of(waiter.operation) for waiter in waits), []

@@ -38,22 +38,23 @@ class Line:
     """Items by priority, and within one in the order in which they came.
 
     Attributes:
+        length: how many there are.
         heads: by priority: the position of the head of the `deque`; none before version 3 of the cluster.
     """
 
-    __slots__ = ("_expiries", "_lanes", "_length", "heads")
+    __slots__ = ("_expiries", "_lanes", "heads", "length")
 
     def __init__(self) -> None:
         self._lanes = [_Lane(0)]  # the highest first; only that of priority 0 may be empty
         self._expiries: Run[tuple[int, int, Spot]] | tuple[()] = ()  # time, priority
-        self._length = 0
+        self.length = 0
         self.heads: list[int] = []
 
     def __repr__(self) -> str:
-        return f"<Line items={self._length} heads={self.heads}>"
+        return f"<Line items={self.length} heads={self.heads}>"
 
     def __len__(self) -> int:
-        return self._length
+        return self.length
 
     def __iter__(self) -> Iterator[Item]:
         if self.is_plain:
@@ -114,13 +115,13 @@ class Line:
     def extend_plain(self, values: Sequence[bytes]) -> None:
         """Put plain values at the end."""
         self._lanes[-1].plain.extend(values)
-        self._length += len(values)
+        self.length += len(values)
 
     def extend(self, items: Iterable[Item]) -> None:
         """Put each item at the place that it says, or else at the end of its priority."""
         for item in items:
             lane = self._lane(priority_of(item))
-            self._length += 1
+            self.length += 1
             if not isinstance(item, Placed):
                 lane.plain.append(item)
                 continue
@@ -141,30 +142,35 @@ class Line:
         """Put items at the heads of their priorities, where they return before version 3."""
         for item in reversed(items):
             self._lane(priority_of(item)).plain.appendleft(item)
-        self._length += len(items)
+        self.length += len(items)
 
     def undo_take(self, items: Sequence[Unplaced]) -> None:
         """Put back the items without a priority that stood just before the head."""
         self._lanes[-1].plain.extendleft(reversed(items))
-        self._length += len(items)
+        self.length += len(items)
         self._move_head(0, -len(items))
 
     # Items that go.
 
-    def take(self, count: int, *, has_places: bool) -> tuple[list[Item], list[Item]]:
+    def take(self, count: int, *, has_places: bool) -> tuple[list[Item], list[Item], int | None]:
         """Remove the first items; return them as they stood here, and as they are while they are away.
 
-        With `has_places` they say their places then, unless the line is plain.
+        With `has_places` they say their places then, unless the line is plain: then the third result is
+        the position of the first.
         """
-        if not self.is_plain:
+        lane = self._lanes[0]
+        if lane.priority or lane.placed:
             pairs = [self._take_first(has_places) for _ in range(count)]
-            return [stood for stood, _ in pairs], [away for _, away in pairs]
-        take = self._lanes[0].plain.popleft
-        self._length -= count
-        if has_places:
-            self._move_head(0, count)
-        items: list[Item] = [take() for _ in range(count)]
-        return items, items
+            return [stood for stood, _ in pairs], [away for _, away in pairs], None
+        take, heads = lane.plain.popleft, self.heads
+        items: list[Item] = [take()] if count == 1 else [take() for _ in range(count)]
+        self.length -= count
+        if not has_places:
+            return items, items, None
+        if not heads:
+            heads.append(0)
+        heads[0] += count
+        return items, items, heads[0] - count
 
     def _take_first(self, has_places: bool) -> tuple[Item, Item]:
         lane = self._lanes[0]
@@ -200,7 +206,7 @@ class Line:
         return item
 
     def _left(self, lane: _Lane) -> None:
-        self._length -= 1
+        self.length -= 1
         if lane.priority and not (lane.plain or lane.placed):
             self._lanes.remove(lane)
 

@@ -98,7 +98,7 @@ class Queue(Struct, eq=False):
     @property
     def size(self) -> int:
         """How many items wait here, those that wait for their time included."""
-        return len(self.items) + len(self.delayed)
+        return self.items.length + len(self.delayed)
 
     @property
     def maxsize(self) -> int:
@@ -118,7 +118,7 @@ class Queue(Struct, eq=False):
             in_line: so many further items will be in the line by then.
             delayed: so many further ones will wait for their time.
         """
-        in_line += len(self.items)
+        in_line += self.items.length
         size = len(self.delayed) + delayed + (0 if self._is_collected(in_line) else in_line)
         return size + count <= min((options or self.options).maxsize or QUEUE_ITEMS_MAX, QUEUE_ITEMS_MAX)
 
@@ -135,7 +135,7 @@ class Queue(Struct, eq=False):
     def is_nothing(self) -> bool:
         return not (
             self.getters
-            or self.items
+            or self.items.length
             or self.putters
             or self.loans
             or self.claims

@@ -260,7 +260,7 @@ class Queues(ObjectKind[Queue]):
     @staticmethod
     def has_claim(queue: Queue) -> bool:
         """Whether an item can be claimed now."""
-        return bool(queue.items) and len(queue.claims) < HOLDERS_MAX
+        return queue.items.length > 0 and len(queue.claims) < HOLDERS_MAX
 
     def hand_out(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]:
         """Claim the first item for a session; return the fence and the claim."""
@@ -520,14 +520,12 @@ class Queues(ObjectKind[Queue]):
 
     def take(self, queue: Queue, count: int) -> tuple[list[Item], int | None]:
         """Remove the first items; return them and their position, as for `with_places`."""
-        has_places, is_plain = self.context.version > 2, queue.items.is_plain
-        position = queue.items.head(0) if has_places and is_plain else None
-        stood, items = queue.items.take(count, has_places=has_places)
+        stood, items, position = queue.items.take(count, has_places=self.context.version > 2)
         queue.taken += 1
         if queue.keys:
             queue.count_keys(stood, -1)
         self.context.grow(queue, -stored_bytes(stood))
-        if has_places and not is_plain:
+        if stood is not items:  # one of them may have been the next to expire
             self.set_deadline(queue)
         return items, position
 
@@ -586,7 +584,7 @@ class Queues(ObjectKind[Queue]):
             return False
         operation = queue.first_getter.operation
         if isinstance(operation, Get):
-            return len(queue.items) >= operation.count or 0 < queue.maxsize < operation.count
+            return queue.items.length >= operation.count or 0 < queue.maxsize < operation.count
         return self.has_claim(queue)
 
     def serve_getter(self, queue: Queue) -> None:
@@ -597,6 +595,8 @@ class Queues(ObjectKind[Queue]):
         payload: list[Any]
         if isinstance(operation, ClaimItem):
             payload = self._answer_claim(queue, session, waiter.sequence, operation)
+        elif isinstance(operation, ClaimMany):
+            payload = self._groups.hand_out([(0, queue)], session, waiter.sequence, operation.count)
         else:
             assert isinstance(operation, Get)
             if self._is_too_many(queue, queue.getters, waiter, operation.count):
@@ -634,9 +634,14 @@ class Queues(ObjectKind[Queue]):
             groups.note((queue.name,))
         if self.context.put_off is not None:
             self.context.put_off[queue] = self._serve_and_drop
-        elif groups.changed or queue.getters or queue.putters:
-            groups.serve(queue)
+        elif groups.changed:
+            groups.serve()
         else:
+            while queue.getters or queue.putters:
+                if self.can_serve_getter(queue):
+                    self.serve_getter(queue)
+                elif not self.serve_putter(queue):
+                    break
             self.settle(queue)
 
     def settle(self, queue: Queue) -> None:

@@ -256,7 +256,7 @@ def _as_one(run: list[Any]) -> Any:
 
 
 def _fits_commit(operation: Any, version: int) -> bool:
-    if version < Commit.since or type(operation) not in _CHANGES:
+    if version < max(Commit.since, operation.since) or type(operation) not in _CHANGES:
         return False
     # If it bounded a queue that has more items, a cluster of version 2 would drop the new one.
     return version > 2 or not isinstance(operation, Put) or operation.options is None

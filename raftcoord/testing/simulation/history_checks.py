@@ -54,5 +54,6 @@ def _check_refusals(records: list[Record]) -> None:
             continue
         if isinstance(record.result, ValueTooLarge) and limits.GET_BYTES_MAX < ANSWER_BYTES_MAX:
             continue  # only then can "all items" be too much for one answer
-        if (_CLOSED_BY.get(type(record.result)), record.name) not in closes:
+        names = record.argument if record.kind == "claim_many" else [record.name]
+        if not any((_CLOSED_BY.get(type(record.result)), name) in closes for name in names):
             raise Violation("no call is refused without reason", f"{record}")

@@ -114,7 +114,7 @@ STORE_BOUNDS: Final[dict[str, Bound]] = {
     "holders_of_an_object": Bound(queues, "HOLDERS_MAX", (1, 2), (locks, limits)),
     "items_of_a_queue": Bound(queue, "QUEUE_ITEMS_MAX", (3, 5), (limits,)),
     "items_of_a_drain": Bound(queue, "BATCH_ITEMS_MAX", (1, 3), (limits,)),
-    "places_in_several_lines": Bound(groups, "PLACES_MAX", (1, 3), (limits,)),
+    "places_in_several_lines": Bound(groups, "PLACES_MAX", (6, 18), (limits,)),
     "keys_taken_once": Bound(queue, "ONCE_KEYS_MAX", (1, 2), (limits,)),
     "bytes_of_a_get": Bound(queue, "GET_BYTES_MAX", (1, 30), (limits,)),  # and the largest item
     # Over these, a connection is cut off.

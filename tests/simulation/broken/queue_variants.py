@@ -7,7 +7,9 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.objects.queue import items, queue
-from raftcoord.objects.queue.items import Claim, Item, Tracked, item_of, unplaced, value_of
+from raftcoord.objects.queue.groups import Groups
+from raftcoord.objects.queue.items import Claim, Item, Placed, Tracked, item_of, unplaced, value_of
+from raftcoord.objects.queue.line import Line
 from raftcoord.objects.queue.operations import Options
 from raftcoord.objects.queue.queue import OnceKeys, Queue
 from raftcoord.objects.queue.state import Queues
@@ -193,4 +195,79 @@ def taken_keys_not_in_snapshots() -> Iterator[None]:
 def done_keys_free_at_once() -> Iterator[None]:
     """A key is forgotten as soon as its item is done."""
     with patched(OnceKeys, finish=lambda keys, key, until_ms: keys.give_up(key)):
+        yield
+
+
+# Several queues, the order of what returns, and what expires.
+
+
+@variant
+def groups_ignore_priorities() -> Iterator[None]:
+    """A claim of several queues takes from the one that is named first, whatever the others have."""
+    with patched(Line, priority=0):
+        yield
+
+
+@variant
+def group_waits_only_in_its_first_queue() -> Iterator[None]:
+    """An item in another queue of a group than its first does not end the wait."""
+    can_serve = Queues.can_serve_getter
+
+    def broken(self: Any, one: Queue) -> bool:
+        return can_serve(self, one) and one.first_getter.name == one.name
+
+    with patched(Queues, can_serve_getter=broken):
+        yield
+
+
+@variant
+def places_in_other_lines_not_restored() -> Iterator[None]:
+    """After a restore, a wait for several queues is in the line of the first one only."""
+
+    def broken(self: Any) -> None:
+        for getters, key in self._to_restore:
+            del getters[key]
+
+    with patched(Groups, restored=broken):
+        yield
+
+
+@variant
+def last_to_return_is_first() -> Iterator[None]:
+    """An item that is put back stands before those that came first, and were put back before it."""
+    put_back = Queues.put_back
+
+    def broken(self: Any, one: Queue, items: Any, number: int, position: int | None = None) -> None:
+        one.lent += 1
+        first = [item._replace(position=-one.lent) if isinstance(item, Placed) else item for item in items]
+        put_back(self, one, first, number, position)
+
+    with patched(Queues, put_back=broken):
+        yield
+
+
+@variant
+def claimed_items_lose_their_ttl() -> Iterator[None]:
+    """An item that returns from a claim stays for ever."""
+    item = Claim.item
+
+    def broken(claim: Claim, deliveries: int) -> Item:
+        back = item(claim, deliveries)
+        return back._replace(expires_ms=0) if isinstance(back, Placed) else back
+
+    with patched(Claim, item=broken):
+        yield
+
+
+@variant
+def puts_count_as_use() -> Iterator[None]:
+    """A queue that nobody reads stays for as long as somebody puts items into it."""
+    put = Queues.put
+
+    def broken(self: Any, session: Any, sequence: int, operation: Any, *items: Any) -> Any:
+        if operation.name in self.table:
+            self.use(operation.name)
+        return put(self, session, sequence, operation, *items)
+
+    with patched(Queues, put=broken):
         yield

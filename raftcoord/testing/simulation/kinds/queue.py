@@ -4,8 +4,8 @@ A queue named "bounded3" takes three items; "work2" hands an item out twice at m
 queue "dead". The model knows when items return or are due: each answer of the log is compared with its own.
 
 Invariants of what is checked:
-  1. What was put is taken once: an acknowledged item is with one caller, or still in its queue. A second
-     caller may see it only if the session of the first ended in between.
+  1. What was put is taken once: an acknowledged item is with one caller, still in its queue, or dropped.
+     A second caller may see it only if the session of the first ended in between.
   2. An item that was claimed and acknowledged is never seen again; one that was not is still there. The dead
      letters of a queue count as part of it.
   3. Each claim of an item is told a larger number of deliveries, and no number is over the queue's bound.
@@ -15,8 +15,9 @@ Invariants of what is checked:
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections import Counter
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -39,6 +40,8 @@ from raftcoord.testing.simulation.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 DEAD_LETTERS: Final = "dead"
+_REPLIES: Final = "replies"  # it goes if nobody reads it
+_GROUP: Final = ("ranked", "work3")
 _OF_ITEM: Final = "item"  # a header
 _DELAYS_MS: Final = (0, 1, 20, 150, 900)
 
@@ -56,6 +59,7 @@ def _handle(caller: Caller, name: str) -> aio.Queue:
             retry_delay=0.05 if deliveries_max else None,
             deliveries_max=deliveries_max or None,
             dead_letter=DEAD_LETTERS if deliveries_max else None,
+            unused_ttl=0.15 if name == _REPLIES else None,
         ),
     )
 
@@ -97,6 +101,27 @@ async def _put_for_once(caller: Caller, step: Step, value: str) -> None:
         value, seconds(step), key=f"key{step.count}", once_for=(step.hold_ms + 1) / 1000
     )
     await caller.call(step, "put_for_once", [value], work)
+
+
+async def _put_brief(caller: Caller, step: Step, value: str) -> None:
+    """Put items that expire; sometimes for later."""
+    values, delay_s = [f"{value}.{number}" for number in range(step.count)], 0.02 * (step.count == 2)
+    work = _handle(caller, step.name).put_many(values, seconds(step), delay=delay_s, ttl=step.hold_ms / 1000)
+    await caller.call(step, "put_brief", values, work)
+
+
+async def _put_reply(caller: Caller, step: Step, value: str) -> None:
+    step = msgspec.structs.replace(step, name=_REPLIES, timeout_ms=0)  # a wait could end with the queue
+    await caller.call(step, "put_brief", [value], _handle(caller, _REPLIES).put(value, 0))
+
+
+async def _take_reply(caller: Caller, step: Step, value: str) -> None:
+    work = _claim_ack if step.count == 1 else _take
+    await work(caller, msgspec.structs.replace(step, name=_REPLIES), value)
+
+
+async def _clear(caller: Caller, step: Step, value: str) -> None:
+    await caller.call(step, "clear", None, _handle(caller, step.name).clear())
 
 
 async def _configure(caller: Caller, step: Step, value: str) -> None:
@@ -152,9 +177,11 @@ async def _value_of(claim: aio.Claim) -> tuple[str, int]:
 
 async def _settle(caller: Caller, step: Step, kind: str) -> None:
     claim = await _claim(caller, step)
-    if claim is None:
-        return
-    delay = None if step.count == 1 else step.hold_ms / 1000
+    if claim is not None:
+        await _end(caller, step, claim, kind, None if step.count == 1 else step.hold_ms / 1000)
+
+
+async def _end(caller: Caller, step: Step, claim: aio.Claim, kind: str, delay: float | None) -> None:
     work = claim.ack() if kind == "ack" else claim.nack(delay)
     record = await caller.call(step, kind, claim.value, work)
     if took(record) and caller.objects.was_told_of_loss(claim):
@@ -168,6 +195,29 @@ async def _claim_ack(caller: Caller, step: Step, value: str) -> None:
 
 async def _claim_nack(caller: Caller, step: Step, value: str) -> None:
     await _settle(caller, step, "nack")
+
+
+async def _claim_many(caller: Caller, step: Step, value: str) -> None:
+    """Claim items of two queues, that of the step first; finish one of them, and put the others back."""
+    names = sorted(_GROUP, key=lambda name: name != step.name)
+    group: aio.QueueGroup = aio.QueueGroup([_handle(caller, name) for name in names], caller.objects.client)
+    claims: list[aio.Claim] = []
+    to_tell: list[Callable[[], object]] = []
+
+    def keep(claim: aio.Claim, on_lost: Callable[[], object]) -> aio.Claim:
+        to_tell.append(on_lost)
+        return claim
+
+    async def work() -> list[str]:
+        got = await group.claim_many(step.count, seconds(step), on_lost=lambda: [tell() for tell in to_tell])
+        claims.extend(caller.objects.lease(functools.partial(keep, claim)) for claim in got)
+        return [claim.value for claim in claims]
+
+    await caller.call(step, "claim_many", names, work())
+    await asyncio.sleep(step.hold_ms / 1000)
+    for place, claim in enumerate(claims):
+        own = msgspec.structs.replace(step, name=str(claim.name))
+        await _end(caller, own, claim, "ack" if place == step.hold_ms % 3 else "nack", 0)
 
 
 async def _claim_abandon(caller: Caller, step: Step, value: str) -> None:
@@ -242,9 +292,9 @@ _THEMES: Final = (
         changes=("put_once", "retry_due"),
         reads=("count_scheduled",),
     ),
-    Theme(  # items with priorities and headers, and keys that stay taken
+    Theme(  # priorities, headers, keys that stay taken, what expires, and claims of several queues
         "labels",
-        ("ranked", "work3"),
+        _GROUP,
         (
             Call("put_ranked", 5, _put_ranked, waits=True, hold_ms=(0, 0, 0, 20)),
             Call("put_for_once", 5, _put_for_once, waits=True, hold_ms=_DELAYS_MS),
@@ -253,6 +303,11 @@ _THEMES: Final = (
             Call("take_some_ranked", 1, _take_batch, waits=True),
             Call("finish_ranked", 5, _claim_ack, waits=True, hold_ms=_DELAYS_MS),
             Call("retry_ranked", 3, _claim_nack, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_brief", 5, _put_brief, waits=True, hold_ms=_DELAYS_MS[1:]),
+            Call("claim_many", 8, _claim_many, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_reply", 2, _put_reply),
+            Call("take_reply", 1, _take_reply, waits=True, hold_ms=_DELAYS_MS),
+            Call("clear_ranked", 1, _clear),
             Call("close_ranked", 1, _close_queue, closes=True),
         ),
         changes=("put_ranked", "put_for_once", "finish_ranked"),
@@ -262,11 +317,11 @@ _THEMES: Final = (
 
 # What callers saw.
 
-_SPECIAL_PUTS: Final = frozenset({"put_later", "put_once", "put_ranked", "put_for_once"})
+_SPECIAL_PUTS: Final = frozenset({"put_later", "put_once", "put_ranked", "put_for_once", "put_brief"})
 _PUTS: Final = frozenset({"put"}) | _SPECIAL_PUTS
 _TAKES: Final = frozenset({"take", "take_batch", "drain"})
-_CLAIMS: Final = frozenset({"claim", "ack", "nack"})
-_QUEUE_KINDS: Final = frozenset({"qsize", "close_queue"}) | _PUTS | _TAKES | _CLAIMS
+_CLAIMS: Final = frozenset({"claim", "claim_many", "ack", "nack"})
+_QUEUE_KINDS: Final = frozenset({"qsize", "clear", "close_queue"}) | _PUTS | _TAKES | _CLAIMS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -277,6 +332,7 @@ class KnownQueues:
         left: the items that are there in the end, by the name of the queue.
         given_back: how often each item came back at the end of a session whose client may have got it.
         expired: the sessions that were ended because their clients were silent.
+        dropped: the items that expired, were cleared, or went with a queue that nobody used.
         unrecorded: how many items clients may have taken that were killed before they could say so, by the
             name of the queue.
     """
@@ -284,6 +340,7 @@ class KnownQueues:
     left: Mapping[str, Counter[Any]]
     given_back: Counter[Any]
     expired: Set[int]
+    dropped: Set[Any] = frozenset()
     unrecorded: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -291,8 +348,10 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
     queues = model.of(Queues)
     names = {record.name for record in records} | {DEAD_LETTERS}
     left = {name: _left(queues, name) for name in names}
+    dropped = set(map(unpack_value, queues.dropped))
     return check_queues(
-        records, KnownQueues(left=left, given_back=_given_back(queues), expired=model.expired)
+        records,
+        KnownQueues(left=left, given_back=_given_back(queues), expired=model.expired, dropped=dropped),
     )
 
 
@@ -305,6 +364,7 @@ def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]
     lines_may_last = _clients_that_lost_sessions(records, known.expired)
     records = [record for record in records if record.kind in _QUEUE_KINDS]
     used = sorted({record.name for record in records} - {DEAD_LETTERS})
+    grouped = _GROUP if any(record.kind == "claim_many" for record in records) else ()
     # All of these share their dead letters.
     with_dead_letters = [*(name for name in used if number_in(name, "work")), DEAD_LETTERS]
     for name in used:
@@ -313,7 +373,7 @@ def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]
         names = with_dead_letters if name in with_dead_letters else [name]
         family = [record for record in records if record.name in names]
         left = sum((known.left.get(one, Counter()) for one in names), Counter[Any]())
-        is_certain = _check_items(name, family, left, known)
+        is_certain = _check_items(name, family, left, known) and name not in grouped
         in_line = (r for r in own if r.kind in _TAKES and r.outcome is Outcome.FAILED)
         if is_certain and not any((r.client, r.incarnation) in lines_may_last for r in in_line):
             operations = [operation for record in own for operation in _operations(record)]
@@ -371,12 +431,13 @@ def _check_items(name: str, records: list[Record], left: Counter[Any], known: Kn
     if any(record.kind == "close_queue" for record in records):
         return False
     perhaps = {r.argument for r in records if r.kind == "ack" and r.outcome is Outcome.UNKNOWN}
+    perhaps |= known.dropped
     acknowledged = [value for put in puts if took(put) for value in put.argument]
     lost = [value for value in acknowledged if not (taken[value] or left[value] or value in perhaps)]
     if len(lost) > known.unrecorded.get(name, 0):
         raise Violation("items are conserved", f"queue {name}: {lost} were put and are nowhere")
     unknown_takes = any(r.kind in _TAKES and r.outcome is Outcome.UNKNOWN for r in records)
-    others = any(record.kind in _SPECIAL_PUTS | _CLAIMS for record in records)
+    others = any(record.kind in _SPECIAL_PUTS | _CLAIMS | {"clear"} for record in records)
     return not (unknown_takes or others or known.given_back or "bounded" in name)
 
 
@@ -390,7 +451,9 @@ def _check_acknowledged(name: str, records: list[Record], left: Counter[Any]) ->
                 )
             done[record.argument] = record
     for record in records:
-        seen = [record.result[0]] if record.kind == "claim" and took(record) else _taken(record)
+        seen = _taken(record)
+        if record.kind in ("claim", "claim_many") and took(record):
+            seen = record.result if record.kind == "claim_many" else record.result[:1]
         for value in seen:
             if value in done and record.call_at > done[value].return_at:
                 raise Violation("items are conserved", f"queue {name}: {record} came after {done[value]}")

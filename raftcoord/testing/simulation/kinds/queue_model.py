@@ -433,7 +433,11 @@ class Queues(ObjectKind):
             if (refusal := self._refusal(name, options.get(name), 1)) is not None:
                 return refusal[0], [*refusal[1], place]
         asked = [operation, *(wait.operation for wait in self.waits())]
-        if waits and sum(len(limits.names_in(one)) - 1 for one in asked) > limits.PLACES_MAX:
+        if (
+            waits
+            and sum(len(names) + 4 for names in map(limits.names_in, asked) if len(names) > 1)
+            > limits.PLACES_MAX
+        ):
             return TOO_MANY_PLACES
         for name in operation.names:
             self._open(name, options.get(name), is_use=True)
