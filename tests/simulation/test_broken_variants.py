@@ -116,6 +116,12 @@ SOON = {  # by what the seeds have; with the first one that showed each of them
     "late_answers": {"older_answers_confirm_reads": 19},
     "many_names": {"emptied_blocks_keep_their_first_name": 1},
     "one_theme": {
+        "groups_ignore_priorities": 1,
+        "group_waits_only_in_its_first_queue": 1,
+        "places_in_other_lines_not_restored": 88,
+        "last_to_return_is_first": 24,
+        "claimed_items_lose_their_ttl": 36,
+        "puts_count_as_use": 36,
         "waiting_calls_take_nothing": 10,
         "calls_that_give_up_keep_their_turn": 19,
         "second_refusal_ignored": 7,

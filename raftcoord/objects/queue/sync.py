@@ -412,7 +412,7 @@ class Queue(SyncQueue, Generic[T]):
             on_lost: called, without arguments, when a claim is lost; it has its own thread.
             ack_with_next: the end of a block sends its acknowledgement, and does not wait for the answer:
                 that and the next claim share one round trip. If it fails, the loop raises the error in place
-                of one of the next two claims, or at its end. After a `break` it is only logged.
+                of a later claim, or at its end. After a `break` it is only logged.
 
         Raises:
             CallTimeout: no replica answered within the timeout.
