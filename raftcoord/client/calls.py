@@ -1,12 +1,16 @@
 """One call of the user, or of the client itself, from its start until its answer is acknowledged.
 
 Pure: no clock, no socket; `future` and `timer` are only carried along for the owner.
+
+Invariants:
+  1. The state of a call changes only as `NEXT_STATE` says. If its session ends, it stays as it is.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from enum import IntEnum, StrEnum
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -26,6 +30,46 @@ class Unconfirmed(NamedTuple):
 NONE_LISTED: Final[Mapping[int, Unconfirmed]] = MappingProxyType({})  # the same for all calls
 
 
+class State(StrEnum):
+    """How far a call has come. From `SENT` until `DONE` it is *open*, and replicas keep its answer."""
+
+    UNSENT = "unsent"  # it has no sequence
+    SENT = "sent"  # it is repeated on each new connection
+    CANCELLED = "cancelled"  # its caller has gone, or its time is over: a CANCEL is repeated in its place
+    GRANTED = "granted"  # the answer has brought a lock or items, which its caller has not accepted yet
+    RETURNING = "returning"  # its caller never will: a RETURN takes the items back
+    DONE = "done"
+
+
+class Event(StrEnum):
+    """What happens to a call."""
+
+    SEND = "send"  # it gets a sequence
+    CANCEL = "cancel"
+    GRANT = "grant"
+    RETURN = "return"
+    END = "end"  # its answer is delivered, accepted or undone, or does not matter
+
+
+NEXT_STATE: Final[Mapping[State, Mapping[Event, State]]] = {
+    State.UNSENT: {Event.SEND: State.SENT},
+    State.SENT: {Event.CANCEL: State.CANCELLED, Event.GRANT: State.GRANTED, Event.END: State.DONE},
+    State.CANCELLED: {Event.GRANT: State.GRANTED, Event.END: State.DONE},  # the CANCEL may come too late
+    State.GRANTED: {Event.RETURN: State.RETURNING, Event.END: State.DONE},
+    State.RETURNING: {Event.END: State.DONE},
+    State.DONE: {Event.SEND: State.SENT},  # if its session was too full for what it gives back
+}
+UNANSWERED: Final = frozenset({State.SENT, State.CANCELLED})
+
+
+class Registered(IntEnum):
+    """Whether the log has a call as a wait, as far as the client knows. If so, its answer is confirmed."""
+
+    NO = 0
+    PERHAPS = 1  # its `WAITING` may be lost with a connection, or overtaken by the answer to its CANCEL
+    YES = 2  # `WAITING` came
+
+
 class Call(Struct, eq=False):
     """A request and the state of its answer.
 
@@ -33,12 +77,6 @@ class Call(Struct, eq=False):
     sequence    0 until it is first sent
     sends       how often it was sent under this sequence
     refusals    how often a replica was too busy for it, or its session too full
-    connection_lost  a connection on which it was sent has ended, and its `WAITING` may be lost
-    registered  `WAITING` came: the wait is in the log
-    answered    the final answer came
-    held        its caller has not accepted its grant yet
-    cancelled   a CANCEL replaces it: the call itself is not repeated any more
-    is_late     the time of its caller is over: it may not take longer for anything else
     listed      confirmations that travel on it, by sequence
     answer_bytes  of a wait that was answered: the size of its values
     target      of a CANCEL or RETURN: the call that it ends
@@ -50,24 +88,30 @@ class Call(Struct, eq=False):
     future: asyncio.Future[tuple[int, Any]] | None = None
     session: object | None = None
     target: Call | None = None
+    state: State = State.UNSENT
+    registered: Registered = Registered.NO
     sequence: int = 0
     sends: int = 0
     refusals: int = 0
-    connection_lost: bool = False
-    registered: bool = False
-    answered: bool = False
-    held: bool = False
-    cancelled: bool = False
     listed: Mapping[int, Unconfirmed] = NONE_LISTED
     answer_bytes: int = 0
     deadline: float = 0.0
-    is_late: bool = False
     timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
-        flags = [name for name in ("registered", "answered", "held", "cancelled") if getattr(self, name)]
         name = name_of(type(self.operation))
-        return f"<Call {name} sequence={self.sequence} sends={self.sends} {' '.join(flags)}>"
+        return (
+            f"<Call {name} {self.state} sequence={self.sequence} sends={self.sends}"
+            f" registered={self.registered.name}>"
+        )
+
+    def on(self, event: Event) -> None:
+        """Go to the next state. Raises KeyError if the event cannot happen in this one."""
+        self.state = NEXT_STATE[self.state][event]
+
+    def miss_waiting(self) -> None:
+        """Its `WAITING` may never come, although the log has it as a wait."""
+        self.registered = max(self.registered, Registered.PERHAPS)
 
     @property
     def is_logged(self) -> bool:
@@ -93,7 +137,7 @@ class Call(Struct, eq=False):
             return NotConnected(f"{operation} was not sent: {why(was_sent=False)}")
         if not (self.operation.is_read or self.operation.grants):  # else a late grant is undone
             return OutcomeUnknown(f"{operation} was not answered in time, and may still take effect")
-        if self.registered:  # a leader has said that the call has to wait
+        if self.registered is Registered.YES:  # a leader has said that the call has to wait
             return CallTimeout(f"{operation} was not answered in time")
         return NoAnswer(f"{operation} was not answered in time: {why(was_sent=True)}")
 

@@ -1,6 +1,6 @@
 """Makes the calls of a client in one session at a time: answers, cancels and undoes them.
 
-`outbox.py` sends them.
+`outbox.py` sends them, and `calls.py` has the table of their states.
 
 Invariants:
   1. Every awaited call ends: with its answer, at its deadline, or with the session or the client.
@@ -26,7 +26,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from raftcoord.client.acceptance import Accept, acceptance, receipt
-from raftcoord.client.calls import Call
+from raftcoord.client.calls import UNANSWERED, Call, Event, Registered, State
 from raftcoord.client.link import ClientLink
 from raftcoord.client.logs import get_logger
 from raftcoord.client.outbox import Outbox
@@ -148,12 +148,13 @@ class Exchange:
         deadline = None if timeout_s is None else self._loop.time() + timeout_s
         ended, is_late = self.sessions_ended, False
         while True:
-            call = self._start(operation, timeout_s, session)
-            call.is_late = is_late
+            call = self._start(operation, timeout_s, session, is_late)
             assert call.future is not None
             try:
                 code, payload = await call.future
-                if call.held:  # until now, so that a task cancelled meanwhile loses no grant
+                if (
+                    call.state is State.GRANTED
+                ):  # until now, so that a task cancelled meanwhile loses no grant
                     await self._hand_over(call, payload, ended)
             except asyncio.CancelledError:
                 self._abandon(call)
@@ -164,7 +165,7 @@ class Exchange:
                 await asyncio.sleep(0)  # a session that has just expired ends in the next step of the loop
                 if not self.is_made_again(operation, ended):
                     raise
-                call.registered = False  # what a leader has said of it ended with the session
+                call.registered = Registered.NO  # what a leader has said of it ended with the session
                 if deadline is None and not call.wait:
                     deadline = self._loop.time() + call.deadline - self._now()
                 grace_s = 0.0
@@ -203,7 +204,7 @@ class Exchange:
         return is_wait and not self._has_lost_since(ended)
 
     def _start(
-        self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None
+        self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None, is_late: bool
     ) -> Call:
         wait, current, loop = operation.waits, self.outbox.session, self._loop
         if (
@@ -215,7 +216,7 @@ class Exchange:
         call = Call(operation, wait, loop.create_future(), session)
         self.outbox.add(call)
         if timeout_s is not None:
-            call.timer = loop.call_later(timeout_s, self._expire, call)
+            call.timer = loop.call_later(timeout_s, self._expire, call, is_late)
         elif not (wait and self._had_session):
             call.deadline = self._now() + self._timeout_s
             if self._sweep_timer is None:
@@ -258,7 +259,8 @@ class Exchange:
         """The connection has ended: what was answered on it may be lost."""
         self.outbox.connection, self._detached_at = None, self._loop.time()
         for call in self._state.open_calls():
-            call.connection_lost |= call.sends > 0
+            if call.sends:
+                call.miss_waiting()
 
     def replace_session(
         self, session: ClientSession, error: RaftcoordError, losers: Iterable[Owner] = ()
@@ -334,7 +336,7 @@ class Exchange:
         """Handle the answer to a CANCEL or RETURN, which says how its target ended."""
         if isinstance(call.operation, Return):
             self._state.acknowledge(target)
-        elif not target.answered:
+        elif target.state in UNANSWERED:
             target_code, target_payload = int(Code.CANCELLED), None
             if code == _OK and isinstance(payload, list) and len(payload) == 2:
                 target_code, target_payload = payload
@@ -347,9 +349,8 @@ class Exchange:
         future = call.future
         awaited = future is not None and not future.done()
         if call.operation.grants and (code == _OK or (code == _TOO_LARGE and call.operation.lends)):
-            self.outbox.session.state.finish(call, code, payload)
-            call.held = code == _OK and awaited
-            if not call.held:  # or the items did not fit into a frame, and are still on loan to this session
+            self.outbox.session.state.grant(call, code, payload)
+            if code != _OK or not awaited:  # items that did not fit into a frame are on loan all the same
                 self._undo(call, payload)
         else:
             self.outbox.session.state.end(call, code, payload)
@@ -385,7 +386,6 @@ class Exchange:
             listed.lends |= call.operation.lends
 
     def _confirm_grant(self, call: Call) -> None:
-        call.held = False
         state = self.outbox.session.state
         if state.is_open(call):
             state.acknowledge(call, took=True)
@@ -430,16 +430,19 @@ class Exchange:
             if not (call.wait and self._had_session):  # else it waits for ever by now
                 self._expire(call)
 
-    def _expire(self, call: Call) -> None:
+    def _expire(self, call: Call, is_late: bool = False) -> None:
         """A call has timed out. Ask first how a wait ended, during a failover the next leader.
 
         So a call with a short timeout does not fail just because the leader changes.
+
+        Args:
+            is_late: the time of its caller was over before: it may not take longer for anything else.
         """
         call.timer = None
         if not call.is_awaited:
             return
         out_for_s = 0.0 if self.connection is not None else self._loop.time() - self._detached_at
-        if not call.wait or call.cancelled or call.is_late or out_for_s >= CANCEL_GRACE_S:
+        if not call.wait or call.state is State.CANCELLED or is_late or out_for_s >= CANCEL_GRACE_S:
             self._give_up(call)
             return
         if call.sequence:
@@ -458,20 +461,18 @@ class Exchange:
     def _abandon(self, call: Call) -> None:
         """The caller of this call was cancelled or timed out."""
         call.stop_timer()
-        if not call.sequence:
-            if not call.operation.gives_back:
-                self._take_out(call)
-        elif not self._state.is_open(call):
-            return  # acknowledged, or its session is lost
-        elif call.held:
-            assert call.future is not None
-            call.held = False
-            self._undo(call, call.future.result()[1])
-        elif call.answered or call.cancelled or call.operation.gives_back:
+        if call.operation.gives_back:
             return
-        elif call.is_logged:
+        if call.state is State.UNSENT:
+            self._take_out(call)
+        elif not self._state.is_open(call):
+            return  # done, or its session is lost
+        elif call.state is State.GRANTED:
+            assert call.future is not None
+            self._undo(call, call.future.result()[1])
+        elif call.state is State.SENT and call.is_logged:
             self._cancel(call)
-        else:
+        elif call.state is State.SENT:
             self._state.acknowledge(call)  # a read: its answer does not matter
             self._go_on()
 
@@ -496,6 +497,7 @@ class Exchange:
             self._state.acknowledge(call)  # the end of the session releases it
             return
         if isinstance(undo, Return):  # the call stays open until the answer to that
+            call.on(Event.RETURN)
             self._start_internal(undo, call)
         else:
             self._state.acknowledge(call)

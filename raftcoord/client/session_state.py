@@ -15,10 +15,9 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any, Final
 
-from raftcoord.client.calls import NONE_LISTED, Call, Unconfirmed
+from raftcoord.client.calls import NONE_LISTED, UNANSWERED, Call, Event, Registered, State, Unconfirmed
 from raftcoord.protocol.errors import Code
 
 LISTED_MAX: Final = 1000  # confirmations on one command; the next one carries the rest
@@ -64,7 +63,7 @@ class SessionState:
     @property
     def has_unanswered(self) -> bool:
         """Whether a replica still has to answer a call (registered waits aside)."""
-        return any(not call.answered for call in self.blocking.values())
+        return any(call.state in UNANSWERED for call in self.blocking.values())
 
     @property
     def is_at_rest(self) -> bool:
@@ -94,10 +93,11 @@ class SessionState:
     @property
     def has_undecided(self) -> bool:
         """Whether a grant has reached its caller, which has not accepted it yet (`blocking` aside)."""
-        return any(call.held for call in self.registered.values())
+        return any(call.state is State.GRANTED for call in self.registered.values())
 
     def assign(self, call: Call) -> None:
         """Give a call its sequence; from here on it is open."""
+        call.on(Event.SEND)
         self.last_sequence = call.sequence = sequence = self.last_sequence + 1
         self.blocking[sequence] = call
 
@@ -107,13 +107,13 @@ class SessionState:
         Under the old one it would keep the floor down, and with it the answers that take up the room.
         """
         self.end(call, Code.LIMIT, None)
-        call.answered, call.sends = False, 0
+        call.sends = 0
         self.assign(call)
 
     def find(self, sequence: int) -> Call | None:
         """Return an open call without a final answer."""
         call = self.blocking.get(sequence) or self.registered.get(sequence)
-        return None if call is None or call.answered else call
+        return call if call is not None and call.state in UNANSWERED else None
 
     def is_open(self, call: Call) -> bool:
         """Whether a call belongs to this session and its answer is not acknowledged."""
@@ -143,18 +143,26 @@ class SessionState:
     def register(self, call: Call) -> None:
         """`WAITING` came for a call: the floor may pass it."""
         if self.blocking.pop(call.sequence, None) is not None:
-            call.registered = True
+            call.registered = Registered.YES
             self.registered[call.sequence] = call
 
-    def finish(self, call: Call, code: int, payload: Any) -> None:
-        """The final answer of a call came. The replicas keep it until `acknowledge`."""
-        call.answered = True
-        if call.wait and (call.operation.lends or self._may_be_registered(call)):
+    def grant(self, call: Call, code: int, payload: Any) -> None:
+        """The final answer of a call came with a grant. The replicas keep it until `acknowledge`."""
+        call.on(Event.GRANT)
+        self._note_answer(call, code, payload)
+
+    def end(self, call: Call, code: int, payload: Any) -> None:
+        """The final answer of a call came, and the replicas need not keep it."""
+        self._note_answer(call, code, payload)
+        self.acknowledge(call)
+
+    def _note_answer(self, call: Call, code: int, payload: Any) -> None:
+        if call.wait and (call.operation.lends or call.registered):
             call.answer_bytes = _size_of(payload)
         if call.listed:
             # The leader may answer some operations without the log. Then the log lacks the confirmations
             # on this call, unless the call had to wait there.
-            in_log = call.operation.is_logged or call.registered
+            in_log = call.operation.is_logged or call.registered is Registered.YES
             self._carried(call, delivered=in_log and code not in _INCONCLUSIVE)
 
     def acknowledge(self, call: Call, *, took: bool = False) -> None:
@@ -162,31 +170,12 @@ class SessionState:
 
         `took`: the answer brought items that are on loan until it is confirmed.
         """
-        if call.registered:
+        call.on(Event.END)
+        if self.blocking.pop(call.sequence, None) is None:
             self.registered.pop(call.sequence, None)
-        else:
-            self.blocking.pop(call.sequence, None)
         loan = took and call.operation.lends
-        if loan or (call.wait and self._may_be_registered(call)):
+        if loan or (call.wait and call.registered):
             self.to_confirm[call.sequence] = Unconfirmed(loan, call.answer_bytes)
-
-    def end(self, call: Call, code: int, payload: Any) -> None:
-        """The final answer of a call came, and the replicas need not keep it."""
-        if call.listed or call.registered or (call.wait and self._may_be_registered(call)):
-            self.finish(call, code, payload)
-            self.acknowledge(call)
-        else:  # the usual case; the rest would do the same
-            call.answered = True
-            self.blocking.pop(call.sequence, None)
-
-    @staticmethod
-    def _may_be_registered(call: Call) -> bool:
-        """Whether the log may know a wait.
-
-        It may although its WAITING never came: lost with a connection, or overtaken by the answer to a CANCEL
-        on the next one.
-        """
-        return call.registered or call.connection_lost or call.cancelled
 
     def drop_registered(self) -> list[Call]:
         """The session ends, and so do its waits: return them, and expect no answers to them."""
@@ -196,20 +185,18 @@ class SessionState:
 
     def cancel(self, call: Call) -> None:
         """A CANCEL replaces this call. Another command must carry its confirmations."""
-        call.cancelled = True
+        call.on(Event.CANCEL)
+        call.miss_waiting()
         self._carried(call, delivered=False)
 
     def repeatable(self) -> list[Call]:
         """Return what must be sent again on a new connection, in order."""
-        return [call for call in self._by_sequence() if not call.answered and not call.cancelled]
+        return [call for call in self.open_calls() if call.state is State.SENT]
 
     def open_calls(self) -> list[Call]:
         """Return every call whose answer is not acknowledged, in order."""
-        return list(self._by_sequence())
-
-    def _by_sequence(self) -> Iterator[Call]:
         both = self.blocking | self.registered
-        return (both[sequence] for sequence in sorted(both))
+        return [both[sequence] for sequence in sorted(both)]
 
     def _carried(self, call: Call, *, delivered: bool) -> None:
         if call.listed:

@@ -120,7 +120,7 @@ def test_an_item_that_went_back_before_a_blocked_loop_saw_it_is_delivered_once(
         getting = asyncio.ensure_future(Queue(name, address=store.address).get(timeout=60))
         await asyncio.sleep(0)
         # From here on, the loop is blocked.
-        assert eventually(lambda: any(call.held for call in core.session.state.open_calls()))
+        assert eventually(lambda: any(call.state == "granted" for call in core.session.state.open_calls()))
         core.loop.call_soon_threadsafe(core.on_session_lost, core.session, "the test wants it")
         assert eventually(lambda: seen_by_others.qsize() == 1)
         assert await getting == "job"

@@ -292,7 +292,7 @@ def test_a_repeated_call_confirms_nothing() -> None:
     state.begin_send(taken)
     state.register(taken)
     state.begin_send(repeated)
-    state.finish(taken, Code.OK, None)
+    state.grant(taken, Code.OK, None)
     state.acknowledge(taken)
     assert state.begin_send(repeated) == 1  # its first copy may be the one that is applied
     assert state.begin_send(Call(Set(b"v", b"\x01"), False)) == [1, 1]
@@ -319,7 +319,7 @@ def test_what_is_open_and_what_replicas_may_forget(seed: int) -> None:
             state.register(waiting)
             calls[waiting] = WAITING
         elif step == "finish" and (answered := some(OPEN, WAITING)) is not None:
-            state.finish(answered, Code.OK, None)
+            state.grant(answered, Code.OK, None)
             calls[answered] = ANSWERED
         elif step == "acknowledge" and (done := some(ANSWERED)) is not None:
             state.acknowledge(done)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final
 
 from raftcoord import aio
-from raftcoord.client.calls import Call
+from raftcoord.client.calls import UNANSWERED, Call, State
 from raftcoord.client.core import Core
 from raftcoord.client.exchange import Exchange
 from raftcoord.client.follower_reads import LOOK_LIMIT_S, FollowerReads
@@ -295,7 +295,7 @@ class ClientHost:
         connection = None if core is None else core.exchange.connection
         if core is not None and connection is not None and connection.writable:
             for call in self._refused:
-                if core.session.state.is_open(call) and not (call.answered or call.cancelled):
+                if core.session.state.is_open(call) and call.state is State.SENT:
                     yield call
 
     def at_silent_follower(self) -> Iterator[object]:
@@ -311,7 +311,7 @@ class ClientHost:
         core = self._core
         if core is not None and core.exchange.connection is not None:
             for call in core.session.state.open_calls():
-                if not call.answered:
+                if call.state in UNANSWERED:
                     yield (core.session.id, call.sequence), call
 
 
@@ -340,7 +340,7 @@ def watch_exchange(
         key = (exchange.session.id, sequence)
         call = exchange.session.state.find(sequence)
         # A CANCEL that the answer of its target overtook may be taken for a duplicate: it is of no interest.
-        is_overtaken = call is not None and call.target is not None and call.target.answered
+        is_overtaken = call is not None and call.target is not None and call.target.state not in UNANSWERED
         if call is not None and key in sent and not (is_overtaken and code == Code.STALE):
             operation, sent_index = sent[key]
             check(oracle.check_answer, key, operation, code, payload, sent_index)

@@ -28,6 +28,7 @@ def repeated_under_new_sequence() -> Iterator[None]:
     def broken(state: Any) -> Any:
         for call in repeatable(state):
             if state.blocking.pop(call.sequence, None) is not None:
+                call.state = calls.State.UNSENT
                 state.assign(call)
         return repeatable(state)
 
@@ -47,7 +48,7 @@ def registered_waits_not_repeated() -> Iterator[None]:
     """On a new connection the client asks again for what has no answer, but not for what it waits for."""
 
     def broken(state: Any) -> Any:
-        return [call for call in state.blocking.values() if not call.answered and not call.cancelled]
+        return [call for call in state.blocking.values() if call.state is calls.State.SENT]
 
     with patched(SessionState, repeatable=broken):
         yield
@@ -88,8 +89,7 @@ def items_confirmed_before_taken() -> Iterator[None]:
 
     def broken(self: Any, call: Any, code: int, payload: Any) -> None:
         deliver(self, call, code, payload)
-        if call.held:
-            call.held = False
+        if call.state is calls.State.GRANTED:
             self._state.acknowledge(call, took=True)
             self._confirm_soon()
 
@@ -137,7 +137,6 @@ def taken_items_returned() -> Iterator[None]:
 
     def broken(self: Any, call: Any) -> None:
         if isinstance(call.operation, Get | Claim):
-            call.held = False
             self._undo(call, None)
         else:
             take(self, call)

@@ -38,7 +38,7 @@ def waits_not_repeated_on_new_connection() -> Iterator[None]:
     """A registered wait is not repeated on a new connection: its answer may have gone with the old one."""
 
     def broken(state: Any) -> Any:
-        return [call for call in repeatable(state) if not call.registered]
+        return [call for call in repeatable(state) if call.sequence not in state.registered]
 
     repeatable = SessionState.repeatable
     with patched(SessionState, repeatable=broken):

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
+from raftcoord.client.calls import Call
 from raftcoord.client.core import Core
 from raftcoord.client.heartbeat import Heartbeat
 from raftcoord.client.session_state import SessionState
@@ -150,8 +151,10 @@ def confirmations_go_with_cancelled_calls() -> Iterator[None]:
     """What a call was to confirm is forgotten if the call is cancelled, and never reached the log."""
 
     def broken(self: Any, call: Any) -> None:
-        call.cancelled, call.listed = True, {}
+        call.listed = {}
+        cancel(self, call)
 
+    cancel = SessionState.cancel
     with patched(SessionState, cancel=broken):
         yield
 
@@ -159,7 +162,7 @@ def confirmations_go_with_cancelled_calls() -> Iterator[None]:
 @variant
 def waits_of_broken_connections_unconfirmed() -> Iterator[None]:
     """If the connection breaks before a client hears that its call waits, it never confirms the answer."""
-    with patched(SessionState, _may_be_registered=staticmethod(lambda call: call.registered)):
+    with patched(Call, miss_waiting=lambda call: None):
         yield
 
 
