@@ -107,10 +107,7 @@ class Folder:
         self.classes = {name: node for module in asynchronous for name, node in module.classes.items()}
         self.by_hand = {name: node for module in by_hand for name, node in module.classes.items()}
         self.homes = {
-            name: module
-            for module in handles
-            for name in module.classes
-            if self.lineage(name)[-1] == "Handle"
+            name: module for module in handles for name in module.classes if "Handle" in self.lineage(name)
         }
         bases_first = sorted(self.homes, key=lambda name: len(self.lineage(name)))
         text = "".join(self.twin(name) for name in bases_first)

@@ -20,6 +20,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from typing import Any, Final, TypeAlias
 
+from msgspec import Struct
+
 IsThere: TypeAlias = Callable[[], bool]
 Accept: TypeAlias = Callable[[Any, IsThere], Awaitable[None]]
 
@@ -31,7 +33,7 @@ def acceptance() -> Accept | None:
     return _accept.get()
 
 
-class Receipt:
+class Receipt(Struct, eq=False):
     """What a call has brought the thread that waits for it.
 
     Attributes:
@@ -40,15 +42,9 @@ class Receipt:
         lends: whether there are items that return to their queue unless they are confirmed.
     """
 
-    __slots__ = ("_brought", "is_accepted", "lends")
-
-    def __init__(self) -> None:
-        self._brought: list[tuple[Callable[[], object], Callable[[], object] | None]] = []
-        self.is_accepted: bool | None = None
-        self.lends = False
-
-    def __repr__(self) -> str:
-        return f"<Receipt brought={len(self._brought)} is_accepted={self.is_accepted}>"
+    is_accepted: bool | None = None
+    lends: bool = False
+    _brought: list[tuple[Callable[[], object], Callable[[], object] | None]] = []  # of each
 
     def add(self, undo: Callable[[], object], confirm: Callable[[], object] | None = None) -> None:
         """Call one of these functions once the thread has decided."""

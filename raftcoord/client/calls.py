@@ -51,15 +51,19 @@ class Event(StrEnum):
     END = "end"  # its answer is delivered, accepted or undone, or does not matter
 
 
+# Python takes as long for `State.SENT` as for a call of a function.
+UNSENT, SENT, CANCELLED, GRANTED, RETURNING, DONE = State
+SEND, CANCEL, GRANT, RETURN, END = Event
+
 NEXT_STATE: Final[Mapping[State, Mapping[Event, State]]] = {
-    State.UNSENT: {Event.SEND: State.SENT},
-    State.SENT: {Event.CANCEL: State.CANCELLED, Event.GRANT: State.GRANTED, Event.END: State.DONE},
-    State.CANCELLED: {Event.GRANT: State.GRANTED, Event.END: State.DONE},  # the CANCEL may come too late
-    State.GRANTED: {Event.RETURN: State.RETURNING, Event.END: State.DONE},
-    State.RETURNING: {Event.END: State.DONE},
-    State.DONE: {Event.SEND: State.SENT},  # if its session was too full for what it gives back
+    UNSENT: {SEND: SENT},
+    SENT: {CANCEL: CANCELLED, GRANT: GRANTED, END: DONE},
+    CANCELLED: {GRANT: GRANTED, END: DONE},  # the CANCEL may come too late
+    GRANTED: {RETURN: RETURNING, END: DONE},
+    RETURNING: {END: DONE},
+    DONE: {SEND: SENT},  # if its session was too full for what it gives back
 }
-UNANSWERED: Final = frozenset({State.SENT, State.CANCELLED})
+UNANSWERED: Final = frozenset({SENT, CANCELLED})
 
 
 class Registered(IntEnum):
@@ -88,7 +92,7 @@ class Call(Struct, eq=False):
     future: asyncio.Future[tuple[int, Any]] | None = None
     session: object | None = None
     target: Call | None = None
-    state: State = State.UNSENT
+    state: State = UNSENT
     registered: Registered = Registered.NO
     sequence: int = 0
     sends: int = 0

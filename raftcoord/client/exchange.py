@@ -26,7 +26,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from raftcoord.client.acceptance import Accept, acceptance, receipt
-from raftcoord.client.calls import UNANSWERED, Call, Event, Registered, State
+from raftcoord.client.calls import CANCELLED, GRANTED, RETURN, SENT, UNANSWERED, UNSENT, Call, Registered
 from raftcoord.client.link import ClientLink
 from raftcoord.client.logs import get_logger
 from raftcoord.client.outbox import Outbox
@@ -152,9 +152,7 @@ class Exchange:
             assert call.future is not None
             try:
                 code, payload = await call.future
-                if (
-                    call.state is State.GRANTED
-                ):  # until now, so that a task cancelled meanwhile loses no grant
+                if call.state is GRANTED:  # until now, so that a task cancelled meanwhile loses no grant
                     await self._hand_over(call, payload, ended)
             except asyncio.CancelledError:
                 self._abandon(call)
@@ -442,7 +440,7 @@ class Exchange:
         if not call.is_awaited:
             return
         out_for_s = 0.0 if self.connection is not None else self._loop.time() - self._detached_at
-        if not call.wait or call.state is State.CANCELLED or is_late or out_for_s >= CANCEL_GRACE_S:
+        if not call.wait or call.state is CANCELLED or is_late or out_for_s >= CANCEL_GRACE_S:
             self._give_up(call)
             return
         if call.sequence:
@@ -463,16 +461,16 @@ class Exchange:
         call.stop_timer()
         if call.operation.gives_back:
             return
-        if call.state is State.UNSENT:
+        if call.state is UNSENT:
             self._take_out(call)
         elif not self._state.is_open(call):
             return  # done, or its session is lost
-        elif call.state is State.GRANTED:
+        elif call.state is GRANTED:
             assert call.future is not None
             self._undo(call, call.future.result()[1])
-        elif call.state is State.SENT and call.is_logged:
+        elif call.state is SENT and call.is_logged:
             self._cancel(call)
-        elif call.state is State.SENT:
+        elif call.state is SENT:
             self._state.acknowledge(call)  # a read: its answer does not matter
             self._go_on()
 
@@ -497,7 +495,7 @@ class Exchange:
             self._state.acknowledge(call)  # the end of the session releases it
             return
         if isinstance(undo, Return):  # the call stays open until the answer to that
-            call.on(Event.RETURN)
+            call.on(RETURN)
             self._start_internal(undo, call)
         else:
             self._state.acknowledge(call)

@@ -16,7 +16,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcoord.client.calls import Call, State
+from raftcoord.client.calls import SENT, Call
 from raftcoord.client.link import ClientLink
 from raftcoord.client.session_state import ClientSession
 from raftcoord.protocol.errors import BadRequest, Code, Overloaded, RaftcoordError, ValueTooLarge
@@ -118,7 +118,7 @@ class Outbox:
         while connection is not None and connection.writable:
             if self.repeats:
                 call = self.repeats.popleft()
-                if call.state is not State.SENT or not state.is_open(call):
+                if call.state is not SENT or not state.is_open(call):
                     continue  # it was answered or has timed out meanwhile
             elif self.unsent and len(state.blocking) < IN_FLIGHT_MAX:
                 call, _ = self.unsent.popitem(last=False)

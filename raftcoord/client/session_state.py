@@ -17,7 +17,20 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftcoord.client.calls import NONE_LISTED, UNANSWERED, Call, Event, Registered, State, Unconfirmed
+from raftcoord.client.calls import (
+    CANCEL,
+    END,
+    GRANT,
+    GRANTED,
+    NEXT_STATE,
+    NONE_LISTED,
+    SEND,
+    SENT,
+    UNANSWERED,
+    Call,
+    Registered,
+    Unconfirmed,
+)
 from raftcoord.protocol.errors import Code
 
 LISTED_MAX: Final = 1000  # confirmations on one command; the next one carries the rest
@@ -93,11 +106,11 @@ class SessionState:
     @property
     def has_undecided(self) -> bool:
         """Whether a grant has reached its caller, which has not accepted it yet (`blocking` aside)."""
-        return any(call.state is State.GRANTED for call in self.registered.values())
+        return any(call.state is GRANTED for call in self.registered.values())
 
     def assign(self, call: Call) -> None:
         """Give a call its sequence; from here on it is open."""
-        call.on(Event.SEND)
+        call.state = NEXT_STATE[call.state][SEND]
         self.last_sequence = call.sequence = sequence = self.last_sequence + 1
         self.blocking[sequence] = call
 
@@ -121,13 +134,12 @@ class SessionState:
 
     def begin_send(self, call: Call) -> int | list[int]:
         """Count one more send of a call, which opens it if it is the first; return its `acked` field."""
+        call.sends += 1
         if not call.sequence:
             self.assign(call)
-        call.sends += 1
-        if not self.to_confirm and not call.listed:  # the usual case; the rest is the floor
-            for first in self.blocking:
-                return first - 1
-            return self.last_sequence
+            if not self.to_confirm:  # the usual case; the rest would return the floor, too
+                for first in self.blocking:
+                    return first - 1
         # Only on the first send. Of two copies, the one without the list may be applied and answered (the
         # answer of a registered wait comes on any connection): the list would count as taken in, and was not.
         if self.to_confirm and call.is_logged and call.sends == 1:
@@ -148,13 +160,17 @@ class SessionState:
 
     def grant(self, call: Call, code: int, payload: Any) -> None:
         """The final answer of a call came with a grant. The replicas keep it until `acknowledge`."""
-        call.on(Event.GRANT)
+        call.on(GRANT)
         self._note_answer(call, code, payload)
 
     def end(self, call: Call, code: int, payload: Any) -> None:
         """The final answer of a call came, and the replicas need not keep it."""
-        self._note_answer(call, code, payload)
-        self.acknowledge(call)
+        if call.wait or call.listed or call.registered:
+            self._note_answer(call, code, payload)
+            self.acknowledge(call)
+        else:  # the usual case; the rest would do the same
+            call.state = NEXT_STATE[call.state][END]
+            self.blocking.pop(call.sequence, None)
 
     def _note_answer(self, call: Call, code: int, payload: Any) -> None:
         if call.wait and (call.operation.lends or call.registered):
@@ -170,7 +186,7 @@ class SessionState:
 
         `took`: the answer brought items that are on loan until it is confirmed.
         """
-        call.on(Event.END)
+        call.on(END)
         if self.blocking.pop(call.sequence, None) is None:
             self.registered.pop(call.sequence, None)
         loan = took and call.operation.lends
@@ -185,13 +201,13 @@ class SessionState:
 
     def cancel(self, call: Call) -> None:
         """A CANCEL replaces this call. Another command must carry its confirmations."""
-        call.on(Event.CANCEL)
+        call.on(CANCEL)
         call.miss_waiting()
         self._carried(call, delivered=False)
 
     def repeatable(self) -> list[Call]:
         """Return what must be sent again on a new connection, in order."""
-        return [call for call in self.open_calls() if call.state is State.SENT]
+        return [call for call in self.open_calls() if call.state is SENT]
 
     def open_calls(self) -> list[Call]:
         """Return every call whose answer is not acknowledged, in order."""

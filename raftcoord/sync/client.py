@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from raftcoord.client import client as aio_client
@@ -271,7 +272,7 @@ class Client:
     def run(self, coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | None = None) -> Any:
         """Run a coroutine of the asyncio objects on the loop thread and return its result; see `call`."""
         given: Any = coroutine
-        if not asyncio.iscoroutine(given):  # the loop thread could tell nobody
+        if type(given) is not CoroutineType and not asyncio.iscoroutine(given):  # the loop could tell nobody
             kind = type(given).__qualname__
             raise TypeError(f"run takes a coroutine, not {kind}: call an `async def`, as in run(work())")
         return call(coroutine, finish)

@@ -198,13 +198,16 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
     """
     waiting = Call(coroutine)
     try:
-        if is_exiting() and _is_too_late(coroutine):
+        if _holder.exiting_thread is not None and _is_too_late(coroutine):
             return None
-        if waiting.caller is loop_thread().thread:
+        thread = loop_thread()
+        if waiting.caller is thread.thread:
             _check_finalizer(coroutine, finish)
             submit(coroutine).add_done_callback(_tell_failure)
             return None
-        give(waiting)
+        waiting.thread = thread
+        if not thread.give(waiting):
+            give(waiting)
         if sys.platform == "win32":
             while not waiting.ended.acquire(timeout=_INTERRUPT_S):
                 pass

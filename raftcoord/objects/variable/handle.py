@@ -109,7 +109,11 @@ class Variable(TypedHandle[T]):
             CallTimeout: the call timed out, and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        await self._call(setting(self, value, ttl, ephemeral), timeout)
+        operation = setting(self, value, ttl, ephemeral)
+        timeout_s = None if timeout is None else self._seconds(timeout) or None
+        code, payload = await self._client.request(operation, timeout_s)  # `_call` would add a coroutine
+        if code:
+            self._refuse(code, payload)
 
     @overload
     async def get(self, timeout: Timeout = None) -> T: ...
@@ -298,6 +302,8 @@ class Variable(TypedHandle[T]):
 
 def setting(variable: Variable[T], value: T, ttl: Timeout, ephemeral: bool) -> Set:
     """Return the operation that sets a variable. Raises TypeError or ValueError."""
+    if ttl is None and ephemeral is False:
+        return Set(variable._key, variable._pack(value))
     if ephemeral not in (False, True):
         raise TypeError(f"ephemeral is True or False, not {ephemeral!r:.50}")
     return Set(variable._key, variable._pack(value), ttl_ms_of(ttl), bool(ephemeral))

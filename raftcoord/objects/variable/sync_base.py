@@ -25,7 +25,8 @@ class SyncVariable(SyncTypedHandle):
     _aio: Variable
 
     def _stored(self, value: Any) -> Any:
-        return value if value is UNSET or value is NOT_GIVEN else super()._stored(value)
+        is_plain = self._converters is None or value is UNSET or value is NOT_GIVEN
+        return value if is_plain else super()._stored(value)
 
     def _converted(self, answer: Any) -> Any:
         if isinstance(answer, Versioned):
