@@ -75,7 +75,8 @@ def _class(name: str, kind: type) -> str:
 def _members(kind: type) -> Iterator[tuple[str, Any]]:
     """Yield the documented methods and properties: those of the class first, as its source has them."""
     seen = set()
-    for home in kind.__mro__:
+    is_extension = kind.__name__ == kind.__mro__[1].__name__  # then its base has what matters most
+    for home in reversed(kind.__mro__) if is_extension else kind.__mro__:
         for name, value in vars(home).items():
             if name in seen or name.startswith("_") or not home.__module__.startswith(OWN):
                 continue

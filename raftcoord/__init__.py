@@ -47,11 +47,11 @@ if TYPE_CHECKING:
     from raftcoord.client.states import ClientState
     from raftcoord.local.local_cluster import LocalCluster, LocalClusterError
     from raftcoord.objects.store.names_handle import ObjectInfo
+    from raftcoord.objects.store.sync_client import Client, get_client
     from raftcoord.objects.store.sync_pipeline import Pipeline
     from raftcoord.objects.store.sync_transaction import Transaction
     from raftcoord.objects.store.watch_handle import Change
     from raftcoord.objects.variable.handle import UNSET
-    from raftcoord.sync.client import Client, get_client
 
 # `make generate` writes the lines from here on, from the classes in `objects` and the imports above.
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ _HOMES = {
     "BarrierStatus": "raftcoord.objects.barrier.handle",
     "Change": "raftcoord.objects.store.watch_handle",
     "Claim": "raftcoord.objects.queue.sync",
-    "Client": "raftcoord.sync.client",
+    "Client": "raftcoord.objects.store.sync_client",
     "ClientInfo": "raftcoord.client.client_info",
     "ClientState": "raftcoord.client.states",
     "Election": "raftcoord.objects.lock.sync",
@@ -201,7 +201,7 @@ _HOMES = {
     "Unset": "raftcoord.objects.variable.handle",
     "Variable": "raftcoord.objects.variable.sync",
     "Versioned": "raftcoord.objects.variable.handle",
-    "get_client": "raftcoord.sync.client",
+    "get_client": "raftcoord.objects.store.sync_client",
 }
 # The generated lines end here.
 

@@ -1,8 +1,8 @@
 """The objects of raftcoord for asyncio. The same names without `aio` are for threads."""
 
-from raftcoord.client.client import Client, get_client
 from raftcoord.client.client_info import ClientInfo
 from raftcoord.client.states import ClientState
+from raftcoord.objects.store.client_handle import Client, get_client
 from raftcoord.objects.store.names_handle import ObjectInfo
 from raftcoord.objects.store.pipeline_handle import Pipeline
 from raftcoord.objects.store.transaction_handle import Transaction

@@ -166,4 +166,6 @@ def _client_of_dask(address: str, ttl_s: float, timeout_s: float) -> raftcoord.C
     from raftcoord.dask.shared_clients import shared_clients
 
     dask.config.set({"raftcoord.session-ttl": ttl_s, "raftcoord.timeout": timeout_s})
-    return shared_clients.client(parse_addresses(address), outside=True)
+    client = shared_clients.client(parse_addresses(address), outside=True)
+    assert isinstance(client, raftcoord.Client)
+    return client

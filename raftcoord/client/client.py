@@ -1,4 +1,4 @@
-"""The asyncio client that users create; it makes a `Core` where and when it is first used.
+"""The asyncio client; it makes a `Core` where and when it is first used. It knows no kind of object.
 
 Invariants:
   1. A client is used from one event loop at a time. In a forked child, and in a new loop after the old loop
@@ -8,11 +8,12 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import pkgutil
 import threading
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import Any, Self
 
 from raftcoord.client import forking
 from raftcoord.client.addresses import (
@@ -26,7 +27,6 @@ from raftcoord.client.addresses import (
 )
 from raftcoord.client.callbacks import Callback, callback
 from raftcoord.client.core import Core
-from raftcoord.client.deadline import Deadline
 from raftcoord.client.logs import get_logger
 from raftcoord.client.registry import Registry
 from raftcoord.client.session_state import ClientSession
@@ -40,41 +40,13 @@ from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MA
 from raftcoord.protocol.values import Name, pack_name
 from raftcoord.runtime import Clock, Rng, Runtime
 
-if TYPE_CHECKING:
-    from raftcoord.objects.store.names_handle import ObjectInfo
-    from raftcoord.objects.store.pipeline_handle import Pipeline
-    from raftcoord.objects.store.transaction_handle import Transaction
-    from raftcoord.objects.store.watch_handle import Change
-
 logger = get_logger(__name__)
-_R = TypeVar("_R")
 
 Listener = Callable[[ClientState], object]
 
 
 class Client:
-    """A session with a raftcoord cluster, for asyncio.
-
-    Connects on first use, or with `connect` or `async with`. One connection carries any number of calls at a
-    time. If the leader fails, the client finds the next one and repeats unanswered calls. Each call still
-    takes effect only once.
-
-    Args:
-        address: "host:port,host:port,…" (or an iterable of "host:port"). None takes the first that exists:
-            RAFTCOORD_ADDRESS, the cluster that this process or a parent has started for such a client, and
-            that of `raftcoord up`. Otherwise it starts three replicas, which end with this process.
-        name: free text that `raftcoord status` and logs show.
-        namespace: prefix of all names. Clients with different namespaces share no objects.
-        session_ttl: how long the session and its locks live after the client's last message.
-            Between 500 ms and one hour.
-        timeout: for calls that do not wait and have no timeout of their own.
-        token: proves to the replicas who this program is, and encrypts the connections. None takes that in
-            RAFTCOORD_TOKEN, or in the file that RAFTCOORD_TOKEN_FILE names, and "" none. It is not pickled.
-        read_from_followers: whether a follower answers reads, to relieve the leader. They see the same, and
-            take a little longer. If no follower answers soon, the leader does.
-        set_as_default: whether objects without a client of their own use this one from now on. If a thread
-            other than the main one, or a task, opens it in a `with` block, those of this block do.
-    """
+    """What objects need of `raftcoord.aio.Client`, which extends this, and describes the arguments."""
 
     def __init__(
         self,
@@ -197,7 +169,7 @@ class Client:
             is_here = core.loop is asyncio.get_running_loop()
             await (core.close() if is_here else core.close_from_elsewhere())
 
-    async def __aenter__(self) -> Client:
+    async def __aenter__(self) -> Self:
         try:
             registry.enter(self)
             await self.connect()
@@ -214,92 +186,6 @@ class Client:
     def __reduce__(self) -> tuple[Any, ...]:
         replicas = self.replicas
         return client_for_address, (",".join(replicas.given), self._namespace, replicas.learned)
-
-    def names(
-        self, prefix: str = "", *, kind: str | None = None, values: bool = False, timeout: Timeout = None
-    ) -> AsyncIterator[ObjectInfo]:
-        """Iterate over the objects of the store in the order of their names, texts first.
-
-        An object that exists all the time comes once. One that is made or deleted meanwhile may be missing.
-
-        Args:
-            prefix: such as "workers/"; with "", all names of the client's namespace.
-            kind: such as "variable" or "lock"; None for all.
-            values: whether to read the values of variables, too.
-            timeout: how long to wait for each page of names; None takes the client's own timeout.
-
-        Raises:
-            ValueError: the prefix does not end with a slash.
-            CallTimeout: no replica answered in time.
-            UnsupportedVersion: the replicas run an older release.
-        """
-        from raftcoord.objects.store.names_handle import Names
-
-        return Names(self, prefix, kind=kind, values=values, timeout=timeout).__aiter__()
-
-    def watch(self, prefix: str, *, deleted: bool = True) -> AsyncIterator[Change]:
-        """Iterate over the variables below a prefix, and then over their changes, as they come.
-
-        Each variable comes once, and then its newest value after each change. Values that are replaced
-        quickly may be skipped; the newest one never is. Followers answer, too, a little later.
-
-        Args:
-            prefix: such as "workers/".
-            deleted: whether deletions come, too; their value is `UNSET`.
-
-        Raises:
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
-        """
-        from raftcoord.objects.store.watch_handle import Watch
-
-        return Watch(self, prefix, deleted=deleted).__aiter__()
-
-    @overload
-    async def transact(
-        self, function: Callable[[Transaction], Coroutine[Any, Any, _R]], timeout: Timeout = None
-    ) -> _R: ...
-    @overload
-    async def transact(self, function: Callable[[Transaction], _R], timeout: Timeout = None) -> _R: ...
-    async def transact(
-        self, function: Callable[[Transaction], Awaitable[_R] | _R], timeout: Timeout = None
-    ) -> _R:
-        """Call `function(transaction)`, and make the changes that it notes there: all of them, or none.
-
-        What the function reads with `transaction.get` was so at one moment, and still is when its changes are
-        made. If another client changes it meanwhile, the function is called again, whatever it raised. It
-        should have no side effects of its own.
-
-        Args:
-            function: takes a `Transaction`. It may be a coroutine function.
-            timeout: bound on the whole, with the time that the function takes.
-
-        Returns:
-            What the function returned.
-
-        Raises:
-            CallTimeout: a queue is full, or the call timed out. Nothing was changed.
-            Conflict: something is not as `transaction.require` wants it. Nothing was changed.
-            LockLost: the session ended that held a lock or claim of the transaction. Nothing was changed.
-            OutcomeUnknown: the call timed out after it was sent, and may still take effect.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
-        """
-        from raftcoord.objects.store.transaction_handle import transact
-
-        deadline = Deadline(timeout, asyncio.get_running_loop().time, "a transaction")
-        return await transact(self, function, deadline)
-
-    def pipeline(self, timeout: Timeout = None) -> Pipeline:
-        """Return a pipeline: writes that take effect in their order, and do not wait for their answers.
-
-        The end of its `async with` block waits for them, and raises the first error. It is no transaction.
-
-        Args:
-            timeout: how long a write may take once those before it are done. None takes the client's own
-                timeout, and waits for ever for room in a queue. 0 does not wait for room.
-        """
-        from raftcoord.objects.store.pipeline_handle import Pipeline
-
-        return Pipeline(self, timeout)
 
     # For the objects
 
@@ -390,7 +276,7 @@ class Client:
         if self._core is not None and self._core.is_inherited:
             forking.leak(self._core)
             self._core = None
-        if not self._is_here():
+        if not self._check_loop():
             self._core = None
         if self._replicas is None:
             await loop.run_in_executor(None, self.find_cluster)
@@ -408,17 +294,13 @@ class Client:
             )
         return self._core
 
-    def _is_here(self) -> bool:
-        """Whether the core belongs to the running loop, and not to a closed one. Raises as `_check_loop`."""
+    def _check_loop(self) -> bool:
+        """Return False if the loop of the core is closed. Raises RuntimeError if it is another open one."""
         if self._core is None or self._core.is_inherited or self._core.loop is asyncio.get_running_loop():
             return True
         if not self._core.loop.is_closed():
             raise RuntimeError("this client belongs to another event loop; make a client for each loop")
         return False
-
-    def _check_loop(self) -> None:
-        """Raise RuntimeError if the client belongs to another event loop, which is open."""
-        self._is_here()
 
     def find_cluster(self) -> None:
         """Find the cluster of a client that was given no address, or start it; blocks."""
@@ -426,9 +308,7 @@ class Client:
 
         if self._replicas is None:
             told = told_by_parent("sync") or told_by_parent("aio")
-            if (
-                told is not None and told[0] != shared_cluster.find_cluster()
-            ):  # the parent was given addresses
+            if told and told[0] != shared_cluster.find_cluster():  # the parent was given addresses
                 self._replicas = KnownReplicas(parse_addresses(told[0]))
                 return
             if not self._token.is_given:
@@ -468,8 +348,14 @@ def check_namespace(namespace: str | None) -> str | None:
     return namespace
 
 
+def _new_client(addresses: Addresses, namespace: str | None) -> Client:
+    """Make one for an object that has none. Its class stands above the objects: find it as `pickle` does."""
+    kind: type[Client] = pkgutil.resolve_name("raftcoord.aio:Client")
+    return kind(addresses, namespace=namespace, set_as_default=False)
+
+
 registry: Registry[Client] = Registry(
-    lambda addresses, namespace: Client(addresses, namespace=namespace, set_as_default=False),
+    _new_client,
     lambda *where: client_for_address(*where),
     "aio",
     "an aio.Client()",

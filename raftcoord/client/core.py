@@ -107,12 +107,7 @@ class Core:
         self._attach_waiters: list[asyncio.Future[None]] = []
         self._closing_task: asyncio.Task[None] | None = None  # an event loop keeps no task alive
         self.exchange = Exchange(
-            self._new_session(),
-            timeout_s,
-            runtime,
-            self.start,
-            self.why_unanswered,
-            self._end_if_expired,
+            self._new_session(), timeout_s, runtime, self.start, self.why_unanswered, self._end_if_expired
         )
         self.follower_reads = FollowerReads(self._replicas, self._names, token, runtime, lambda: self._server)
 

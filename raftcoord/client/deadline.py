@@ -18,11 +18,8 @@ class Deadline:
     """
 
     def __init__(self, timeout: Timeout, now: Callable[[], float], what: str) -> None:
-        timeout_s = parse_timeout(timeout)
-        self.timeout_s = timeout_s
-        self._now = now
-        self._what = what
-        self._waits = timeout_s != 0
+        self.timeout_s = timeout_s = parse_timeout(timeout)
+        self._now, self._what = now, what
         self._at = now() + timeout_s if timeout_s else None
 
     def __repr__(self) -> str:
@@ -35,7 +32,7 @@ class Deadline:
             CallTimeout: the time has passed.
         """
         if self._at is None:
-            return None if self._waits else 0.0
+            return self.timeout_s
         left_s = self._at - self._now()
         if left_s <= 0:
             raise CallTimeout(f"{self._what}: the call timed out after {self.timeout_s:g} s")

@@ -32,13 +32,7 @@ from raftcoord.client.logs import get_logger
 from raftcoord.client.outbox import Outbox
 from raftcoord.client.ownership import Owner, current_owner, current_starter
 from raftcoord.client.session_state import ClientSession, SessionState
-from raftcoord.protocol.errors import (
-    ClientClosed,
-    Code,
-    LimitReached,
-    RaftcoordError,
-    SessionLost,
-)
+from raftcoord.protocol.errors import ClientClosed, Code, LimitReached, RaftcoordError, SessionLost
 from raftcoord.protocol.operation import Answer, Operation, name_of, without_waiting
 from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm, Return
 from raftcoord.protocol.values import unpack_value
@@ -205,12 +199,14 @@ class Exchange:
         self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None, is_late: bool
     ) -> Call:
         wait, current, loop = operation.waits, self.outbox.session, self._loop
-        if (
-            self._closed
-            or (session is not None and session is not current)
-            or (wait and len(current.state.registered) >= REGISTERED_MAX)
-        ):
-            raise self._refusal(session)
+        if self._closed:
+            raise ClientClosed("the client is closed")
+        if session is not None and session is not current:
+            raise SessionLost("the session of this call has ended")
+        if wait and len(current.state.registered) >= REGISTERED_MAX:
+            raise LimitReached(
+                f"{REGISTERED_MAX} calls of this client are waiting already; use several clients"
+            )
         call = Call(operation, wait, loop.create_future(), session)
         self.outbox.add(call)
         if timeout_s is not None:
@@ -220,14 +216,6 @@ class Exchange:
             if self._sweep_timer is None:
                 self._sweep_timer = loop.call_later(self._timeout_s, self._sweep)
         return call
-
-    def _refusal(self, session: ClientSession | None) -> RaftcoordError:
-        """Return why a call, which makes sense only in this session if one is given, cannot be made now."""
-        if self._closed:
-            return ClientClosed("the client is closed")
-        if session is not None and session is not self.session:
-            return SessionLost("the session of this call has ended")
-        return LimitReached(f"{REGISTERED_MAX} calls of this client are waiting already; use several clients")
 
     def _start_internal(self, operation: Operation[Any], target: Call | None) -> Call:
         """Start a call of the client's own, which is repeated until it is answered."""

@@ -96,9 +96,7 @@ class FollowerReads:
         self._newest: dict[int, tuple[asyncio.Future[Answer | None], float]] = {}  # with when each was sent
         self._last_newest = 0
         self._answered_at = 0.0  # when the last of them was answered, by the clock of the event loop
-        self._silence_timer: asyncio.TimerHandle | None = (
-            None  # while there are such reads, and a little longer
-        )
+        self._silence_timer: asyncio.TimerHandle | None = None  # while there are some, and a little longer
         self._reads: dict[asyncio.Task[Answer | None], None] = {}
         self._idle_timer: asyncio.TimerHandle | None = None
         self.problem = "no attempt was made yet"
@@ -214,7 +212,9 @@ class FollowerReads:
         self._silence_timer = loop.call_later(left_s if left_s > 0 else NEWEST_LIMIT_S, self._end_silence)
 
     async def _read(self, request: list[Any]) -> Answer | None:
-        follower = await self._connected()
+        if (attempt := self._seek()) is not None:
+            await asyncio.wait({attempt})
+        follower = self._follower
         if follower is None:
             return self._refusal or NOBODY
         answer = await self._ask(follower, request)
@@ -252,12 +252,6 @@ class FollowerReads:
             del self._open[identifier]
 
     # The connection
-
-    async def _connected(self) -> _Follower | None:
-        """Return a replica that serves, after at most one attempt to find one."""
-        if (attempt := self._seek()) is not None:
-            await asyncio.wait({attempt})
-        return self._follower
 
     def _seek(self) -> asyncio.Task[None] | None:
         """Return the attempt to find a replica, unless there is one to use."""

@@ -20,8 +20,8 @@ _T = TypeVar("_T")
 _MADE_UP: Final = re.compile(r"[a-z]+-[0-9a-f]{32}")
 
 _PUBLIC_NAMES: Final = {
-    "raftcoord.client.client.Client": "raftcoord.aio.Client",
-    "raftcoord.sync.client.Client": "raftcoord.Client",
+    "raftcoord.objects.store.client_handle.Client": "raftcoord.aio.Client",
+    "raftcoord.objects.store.sync_client.Client": "raftcoord.Client",
 }
 
 Errors: TypeAlias = Mapping[int, tuple[type[RaftcoordError], str]]
@@ -130,7 +130,7 @@ class Handle(KnowsOtherNames):
         return type(self._name) is not str or _MADE_UP.fullmatch(self._name) is None
 
     @property
-    def client(self) -> Client:
+    def client(self) -> Any:  # a `raftcoord.aio.Client`, which stands above the objects
         return self._client
 
     def __repr__(self) -> str:

@@ -185,7 +185,8 @@ class LeaderSearch:
 
     def _is_left_out(self, address: str, refusals: Mapping[str, _Refusal]) -> bool:
         """Whether to leave out a place in this round (invariant 3)."""
-        if not (self._limits.is_silent(address) and _has_met_follower(refusals)):
+        has_met_follower = any(refusal.code == Code.NOT_LEADER for refusal in refusals.values())
+        if not (self._limits.is_silent(address) and has_met_follower):
             return False
         now = self._runtime.clock.now()
         if self._silent_due_at is None:
@@ -285,10 +286,6 @@ def _read_answer(
     if session_id <= 0 or ttl_s <= 0 or session.id not in (0, session_id):
         return _Refusal(None, "answered the hello for another session")
     return welcome
-
-
-def _has_met_follower(refusals: Mapping[str, _Refusal]) -> bool:
-    return any(refusal.code == Code.NOT_LEADER for refusal in refusals.values())
 
 
 def _problem(refusals: Mapping[Place, _Refusal]) -> str:

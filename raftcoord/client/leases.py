@@ -149,8 +149,7 @@ class Holdings:
         Raises: as `current`; a lost hold is removed as well.
         """
         hold = self._find(hold)
-        self._drop([hold])
-        hold.core.forget(hold)
+        self.forget(hold)
         if not hold.is_alive():
             raise self.lost_error(hold)
         return hold

@@ -189,7 +189,7 @@ async def try_hello(
     limit_s = first_s = limits.limit_s(place.name)
     try:
         credential = token.find()
-        answer = None
+        answer: tuple[ClientLink, Any, float] | str | None = None
         if standby is not None:
             limit_s = STANDBY_TAKES * first_s
             answer = await say_hello_again(runtime, standby, kind, options, limit_s, on_asked)
@@ -200,11 +200,9 @@ async def try_hello(
         limits.note_silent(place.name)
         return f"silent for {limit_s} s"
     except TlsError as error:
-        limits.note_answer(place.name)
-        return f"{NO_TLS} ({error})"
+        answer = f"{NO_TLS} ({error})"
     except (OSError, ValueError) as error:
-        limits.note_answer(place.name)
-        return str(error) or type(error).__name__
+        answer = str(error) or type(error).__name__
     limits.note_answer(place.name)
     return answer
 

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import dask
 from dask import config as dask_config
 
+import raftcoord
 from raftcoord.client import forking
 from raftcoord.client.addresses import NOTHING, Addresses, Learned, parse_addresses
 from raftcoord.client.timeouts import Timeout
@@ -102,7 +103,7 @@ class SharedClients:
         return client
 
     def _make(self, addresses: Addresses, session_ttl: Timeout = None) -> Client:
-        client = Client(
+        client = raftcoord.Client(
             None if addresses == self._found else addresses,  # it finds the cluster again if that has moved
             session_ttl=session_ttl or dask_config.get("raftcoord.session-ttl"),
             timeout=dask_config.get("raftcoord.timeout"),

@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 from distributed import Client, Future
 
 from raftcoord import aio
+from raftcoord.client.client import Client as AioClient
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
@@ -31,7 +32,7 @@ _UNSET: Final = _Seen(0, None)
 
 # The last known content, shared by all handles of this process, because tasks make new ones each time. If it
 # is out of date, that costs a call. On the loop thread only.
-_seen_by_client: Final[WeakKeyDictionary[aio.Client, dict[bytes, _Seen]]] = WeakKeyDictionary()
+_seen_by_client: Final[WeakKeyDictionary[AioClient, dict[bytes, _Seen]]] = WeakKeyDictionary()
 SEEN_MAX: Final = 10_000  # variables of a client
 
 

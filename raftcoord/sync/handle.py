@@ -49,7 +49,7 @@ class SyncHandle(KnowsOtherNames):
         return self._aio.name
 
     @property
-    def client(self) -> Client:
+    def client(self) -> Any:  # a `raftcoord.Client`, which stands above the objects
         return self._client
 
     def __repr__(self) -> str:

@@ -5,8 +5,7 @@ text that breaks the rule and see it complain.
 
 Rules:
   1. Packages import only what `MAY_IMPORT` lists; clients and the top level may import `local` inside a
-     function only, since it starts servers, and clients the objects, which import them. Nothing in
-     production imports `testing`.
+     function only, since it starts servers. Nothing in production imports `testing`.
   2. `machine`, `protocol`, and the operations and states in `objects` touch nothing but plain values:
      standard modules from an allow-list, and no call that reads the world or depends on the process (`open`,
      `hash`, `datetime.now`, …).
@@ -14,8 +13,8 @@ Rules:
   4. Nothing is ever unpickled, and nothing is executed from text.
   5. Files have at most 800 lines, functions at most 60; of tests, only the files are measured.
   6. Documents name no folder of somebody's machine, and their relative links lead somewhere.
-  7. In each package, the imports between modules have no cycle, also for type checkers. The parts of the
-     simulated world may know each other by type.
+  7. The imports between modules have no cycle, also across packages, in functions and for type checkers. The
+     parts of the simulated world may know each other by type.
   8. Functions that some builds of Python lack are not taken for granted. The code asks for them with
      `getattr(os, "memfd_create", None)`, and says what it does without.
   9. No two files of tests have the same name: pytest imports them by it, and only a run of all tests fails.
@@ -81,8 +80,7 @@ MAY_IMPORT: dict[str, frozenset[str]] = {
     TOP: frozenset({"admin", "backup", "client", "sync", HANDLE, SYNC_HANDLE, "protocol"}),
 }
 MAY_IMPORT_LAZILY: dict[str, frozenset[str]] = {
-    "client": frozenset({"local", HANDLE}),
-    "sync": frozenset({"local", HANDLE, SYNC_HANDLE}),
+    "client": frozenset({"local"}),
     "dask": frozenset({"local"}),
     "brokers": frozenset({"local"}),
     TOP: frozenset({"local"}),
@@ -315,11 +313,11 @@ def test_packages_import_only_what_lies_below_them() -> None:
     assert not [line for file in files for line in import_complaints(file, text_of(file))]
 
 
-@pytest.mark.parametrize("package", sorted(PACKAGES))
-def test_imports_have_no_cycle(package: str) -> None:
-    files = [file for file in sources(f"{PACKAGE}/{package}") if file.stem != "__init__"]
-    texts = {".".join(file.with_suffix("").parts): text_of(file) for file in files}
-    assert not modules_in_cycles(texts, by_type=package != "testing")
+@pytest.mark.parametrize("is_testing", [False, True])
+def test_imports_have_no_cycle(is_testing: bool) -> None:
+    files = [file for file in sources(PACKAGE) if (package_of(file) == "testing") == is_testing]
+    texts = {".".join(file.with_suffix("").parts): text_of(file) for file in files if file.stem != "__init__"}
+    assert not modules_in_cycles(texts, by_type=not is_testing)
 
 
 def test_the_simulated_world_stands_alone() -> None:
@@ -372,6 +370,8 @@ def test_documents_are_free_of_machine_paths_and_dead_links() -> None:
         ("testing/x.py", "import pysyncobj.journal", "pysyncobj does not belong in testing"),
         ("client/x.py", "from raftcoord.server import config", "client must not import server"),
         ("client/x.py", "from raftcoord.local import cluster", "client must not import local"),
+        ("client/x.py", "def f():\n    import raftcoord.objects.queue.handle", "import objects: handle"),
+        ("sync/x.py", "if TYPE_CHECKING:\n    import raftcoord.objects.queue.sync", "import objects: sync"),
         ("client/x.py", "def f():\n    import raftcoord.testing.x", "client must not import testing"),
         (
             "machine/x.py",

@@ -46,7 +46,7 @@ class Runner:
     def __init__(
         self, schedule: Handle, times: Every | Cron, queue: Queue[Any], definition: Definition
     ) -> None:
-        self._schedule, self._client = schedule, schedule.client
+        self._schedule, self._client = schedule, schedule._client
         self._times, self._queue, self._definition = times, queue, definition
         self._items_max = 1  # grows while there are more, so that a long outage is made up for soon
 

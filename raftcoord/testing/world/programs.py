@@ -31,7 +31,6 @@ from raftcoord.runtime import Runtime
 from raftcoord.sync import client as sync_client
 from raftcoord.sync import loop_thread
 from raftcoord.sync.calls import Call, CallLoop, Submitted
-from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.threads import Turns, begin_turns, end_turns, process_here
@@ -74,7 +73,7 @@ class Program(ProgramLoop):
     ) -> None:
         super().__init__(process, runtime, threading.current_thread())
         self._impatient = impatient
-        self.client = Client.__new__(Client)
+        self.client = raftcoord.Client.__new__(raftcoord.Client)
         self.client._aio, self.client._listeners = client, {}
         self._threads: list[ProgramThread] = []
         self._idle: list[ProgramThread] = []
