@@ -178,6 +178,7 @@ rc: Any = raftcoord  # people type what a checker would refuse
             lambda c: rc.Queue("q", client=c).put_nowait(5),
             r"no attribute 'put_nowait': use `put\(value, timeout=0\)`",
         ),
+        (lambda c: rc.aio.Variable("v", c.aio).incr(), r"no attribute 'incr': use `add\(n\)`"),
         (lambda c: rc.Variable("v", c).incr(), r"no attribute 'incr': use `add\(n\)`"),
         (lambda c: rc.Election("e", client=c).run, r"no attribute 'run': use `with election:`"),
         (lambda c: rc.Variable("v", c).aio, "'Variable' object has no attribute 'aio'$"),
@@ -267,3 +268,9 @@ async def test_a_long_wait_for_an_unset_variable_is_told_once(
         ["'a'"],
         ["('b', 1)"],
     ]
+
+
+@pytest.mark.parametrize("flavour", [rc, rc.aio])
+def test_names_of_other_libraries_are_not_offered(flavour: Any) -> None:
+    queue = flavour.Queue("q", client=flavour.Client("127.0.0.1:1", set_as_default=False))
+    assert {"put", "_client", "put_nowait"} - set(dir(queue)) == {"put_nowait"}

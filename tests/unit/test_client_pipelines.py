@@ -141,6 +141,20 @@ async def test_the_first_error_stops_all_later_writes(version: int, tmp_path: Pa
         assert (pipeline.done, await queue.get(batch=True)) == (13, [*range(13)])
 
 
+@every_version
+async def test_items_expire_where_the_cluster_can_do_that(version: int, tmp_path: Path) -> None:
+    async with cluster_of(version, tmp_path) as client:
+        queue, pipeline = aio.Queue[int]("jobs", client=client), client.pipeline()
+        await pipeline.set(aio.Variable("first", client), 1)
+        for number, ttl in enumerate([None, "5s", "5s", "1h"]):
+            await pipeline.put(queue, number, ttl=ttl)
+        with pytest.raises(errors.UnsupportedVersion) if version < 3 else contextlib.nullcontext():
+            await pipeline.flush()
+            assert requests_of(client) == 1
+        await let_pass(6)
+        assert (pipeline.done, await queue.get(batch=True)) == ((2, [0]) if version < 3 else (5, [0, 3]))
+
+
 async def test_options_of_a_queue_are_insisted_on_once(server: ReplicaServer) -> None:
     async with client_of(server) as client, client_of(server) as other:
         queue = aio.Queue[int]("jobs", 5, client)
