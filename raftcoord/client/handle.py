@@ -76,11 +76,14 @@ _OTHER_NAMES: Final[Mapping[str, Mapping[str, str]]] = {
 class _OtherName:
     """An attribute that is missing, and says what to use instead."""
 
-    def __init__(self, name: str, meant: str) -> None:
-        self._name, self._meant = name, meant
+    def __init__(self, owner: type, name: str, meant: str) -> None:
+        self._owner, self._name = owner, name
+        self.__doc__ = f"use {meant}"
 
-    def __get__(self, of: object, kind: type) -> NoReturn:
-        text = f"{kind.__name__!r} object has no attribute {self._name!r}: use {self._meant}"
+    def __get__(self, of: object, kind: type) -> Any:
+        with contextlib.suppress(AttributeError):  # a class of the user may have another base that has it
+            return getattr(super(self._owner, kind if of is None else of), self._name)
+        text = f"{kind.__name__!r} object has no attribute {self._name!r}: {self.__doc__}"
         raise AttributeError(text, name=self._name, obj=of)
 
 
@@ -91,7 +94,7 @@ class KnowsOtherNames:
         super().__init_subclass__()
         for name, meant in _OTHER_NAMES.get(cls.__name__, {}).items():
             if not hasattr(cls, name):
-                setattr(cls, name, _OtherName(name, meant))
+                setattr(cls, name, _OtherName(cls, name, meant))
 
     def __dir__(self) -> list[str]:
         return [name for name in super().__dir__() if name in vars(self) or hasattr(type(self), name)]
