@@ -61,9 +61,8 @@ def test_functions_that_the_pages_about_the_code_name_are_there() -> None:
     assert len(named) > 15
     for name in named:
         owner, _, function = name.partition(".")
-        body = re.search(rf"^class {owner}\b.*?(?=^class |^def |\Z)", code, re.MULTILINE | re.DOTALL)
-        assert body, name
-        assert re.search(rf"^    (async )?def {function}\b", body[0], re.MULTILINE), name
+        bodies = re.findall(rf"^class {owner}\b.*?(?=^class |^def |\Z)", code, re.MULTILINE | re.DOTALL)
+        assert re.search(rf"^    (async )?def {function}\b", "".join(bodies), re.MULTILINE), name
 
 
 def test_links_lead_to_the_pages_of_the_site() -> None:
