@@ -22,6 +22,7 @@ from mutation.judges import Bench, Failure, Judge
 
 TESTS_CPU_S_MAX: Final = 10.0  # for one mutant, as recorded
 PROCESSES_S_MAX: Final = 30.0  # the same for tests that start processes, by the clock on the wall
+SPARE_CPU_S: Final = 2.0  # that each judge gets, beside five times what it took
 IDLE_LOOK_S: Final = 4.0
 IDLE_CPU_S: Final = 0.02  # a process that uses less between three looks waits
 TEXT_MAX: Final = 300
@@ -109,7 +110,7 @@ class Court:
 
 
 def _limit(judge: Judge) -> None:
-    signal.setitimer(signal.ITIMER_PROF, 2 + 5 * judge.cpu_s)
+    signal.setitimer(signal.ITIMER_PROF, SPARE_CPU_S + 5 * judge.cpu_s)
     if judge.wall_s:  # it waits for processes: what it does itself says nothing
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.setitimer(signal.ITIMER_REAL, 10 + 5 * judge.wall_s)
