@@ -199,7 +199,11 @@ def test_a_full_queue_is_exit_code_1(cli: Run) -> None:
         (("--address", NOBODY, "queue", "get", "x", "--all", "--count", "2"), 2, "exclude each other"),
         (("variable", "get"), 2, "Missing argument 'NAME'"),
         (("no-such-command",), 2, "No such command 'no-such-command'. Commands of `raftcoord`: "),
-        (("queue", "no-such-command"), 2, "Commands of `raftcoord queue`: claim, configure, get, items,"),
+        (
+            ("queue", "no-such-command"),
+            2,
+            "Commands of `raftcoord queue`: claim, clear, configure, get, items,",
+        ),
         (("get", "x"), 2, "Perhaps you mean `raftcoord queue get` or `raftcoord variable get`."),
         (("variable", "list"), 2, "Perhaps you mean `raftcoord ls`. Commands of `raftcoord variable`: "),
         (("queue", "length", "x"), 2, "Perhaps you mean `raftcoord queue size`."),

@@ -79,6 +79,15 @@ def test_a_late_error_of_an_acknowledgement_ends_the_loop(client: Client) -> Non
         next(loop)
 
 
+def test_an_acknowledgement_outlasts_its_loop_and_its_client(client: Client) -> None:
+    Queue("left", client=client).put_many([1, 2])
+    with Client(client.address, set_as_default=False) as worker:
+        for claim in Queue("left", client=worker).claims(ack_with_next=True):
+            with claim:
+                break
+    assert Queue("left", client=client).get(batch=True) == [2]
+
+
 def test_a_group_names_the_queue_whose_options_differ(client: Client) -> None:
     Queue("second", 5, client).put(1)
     with pytest.raises(InconsistentOptions, match="queue 'second': its maxsize is 5, not 6"):

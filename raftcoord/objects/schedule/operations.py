@@ -15,7 +15,7 @@ import functools
 from datetime import UTC, datetime
 from typing import Annotated, ClassVar, Final, TypeAlias
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, msgpack
 
 from raftcoord.objects.queue.operations import PRIORITY_MAX, TimedOptions
 from raftcoord.protocol.operation import (
@@ -46,6 +46,7 @@ KEPT_MS_MIN: Final = 1000  # each time is an entry in the log, also while nobody
 # Of a map with two entries.
 _BEFORE_LABEL: Final = b"\x82" + pack_value("schedule")
 _BEFORE_TIME: Final = pack_value("due")
+_encode: Final = msgpack.Encoder().encode
 
 Times: TypeAlias = Annotated[str, Meta(min_length=1, max_length=TIMES_LENGTH_MAX)]
 Time: TypeAlias = Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)]  # milliseconds since 1970
@@ -94,8 +95,12 @@ def headers_of(definition: Definition, due_ms: int) -> bytes | None:
     """Return the headers of that item; None if it says name and time itself."""
     if definition.item is None:
         return None
-    due = datetime.fromtimestamp(due_ms / 1000, UTC).isoformat()
-    return pack_value({"schedule": definition.title, "due": due})
+    return b"".join((_BEFORE_LABEL, _encode(definition.title), _BEFORE_TIME, _packed_time_text(due_ms)))
+
+
+@functools.lru_cache(maxsize=1000)
+def _packed_time_text(due_ms: int) -> bytes:
+    return _encode(datetime.fromtimestamp(due_ms / 1000, UTC).isoformat())
 
 
 @functools.lru_cache(maxsize=1000)
