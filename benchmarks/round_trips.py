@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -70,16 +71,15 @@ def _queue(objects: _Objects) -> Iterator[dict[str, Call]]:
     async def claim() -> None:
         claims.append(await queue.claim())
 
-    loop = queue.claims()
-
-    async def work() -> None:
+    async def work(loop: AsyncIterator[Any]) -> None:
         async with await anext(loop):
             pass
 
     yield {"`Queue.put`": lambda: queue.put(1)}
     yield {"`Queue.get`": queue.get}
     yield {"`Queue.claim`": claim, "`Claim.ack`": lambda: claims.pop().ack()}
-    yield {"an item in a loop over `Queue.claims`": work}
+    yield {"an item in a loop over `Queue.claims`": partial(work, queue.claims())}
+    yield {"the same with `ack_with_next=True`": partial(work, queue.claims(ack_with_next=True))}
 
 
 def _others(objects: _Objects) -> Iterator[dict[str, Call]]:
