@@ -4,6 +4,7 @@ A replica answers nobody during one step of its event loop. So the longest step 
 work can add to a call. Steps are measured in CPU time: other programs do not change that.
 
 `python -m benchmarks.longest_step variable store` measures only requests about these kinds of objects.
+All requests take minutes; `python -m benchmarks.longest_step work` leaves them out.
 
 Invariants:
   1. The log has entries when the work begins: to drop them is a part of every snapshot.
@@ -195,11 +196,13 @@ def main() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
-    figures = list(_longest_requests(sys.argv[1:]))
-    if not sys.argv[1:] or "queue" in sys.argv[1:]:
+    kinds = sys.argv[1:]
+    figures = [] if kinds == ["work"] else list(_longest_requests(kinds))
+    has_work = kinds in ([], ["work"])
+    if has_work or "queue" in kinds:
         figures.append(_longest("a put that ends all waits for 256 queues", _serve_groups()))
         figures.append(_longest("40,000 items that expire at once", _expire_items()))
-    if sys.argv[1:]:
+    if not has_work:
         return
     figures.append(_longest("the end of a session with 40,000 waits", _end_waits()))
     for what, work, variables in WORK:

@@ -101,6 +101,7 @@ def _start(system: System, folder: Path, round_trip_ms: float) -> AbstractContex
 
 
 def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) -> Job:
+    longer = 2 if case.connections > CALIBRATION_CONNECTIONS_MAX else 1  # a call may take most of a second
     job = Job(
         system=system.name,
         address=cluster.address,
@@ -108,8 +109,8 @@ def _job(system: System, cluster: RunningCluster, case: Case, seconds: float) ->
         connections=case.connections,
         is_shared=case.is_shared,
         listeners=case.listeners,
-        seconds=seconds,
-        warmup_s=system.warmup_s,
+        seconds=longer * seconds,
+        warmup_s=longer * system.warmup_s,
     )
     return replace(job, warmup_s=0, seconds=FAILOVER_S) if case.measure == "failover" else job
 
