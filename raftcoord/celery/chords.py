@@ -52,7 +52,7 @@ class Chord:
 
     def keep_structure(self, header: Any) -> None:
         """Store the header if it has groups within: the callback gets their results as lists."""
-        if not hasattr(header[1], "fully_consumed"):  # a generator: its tasks must be sent while it runs
+        if type(header[1]) in (list, tuple):  # else a generator, whose tasks must be sent while it runs
             group = self._backend.app.GroupResult(*header)
             if any(isinstance(member, GroupResult) for member in group.results):
                 group.save(backend=self._backend)
