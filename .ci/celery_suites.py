@@ -32,7 +32,11 @@ ELSEWHERE: Final = (
     "test_run_worker or test_request_backend_down or test_report_with_multiserver_result_backend"
 )
 _ONE_DRAIN: Final = "It expects three messages of one `drain_events`, which only py-amqp delivers."
+_IN_REDIS: Final = "It looks at the keys or channels of the Redis server."
 REASONS: Final = {
+    "test_chord::test_chord_on_error": _IN_REDIS,
+    "test_task_redis_result_backend::test_asyncresult_forget_cancels_subscription": _IN_REDIS,
+    "test_task_redis_result_backend::test_asyncresult_get_cancels_subscription": _IN_REDIS,
     "test_BasePriority::test_publish_consume": _ONE_DRAIN,
     "test_BasePriority::test_publish_requeue_consume": _ONE_DRAIN,
 }

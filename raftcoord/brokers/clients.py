@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
+from raftcoord import Client
 from raftcoord.client.addresses import address_from_environment, parse_addresses
 from raftcoord.client.timeouts import Timeout
 from raftcoord.protocol.errors import Indeterminate, NotApplied
-from raftcoord.sync.client import Client
 
 SCHEME: Final = "raftcoord://"
 _FORM: Final = f"{SCHEME}host:7400,host:7400,host:7400/namespace"

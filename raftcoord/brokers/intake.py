@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from typing import Any, Final
 
-from raftcoord import aio
+from raftcoord import Client, aio
 from raftcoord.client import forking
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
@@ -28,7 +28,6 @@ from raftcoord.protocol.errors import (
     RaftcoordError,
     SessionLost,
 )
-from raftcoord.sync.client import Client
 from raftcoord.sync.loop_thread import is_exiting, submit
 
 logger = get_logger(__name__)
