@@ -32,7 +32,7 @@ Listener = Callable[[ClientState], object]
 class Client:
     """What objects need of `raftcoord.Client`, which extends this, and describes the arguments."""
 
-    _AIO: ClassVar[type[aio_client.Client]]
+    _AIO: ClassVar[type[aio_client.Client]] = aio_client.Client
 
     def __init__(
         self,
