@@ -41,6 +41,7 @@ from raftcoord.testing.world.violation import Violation
 
 DEAD_LETTERS: Final = "dead"
 _REPLIES: Final = "replies"  # it goes if nobody reads it
+_UNUSED_S: Final = 0.15
 _GROUP: Final = ("ranked", "work3")
 _OF_ITEM: Final = "item"  # a header
 _DELAYS_MS: Final = (0, 1, 20, 150, 900)
@@ -59,7 +60,7 @@ def _handle(caller: Caller, name: str) -> aio.Queue:
             retry_delay=0.05 if deliveries_max else None,
             deliveries_max=deliveries_max or None,
             dead_letter=DEAD_LETTERS if deliveries_max else None,
-            unused_ttl=0.15 if name == _REPLIES else None,
+            unused_ttl=_UNUSED_S if name == _REPLIES else None,
         ),
     )
 
@@ -116,8 +117,11 @@ async def _put_reply(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _take_reply(caller: Caller, step: Step, value: str) -> None:
-    work = _claim_ack if step.count == 1 else _take
-    await work(caller, msgspec.structs.replace(step, name=_REPLIES), value)
+    """Use the queue of replies in one of the ways that keep it."""
+    step = msgspec.structs.replace(step, name=_REPLIES)
+    if step.count == 1:
+        await caller.call(step, "configure", None, _handle(caller, _REPLIES).configure(unused_ttl=_UNUSED_S))
+    await (_claim_ack if step.count == 2 else _take)(caller, step, value)
 
 
 async def _clear(caller: Caller, step: Step, value: str) -> None:
