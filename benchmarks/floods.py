@@ -39,6 +39,7 @@ CONNECTIONS: Final = 600  # of a flood at a time; new ones come for those that a
 ASKERS: Final = 64  # that ask for a page, again and again
 HELD_S: Final = 5.0  # so long a listener waits for more
 SETTLES_S: Final = 1.0
+TLS_SETTLES_S: Final = 3.0  # until the leader has noticed that handshakes stall, and drops connections
 DISCARDED: Final = "discarded"
 
 
@@ -142,7 +143,8 @@ async def _writes_ms(address: str, seconds: float) -> list[float]:
 
 def _p99_ms(cluster: RaftcoordCluster, doors: Mapping[str, str], flood: str, seconds: float) -> float:
     with _running(_flood, FLOODS[flood], doors) as flooding:
-        time.sleep(SETTLES_S)
+        is_tls = any(said.startswith(b"\x16") for said, _, _ in FLOODS[flood])
+        time.sleep(TLS_SETTLES_S if is_tls else SETTLES_S)
         times = uvloop.run(_writes_ms(cluster.address, seconds))
         if not flooding.is_alive():
             raise RuntimeError("the flood has ended early; its message is above")
