@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-BATCHES_IN_FLIGHT_MAX: Final = 4
+BATCHES_IN_FLIGHT_MAX: Final = 8  # as many appends as a follower is sent without an answer
 PAYS_FROM: Final = 1.3  # times the work for a batch, for each further one
 _WEIGHT: Final = 1 / 16  # of the newest batch
 
