@@ -50,7 +50,7 @@ SOON = {  # by what the seeds have; with the first one that showed each of them
         "truncate_on_match": 3,
         "older_snapshot_installed": 1,
     },
-    "long_tails": {"chunk_commits_unverified": 1, "term_check_skipped": 2},
+    "long_tails": {"chunk_commits_unverified": 1, "lost_batches_keep_their_room": 1, "term_check_skipped": 2},
     "half_joined": {"learners_refuse_their_vote": 3},
     "damages": {
         "given_up_state_stays": 8,
@@ -90,6 +90,7 @@ SOON = {  # by what the seeds have; with the first one that showed each of them
         "own_copy_of_later_batches_counted": 1,
         "results_go_to_the_newest_batch": 1,
         "bytes_of_one_batch_freed": 1,
+        "later_batches_overtake": 1,
     },
     "lost_votes": {"second_vote_after_damage": 5},
     "lost_orders": {"lost_order_awaited": 5, "time_since_the_machine_started": 1},

@@ -12,6 +12,7 @@ Invariants of what is checked, for every process of a replica that leads:
   4. It ends no session before that has had its time to live, counted from the last bytes of its client.
   5. It tells a follower an index to read at only when a majority has been heard of since that asked: the
      leader, the follower by its question, and those who answered what left after the question came.
+  6. The commands of a token are applied in the order in which it took them, whatever is in flight.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions
-from raftcoord.server.batcher import OnResult
+from raftcoord.server.batcher import Batcher, OnResult
 from raftcoord.server.connection import Connection, ConnectionState, Handler, Shared
 from raftcoord.server.session_clock import SessionEntry
 from raftcoord.testing.world.violation import Violation
@@ -169,6 +170,41 @@ class WatchedConnection(Connection):
             what = f"answers request {sequence} of {self.peer} with code {code}"
             self._check(self._confirmations.require, asked, what)
         super().answer(sequence, code, payload)
+
+
+class WatchedOrder:
+    """Stands between the requests of clients and their batcher.
+
+    Args:
+        check: `Scheduler.check`.
+    """
+
+    def __init__(self, batcher: Batcher, check: Callable[..., None]) -> None:
+        self._batcher, self._check = batcher, check
+        self._taken = 0  # how many commands were
+        self._applied: dict[str, int] = {}  # by token: the place of the newest one among those
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._batcher, name)
+
+    def submit(self, on_result: OnResult, *command: Any, bearer: str) -> bool:
+        """See `Batcher.submit`."""
+        place = self._taken + 1
+
+        def watched_result(sequence: int, code: int, payload: Any) -> None:
+            if place <= self._taken:  # else it is refused at once, and not logged
+                self._check(self._check_order, bearer, place)
+            on_result(sequence, code, payload)
+
+        is_taken = self._batcher.submit(watched_result, *command, bearer=bearer)
+        self._taken = place
+        return is_taken
+
+    def _check_order(self, bearer: str, place: int) -> None:
+        if place <= self._applied.get(bearer, 0):
+            text = f"of token {bearer!r}, command {place} is applied after command {self._applied[bearer]}"
+            raise Violation("commands stay in order", text)
+        self._applied[bearer] = place
 
 
 class Submits(Protocol):

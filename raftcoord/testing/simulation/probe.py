@@ -26,7 +26,12 @@ from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.journal import Journal
 from raftcoord.storage.segment import segment_name
 from raftcoord.testing.simulation.bit_rot import MARK
-from raftcoord.testing.simulation.confirmed import Confirmations, WatchedConnection, WatchedExpiry
+from raftcoord.testing.simulation.confirmed import (
+    Confirmations,
+    WatchedConnection,
+    WatchedExpiry,
+    WatchedOrder,
+)
 from raftcoord.testing.simulation.corners import Corners
 from raftcoord.testing.simulation.electorate import MEMBERS
 from raftcoord.testing.simulation.raft_checks import DurableLog, Entry, RaftChecks
@@ -214,6 +219,7 @@ def watch_clients(server: ReplicaServer, confirmations: Confirmations, check: Ca
     expiry = WatchedExpiry(sessions._batcher, sessions.entries, sessions._clock.now, confirmations, check)
     setattr(gateway, "new_connection", new_connection)  # noqa: B010
     setattr(sessions, "_batcher", expiry)  # noqa: B010
+    setattr(gateway._hello._requests, "_batcher", WatchedOrder(gateway.batcher, check))  # noqa: B010
 
 
 def watch_engine(

@@ -115,6 +115,7 @@ PROMISES: Final[dict[str, str]] = {
     ),
     "transactions see one moment": "what a transaction reads was so at one moment, also if it fails",
     "lists are whole": "a list of a queue has all items that wait all the time, in the order of their turns",
+    "commands stay in order": "a leader logs the commands of a token in the order in which it took them",
     "a read sees what was committed": "before it answers a read, a replica applies all that was committed",
     "confirmed since it was asked": (
         "a read is answered, and a session confirmed, only after a majority has answered a message that the"
