@@ -59,6 +59,7 @@ from raftcoord.members.membership import Membership, removing
 from raftcoord.raft.replication import Replication
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal import Journal
+from raftcoord.storage.reserve import Reserves
 
 
 def values(count: int, size_bytes: int = 60) -> list[bytes]:
@@ -281,12 +282,14 @@ def test_sending_a_batch_touches_only_that_batch(monkeypatch: pytest.MonkeyPatch
         assert touched <= 5 * count
 
 
-def test_an_idle_leader_sends_one_heartbeat_a_period() -> None:
+def test_an_idle_leader_sends_one_heartbeat_a_period_and_leaves_its_reserves_alone() -> None:
     with world() as running:
         running.elect("A")
         running.settle(1)
         running.sent.clear()
-        running.settle(2, step_s=0.01)
+        with mock.patch.object(Reserves, "follow") as follow:
+            running.settle(2, step_s=0.01)
+        follow.assert_not_called()
         sent = sum(count for (sender, _, _), count in running.sent.items() if sender == "A")
         assert sent <= 2 * (2.02 / 0.075 + 2)
 

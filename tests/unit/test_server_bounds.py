@@ -327,6 +327,9 @@ async def test_a_client_whose_address_the_system_does_not_know_is_cut_off_like_a
     assert "client_rejected peer=? reason=frame" in caplog.text
     connection.connection_lost(None)
     assert len(connections) == 0
+    unmade = Connection(connections.shared, lambda *_: None)
+    unmade.close()  # before it has a transport
+    assert unmade.closed
     await connections.close()
 
 
