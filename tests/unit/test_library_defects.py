@@ -141,6 +141,18 @@ def test_a_follower_that_comes_back_with_less_is_counted_for_less() -> None:
         assert running["A"].match_index("B") <= running["B"].log[-1][1] < running["A"].log[-1][1]
 
 
+def test_a_new_connection_is_no_restart() -> None:
+    with world() as running:
+        running.elect("A")
+        with mock.patch.object(running["A"].engine._replication, "_restarted") as restarted:
+            running.cut("AB")
+            running.join("AB")
+            restarted.assert_not_called()
+            running.crash("B")
+            running.restart("B", "A")
+            restarted.assert_called_once_with("B")
+
+
 def test_a_snapshot_has_the_members_as_of_its_end() -> None:
     with world() as running:
         running.elect("A")
