@@ -78,6 +78,7 @@ class Channel(virtual.Channel):
         self._by_tag: dict[str, _Consumer] = {}
         # By `no_ack`: the prefetch does not count for consumers that acknowledge nothing.
         self._intakes: dict[bool, Intake] = {}
+        self._unfollowed: set[bool] = set()  # those that do not know of their newest consumers yet
         self._unacknowledged: dict[int, Claim] = {}
 
     # Queues and bindings
@@ -159,16 +160,21 @@ class Channel(virtual.Channel):
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
         self._intake(no_ack=False).set_prefetch(prefetch_count)
 
-    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any) -> None:
+    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **how: Any) -> None:
         self._transport.listen()
         self._by_tag[consumer_tag] = _Consumer(queue, bool(no_ack), callback)
-        self._follow_consumers(no_ack=bool(no_ack))
+        if how.get("nowait"):  # more queues follow, and one of them may have a more urgent message
+            self._unfollowed.add(bool(no_ack))
+            self._transport.wake()
+        else:
+            self._follow_consumers(no_ack=bool(no_ack))
 
     def basic_cancel(self, consumer_tag: str) -> None:
         if (consumer := self._by_tag.pop(consumer_tag, None)) is not None:
             self._follow_consumers(no_ack=consumer.no_ack)
 
     def _follow_consumers(self, *, no_ack: bool) -> None:
+        self._unfollowed.discard(no_ack)
         names = (QUEUES + one.queue for one in self._by_tag.values() if one.no_ack == no_ack)
         self._intake(no_ack=no_ack).consume(dict.fromkeys(names))
 
@@ -178,6 +184,8 @@ class Channel(virtual.Channel):
 
     def deliver(self) -> bool:
         """Call the consumer of a message that has arrived; return whether there was one."""
+        for no_ack in list(self._unfollowed):
+            self._follow_consumers(no_ack=no_ack)
         for no_ack, intake in list(self._intakes.items()):
             while True:
                 with outages_as():
