@@ -37,7 +37,7 @@ REASONS: Final = {
     "test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
         "It publishes a property that is no JSON. Celery expects it to fail on Redis, too."
     ),
-    "test_chord::test_error_propagates_from_chord": "Celery expects it to fail on Redis, too: its issue 6437.",
+    "test_chord::test_error_propagates_from_chord": "Celery expects it to fail on Redis, too (#6437).",
     "test_chord::test_chord_on_error": _IN_REDIS,
     "test_task_redis_result_backend::test_asyncresult_forget_cancels_subscription": _IN_REDIS,
     "test_task_redis_result_backend::test_asyncresult_get_cancels_subscription": _IN_REDIS,

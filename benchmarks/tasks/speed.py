@@ -52,11 +52,12 @@ def _publishing(app: Any, count: int) -> dict[str, float]:
             nothing.apply_async(producer=producer)
 
     def in_a_pipeline() -> None:  # each broker's own way
-        if app.conf.broker_url.startswith("raftcoord"):
-            with raftcoord.celery.pipeline():
-                return one_by_one()
-        with app.producer_or_acquire() as producer, producer.batch():
-            return one_by_one(producer)
+        is_own = app.conf.broker_url.startswith("raftcoord")
+        with (
+            app.producer_or_acquire() as producer,
+            raftcoord.celery.pipeline() if is_own else producer.batch(),
+        ):
+            one_by_one(producer)
 
     nothing.delay()
     figures = {

@@ -18,12 +18,15 @@ from typing import Any, Final
 
 from raftcoord import Client, aio
 from raftcoord.client import forking
+from raftcoord.client.background import Refusals
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX
 from raftcoord.protocol.errors import (
     ClientClosed,
+    LimitReached,
     LockLost,
     OutcomeUnknown,
+    Overloaded,
     QueueClosed,
     RaftcoordError,
     SessionLost,
@@ -156,6 +159,7 @@ class Intake:
         self._has_room.set()
 
     async def _claim_all(self, queues: deque[aio.Queue[Any]]) -> None:
+        refusals = Refusals(f"queue {queues[0].name!r}", self._client.aio.rng)
         while True:
             while self._room() <= 0:
                 self._has_room.clear()
@@ -166,9 +170,13 @@ class Intake:
                 if not self._client.closed:
                     continue
                 return
+            except (LimitReached, Overloaded) as error:  # too many wait: ask now and then instead
+                await asyncio.sleep(refusals.pause_s(error))
+                continue
             except RaftcoordError as error:
                 self._fail(error)
                 return
+            refusals.end()
             self._held.update(claims)
             self._arrived.extend(claims)
             self._wake()

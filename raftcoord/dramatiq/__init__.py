@@ -108,9 +108,9 @@ class Broker(dramatiq.Broker):
         with _outages():
             try:
                 self._queue(_QUEUES, queue_name).join(None if timeout is None else timeout / 1000)
-            except NotConnected:
-                raise
-            except CallTimeout:
+            except (CallTimeout, NotConnected):
+                if timeout is None:
+                    raise
                 raise errors.QueueJoinTimeout(queue_name) from None
 
     def dead_letters(self, queue_name: str = "default") -> Iterator[dramatiq.Message[Any]]:

@@ -35,7 +35,6 @@ from raftcoord.runtime.clock import Clock
 logger = logging.getLogger(__name__)
 
 LOOK_EVERY_S: Final = 1.0  # at the files, if connections are made
-SIMULATED: Final = "simulated_certificate"  # the extra information of a simulated transport
 NO_TLS: Final = "it speaks no TLS, which a token needs; raftcoord 0.1.0 does not know it"
 _FIRST_DAY: Final = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 _LAST_DAY: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
@@ -226,9 +225,6 @@ def client_context() -> ssl.SSLContext:
 
 def certificate_of(transport: Any) -> bytes:
     """Return the SHA-256 of the certificate that was shown to the dialling end; b"" without TLS."""
-    simulated = transport.get_extra_info(SIMULATED)
-    if simulated is not None:
-        return bytes(simulated)
     context = transport.get_extra_info("sslcontext")
     if context is None:
         return b""

@@ -1,5 +1,6 @@
 """kombu on a real replica: what a connection publishes, routes, holds and gives back."""
 
+import asyncio
 import contextlib
 import os
 import uuid
@@ -12,7 +13,16 @@ from kombu.exceptions import OperationalError
 from waiting import eventually
 
 import raftcoord.celery
-from raftcoord import AccessDenied, Admin, AuthenticationFailed, Client, LocalCluster, Queue, ValueTooLarge
+from raftcoord import (
+    AccessDenied,
+    Admin,
+    AuthenticationFailed,
+    Client,
+    LocalCluster,
+    Queue,
+    ValueTooLarge,
+    aio,
+)
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -97,6 +107,29 @@ def test_ten_queues_have_one_wait_and_take_turns(connection, store):
         assert order[0] == "urgent"
         assert order[1:] in (list("ababa"), list("babaa"))
         assert eventually(lambda: [one.waiting for one in store.names("queues/")] == [1] * 10)
+
+
+def test_a_worker_whose_wait_is_refused_asks_again(connection, store, caplog):
+    names = [f"queues/{number}" for number in range(256)]
+
+    async def crowd():
+        group = aio.QueueGroup(names, client=store.aio)
+        waits = [asyncio.ensure_future(group.claim()) for _ in range(100)]
+        await asyncio.wait(waits, return_when=asyncio.FIRST_EXCEPTION)  # the cluster has no room for more
+        return waits
+
+    waits = store.run(crowd())
+    with consuming(connection, *(f"other {number}" for number in range(256))) as receive:
+        assert eventually(lambda: "LimitReached" in caplog.text)
+        send(connection, "other 7", "found")
+        assert receive().payload == "found"
+
+    async def end():
+        for wait in waits:
+            wait.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
+
+    store.run(end())
 
 
 def test_exchanges_route_for_a_publisher_that_has_declared_nothing(connection, url, store):
@@ -199,6 +232,7 @@ def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, u
         assert [receive().payload[0] for _ in range(600)] == [[number] for number in range(600)]
 
 
+@pytest.mark.skipif(not hasattr(Producer, "batch"), reason="kombu has it from 5.7 on")
 def test_a_batch_of_kombu_is_discarded_by_an_error(connection, store):
     producer = Producer(connection)
     with contextlib.suppress(KeyError), producer.batch(max_size=2):

@@ -111,12 +111,12 @@ def test_success_is_never_replaced_and_results_expire(app):
     backend.mark_as_started("1")
     backend.mark_as_done("1", "first")
     backend.mark_as_failure("1", KeyError())
-    assert app.AsyncResult("1").get(timeout=0) == "first"
+    assert app.AsyncResult("1").get(timeout=0.001) == "first"
     backend.expires = 0.05
     backend.mark_as_done("2", "brief")
     assert eventually(lambda: app.AsyncResult("2").state == states.PENDING)
     with pytest.raises(celery.exceptions.TimeoutError):
-        app.AsyncResult("2").get(timeout=0)
+        app.AsyncResult("2").get(timeout=0.001)
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

@@ -32,6 +32,10 @@ NOT_DRAWN = {
     "raftcoord.objects.schedule.operations.AHEAD_MS_MAX": "between clocks: tests/unit/test_schedule_clock.py",
     "raftcoord.objects.schedule.state.QUEUED_MAX": "no run puts that many items",
     "raftcoord.server.schedule_clock._TURN_BYTES_MAX": "no run has that many schedules",
+    **{
+        f"raftcoord.objects.store.backlog_handle.{bound}_MAX": "pipelines have seeds in tests/accidents"
+        for bound in ("WRITES", "BYTES", "REQUEST_WRITES", "REQUEST_BYTES")
+    },
     "raftcoord.objects.variable.operations.LIMIT_MAX": _WIRE,
     "raftcoord.objects.variable.packed.PARTS_MAX": "the model looks at all parts",
     "raftcoord.objects.variable.packed._LONGER_MAX": "the model looks at all parts",

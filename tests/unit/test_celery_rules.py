@@ -123,6 +123,7 @@ def test_the_cluster_is_due_when_a_crontab_is(app, minute, hour, day, month, wee
         times = times_of(crontab, app)
         cron, last = Cron(times["cron"], times["tz"]), datetime(2030, 1, 31, 23, 58, tzinfo=UTC)
         for _ in range(5):
+            crontab.nowfun = last.replace  # older releases of Celery look at today's date
             began, delta, _ = crontab.remaining_delta(last)
             assert cron.next_ms(int(last.timestamp() * 1000)) == (began + delta).timestamp() * 1000
             last = began + delta

@@ -76,6 +76,7 @@ USES: dict[str, Use] = {
     "Queue.put": lambda client: aio.Queue("n", client=client).put(1),
     "Queue.put_many": lambda client: aio.Queue("n", client=client).put_many([1, 2]),
     "Queue.get": lambda client: aio.Queue("n", client=client).get(),
+    "QueueGroup.claim_many": lambda client: aio.QueueGroup(["n"], client=client).claim_many(2),
     "Queue.qsize": lambda client: aio.Queue("n", client=client).qsize(),
     "Queue.close": lambda client: aio.Queue("n", client=client).close(),
     "Claim.ack": lambda client: _settled(client, "ack"),
