@@ -13,7 +13,6 @@ import asyncio
 import contextvars
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
-from concurrent.futures import Future
 from typing import Any, Final
 
 from raftcoord import Client, aio
@@ -31,12 +30,15 @@ from raftcoord.protocol.errors import (
     RaftcoordError,
     SessionLost,
 )
-from raftcoord.sync.loop_thread import is_exiting, submit
+from raftcoord.sync.loop_thread import is_exiting, loop_thread
 
 logger = get_logger(__name__)
 
 AHEAD_MAX: Final = 100  # messages that are claimed and not yet taken
 HELD_MAX: Final = 10_000  # messages that are not yet settled, whatever `prefetch` says
+# Acknowledgements wait for so long, or until half of the prefetch is done. Then they and the next claim share
+# one entry of the log: for short tasks, the syncs of three replicas would cost more than the work.
+LINGER_S: Final = 0.005
 
 Claim = aio.Claim[Any]
 Ending = Callable[[Claim], Coroutine[Any, Any, object]]
@@ -63,10 +65,13 @@ class Intake:
         self._client, self._wake = client, wake
         self._generation = forking.generation
         self._arrived: deque[Claim] = deque()
+        self._done: deque[Claim] = deque()  # whose acknowledgement lingers
+        self._lingers = False
+        self._prefetch = 0
         self._failure: RaftcoordError | None = None
         # All that follows belongs to the loop thread.
         self._held: set[Claim] = set()
-        self._prefetch = 0
+        self._timer: asyncio.TimerHandle | None = None
         self._has_room = asyncio.Event()
         self._changing = asyncio.Lock()
         self._claiming: asyncio.Task[None] | None = None
@@ -86,7 +91,7 @@ class Intake:
     def set_prefetch(self, count: int) -> None:
         """Hold at most so many messages that are not settled; 0 for no bound."""
         self._prefetch = count
-        submit(self._look_for_room())
+        _on_loop(self._has_room.set)
 
     def take(self) -> Claim | None:
         """Return the next message that has arrived; None if there is none.
@@ -102,25 +107,30 @@ class Intake:
         except IndexError:
             return None
         if len(self._arrived) == AHEAD_MAX // 2:
-            submit(self._look_for_room())
+            _on_loop(self._has_room.set)
         return claim
 
     def take_now(self, queue: str) -> Claim | None:
         """Ask the cluster for the first message of a queue, whatever the prefetch says."""
         return self._client.run(self._claim_now(queue))
 
-    def settle(self, claim: Claim, ending: Ending) -> Future[None]:
-        """End a claim, without waiting for the answer. If the cluster refuses that, `take` raises."""
-        return submit(self._settle(claim, ending))
+    def settle(self, claim: Claim, ending: Ending) -> None:
+        """End a claim, and wait for the answer. If the cluster refuses that, `take` raises."""
+        self._run(self._settle(claim, ending))
 
-    def give_back_all(self) -> None:
-        """Give back all messages that are not settled, and wait for all answers."""
-        self._run(self._give_back_all())
+    def acknowledge_soon(self, claim: Claim) -> None:
+        """Acknowledge a message within `LINGER_S`, and do not wait for the answer."""
+        self._done.append(claim)
+        if len(self._done) >= min(self._prefetch or AHEAD_MAX, AHEAD_MAX) // 2:
+            _on_loop(self._acknowledge_done)
+        elif not self._lingers:
+            self._lingers = True
+            _on_loop(self._linger)
 
     def close(self) -> None:
-        """Claim nothing more, and give back all."""
+        """Claim nothing more, give back all that is not settled, and wait for all answers."""
         self.consume(())
-        self.give_back_all()
+        self._run(self._give_back_all())
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         if (
@@ -155,9 +165,6 @@ class Intake:
         held_max = min(self._prefetch or HELD_MAX, HELD_MAX)
         return min(held_max - len(self._held), AHEAD_MAX - len(self._arrived))
 
-    async def _look_for_room(self) -> None:
-        self._has_room.set()
-
     async def _claim_all(self, queues: deque[aio.Queue[Any]]) -> None:
         refusals = Refusals(f"queue {queues[0].name!r}", self._client.aio.rng)
         while True:
@@ -188,6 +195,18 @@ class Intake:
             return claim
         return None
 
+    def _linger(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._acknowledge_done)
+
+    def _acknowledge_done(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._lingers = None, False  # first: what a thread adds from now on starts a new timer
+        while self._done:
+            self._start(self._done.popleft(), acknowledge)
+        self._client.aio._send_together()
+
     async def _settle(self, claim: Claim, ending: Ending) -> None:
         if (task := self._start(claim, ending)) is not None:
             await task
@@ -212,6 +231,7 @@ class Intake:
             self._fail(error)
 
     async def _give_back_all(self) -> None:
+        self._acknowledge_done()
         for claim in list(self._held):
             self._withdraw(claim)
             self._start(claim, give_back)
@@ -221,6 +241,10 @@ class Intake:
     def _fail(self, error: RaftcoordError) -> None:
         self._failure = error
         self._wake()
+
+
+def _on_loop(function: Callable[[], object]) -> None:
+    loop_thread().loop.call_soon_threadsafe(function)
 
 
 def _task_apart(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -27,7 +27,7 @@ from kombu.transport import base, virtual
 
 from raftcoord import Client, ClientState, Variable, __version__
 from raftcoord.brokers.clients import SCHEME, Place, client_at, outages_as, place_of, without_token
-from raftcoord.brokers.intake import AHEAD_MAX, Claim, Intake, acknowledge, give_back
+from raftcoord.brokers.intake import AHEAD_MAX, Claim, Intake, give_back
 from raftcoord.celery import publishing, routing
 from raftcoord.celery.messages import Payload, delivered
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_of
@@ -215,11 +215,11 @@ class Channel(virtual.Channel):
             payload = delivered(claim)
         except (ValueError, RaftcoordError):  # as Celery does; each worker in turn would fail at it
             logger.error("item_dropped queue=%r reason='it is no message of kombu'", claim.name)
-            intake.settle(claim, acknowledge)
+            intake.acknowledge_soon(claim)
             return None
         payload["properties"]["delivery_tag"] = tag = next(_tags)
         if no_ack:
-            intake.settle(claim, acknowledge)
+            intake.acknowledge_soon(claim)
         else:
             self._unacknowledged[tag] = claim
         return self.Message(payload, channel=self)
@@ -230,13 +230,13 @@ class Channel(virtual.Channel):
         )
         for tag in tags:
             if (claim := self._unacknowledged.pop(tag, None)) is not None:
-                self._intake(no_ack=False).settle(claim, acknowledge)
+                self._intake(no_ack=False).acknowledge_soon(claim)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        if (claim := self._unacknowledged.pop(delivery_tag, None)) is not None:
-            settled = self._intake(no_ack=False).settle(claim, give_back if requeue else acknowledge)
-            if requeue:  # so that the next `basic_get` finds it
-                settled.result()
+        if not requeue:
+            self.basic_ack(delivery_tag)
+        elif (claim := self._unacknowledged.pop(delivery_tag, None)) is not None:
+            self._intake(no_ack=False).settle(claim, give_back)
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in list(self._unacknowledged):

@@ -258,6 +258,11 @@ class Client:
         """The version of the cluster; None until a replica told it."""
         return None if self._core is None else self._core.cluster_version
 
+    def _send_together(self) -> None:
+        """The calls of tasks that are ready now leave in one write, and so share an entry of the log."""
+        if self._is_in_use and (connection := self.core.exchange.connection) is not None:
+            connection.send(b"", others_follow=True)
+
     def _lacks(self, operation: type[Operation[Any]]) -> bool:
         """Whether the cluster is known to have a version before this operation."""
         return self.cluster_version is not None and self.cluster_version < operation.since

@@ -158,7 +158,7 @@ class _Delivery(dramatiq.MessageProxy):
         self._claim, self._intake = claim, intake
 
     def end(self, ending: Ending) -> None:
-        self._intake.settle(self._claim, ending).result()
+        self._intake.settle(self._claim, ending)
 
 
 class _Consumer(dramatiq.Consumer):

@@ -33,6 +33,7 @@ WORKING = scripted(
         variables.Add: lambda request: ok(request, [ITEM, 5]),
         variables.Reserve: lambda request: ok(request, [0, 0]),
         queues.Get: lambda request: ok(request, [ITEM]),
+        queues.ClaimMany: lambda request: ok(request, [[0, 101, ITEM, 1, None]]),
         locks.Status: lambda request: ok(request, [False, [[7, 101]], 1]),
         locks.Waiters: lambda request: ok(request, [7]),
         barriers.Status: lambda request: ok(request, [0, False]),

@@ -128,6 +128,8 @@ def _judged(reports: list[pytest.TestReport], accidents: Accidents, story: Story
         if report.failed:
             crash = getattr(report.longrepr, "reprcrash", None)
             message = getattr(crash, "message", report.longreprtext)
+            if message.startswith("assert "):  # its numbers differ with each accident that is left out
+                message = "AssertionError"
             return Outcome(
                 failure=report.longreprtext,
                 kind=message.partition(":")[0].partition("\n")[0],
