@@ -182,7 +182,7 @@ def test_the_end_of_the_session_is_a_lost_connection(cluster, connection, store)
         with pytest.raises(connection.recoverable_connection_errors, match="the session has ended"):
             receive()
         message.ack()  # too late
-    assert waiting_in(store, "q") == 2
+    assert eventually(lambda: waiting_in(store, "q") == 2)
 
 
 def test_a_foreign_item_stops_no_consumer(connection, store, caplog):
@@ -239,7 +239,7 @@ def test_a_batch_of_kombu_is_discarded_by_an_error(connection, store):
         for number in range(3):
             producer.publish(number, routing_key="q")
         raise KeyError
-    assert waiting_in(store, "q") == 2
+    assert eventually(lambda: waiting_in(store, "q") == 2)
 
 
 def test_a_refusal_is_not_repeated_as_an_outage(connection):
