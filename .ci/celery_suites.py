@@ -32,12 +32,13 @@ ELSEWHERE: Final = (
     "test_run_worker or test_request_backend_down or test_report_with_multiserver_result_backend"
 )
 _ONE_DRAIN: Final = "It expects three messages of one `drain_events`, which only py-amqp delivers."
-_IN_REDIS: Final = "It looks at the keys or channels of the Redis server."
+_IN_REDIS: Final = "It looks at the keys, channels or connections of the Redis server."
 REASONS: Final = {
     "test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
         "It publishes a property that is no JSON. Celery expects it to fail on Redis, too."
     ),
     "test_chord::test_error_propagates_from_chord": "Celery expects it to fail on Redis, too (#6437).",
+    "test_backend_leak_in_fixture_teardown::test_fixture_teardown_releases_backend_connections": _IN_REDIS,
     "test_chord::test_chord_on_error": _IN_REDIS,
     "test_task_redis_result_backend::test_asyncresult_forget_cancels_subscription": _IN_REDIS,
     "test_task_redis_result_backend::test_asyncresult_get_cancels_subscription": _IN_REDIS,
