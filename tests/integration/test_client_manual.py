@@ -34,6 +34,7 @@ SHOWN_BY_PRINT = (
     "Leaders",
     "Services",
     "What waits",
+    "Several queues, several items",
     "Asyncio",
     "Claims",
     "Priorities and headers",

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from raftcoord.machine import Machine
 from raftcoord.objects.queue.state import Queues
 
-put, close = Queues._put, Machine._close_session
+put, close = Queues.put, Machine._close_session
 
 
 @contextmanager
@@ -32,7 +32,7 @@ def put_twice():
     def broken(queues, session, sequence, operation):
         return put(queues, session, sequence, replace(operation, values=operation.values * 2))
 
-    with mock.patch.object(Queues, "_put", broken):
+    with mock.patch.object(Queues, "put", broken):
         yield
 
 

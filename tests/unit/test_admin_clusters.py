@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from jumping_time import LoopClock, until
@@ -16,6 +17,7 @@ from raftcoord import Admin, NotConnected
 from raftcoord.admin.clusters import clusters_in, leader_in
 from raftcoord.backup.restore import restore
 from raftcoord.cli.app import run as run_command
+from raftcoord.peers import joining
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
@@ -36,7 +38,9 @@ async def original_and_copy(folder: Path) -> AsyncIterator[tuple[list[ReplicaSer
         config.peers["r1"] = retired.config.members["r1"]
         await asyncio.to_thread(restore, str(folder / "store.backup"), config.data_dir, "r1")
         copy = ReplicaServer(config, Runtime(clock=LoopClock()))
-        await copy.start()
+        # It would refuse to begin if the backup knows where the others are, and it reached them.
+        with mock.patch.object(joining, "_ask", mock.AsyncMock(return_value=None)):
+            await copy.start()
         try:
             await until(lambda: copy.gateway.is_serving and any(one.gateway.is_serving for one in servers))
             yield servers, copy

@@ -11,7 +11,7 @@ from raftcoord.server import deferred_work
 from raftcoord.server.deferred_work import DeferredWork
 
 
-def test_work_that_arrives_during_a_round_asks_for_no_turn_of_its_own() -> None:
+def test_work_that_is_collected_together_asks_for_one_turn() -> None:
     turns: list[str] = []
     done: list[int] = []
     queue = DeferredWork(lambda: turns.append("asked"))
@@ -24,17 +24,17 @@ def test_work_that_arrives_during_a_round_asks_for_no_turn_of_its_own() -> None:
     add(2)
     assert turns == ["asked"]
     first = queue.take()
-    add(3)  # the turn that passes the first barrier takes it
-    assert turns == ["asked"]
+    add(3)  # its round need not wait for the first one
+    assert turns == ["asked"] * 2
     queue.run(first)
     queue.run(queue.take())
     assert done == [1, 2, 3]
     add(4)
-    assert turns == ["asked", "asked"]
+    assert turns == ["asked"] * 3
     queue.take()
     queue.clear()  # leadership is lost: no turn passes that barrier
     add(5)
-    assert turns == ["asked", "asked", "asked"]
+    assert turns == ["asked"] * 4
 
 
 def test_what_does_not_fit_into_a_turn_waits_for_the_next_one_in_order() -> None:
