@@ -7,7 +7,7 @@ import contextlib
 import re
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Final, NoReturn, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeAlias, TypeVar
 
 from raftcoord.client.client import Client, client_for_address, get_client
 from raftcoord.client.deadline import Deadline
@@ -73,34 +73,7 @@ _OTHER_NAMES: Final[Mapping[str, Mapping[str, str]]] = {
 }
 
 
-class _OtherName:
-    """An attribute that is missing, and says what to use instead."""
-
-    def __init__(self, owner: type, name: str, meant: str) -> None:
-        self._owner, self._name = owner, name
-        self.__doc__ = f"use {meant}"
-
-    def __get__(self, of: object, kind: type) -> Any:
-        with contextlib.suppress(AttributeError):  # a class of the user may have another base that has it
-            return getattr(super(self._owner, kind if of is None else of), self._name)
-        text = f"{kind.__name__!r} object has no attribute {self._name!r}: {self.__doc__}"
-        raise AttributeError(text, name=self._name, obj=of)
-
-
-class KnowsOtherNames:
-    """Answers the names in `_OTHER_NAMES`. A `__getattr__` would slow down each access to an attribute."""
-
-    def __init_subclass__(cls) -> None:
-        super().__init_subclass__()
-        for name, meant in _OTHER_NAMES.get(cls.__name__, {}).items():
-            if not hasattr(cls, name):
-                setattr(cls, name, _OtherName(cls, name, meant))
-
-    def __dir__(self) -> list[str]:
-        return [name for name in super().__dir__() if name in vars(self) or hasattr(type(self), name)]
-
-
-class Handle(KnowsOtherNames):
+class Handle:
     """One named object in the store, as one client sees it. Holds no value itself.
 
     Args:
@@ -138,6 +111,11 @@ class Handle(KnowsOtherNames):
 
     def __repr__(self) -> str:
         return f"<aio.{type(self).__name__} {self._name!r} {self._client!r}>"
+
+    if not TYPE_CHECKING:  # a checker would take any name for one of these
+
+        def __getattr__(self, name: str) -> Any:
+            raise missing(self, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
         _, where = self._client.__reduce__()
@@ -213,6 +191,14 @@ class Handle(KnowsOtherNames):
             self._refuse(code, payload)
         answer: Answer = payload
         return answer
+
+
+def missing(of: Any, name: str) -> AttributeError:
+    """Return the error for an attribute that an object lacks, with what is meant here, if that is known."""
+    kind = type(of).__name__
+    known = _OTHER_NAMES.get(kind, {}).get(name)
+    text = f"{kind!r} object has no attribute {name!r}"
+    return AttributeError(f"{text}: use {known}" if known else text, name=name, obj=of)
 
 
 def full_name(client: object) -> str:

@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, ParamSpec, Self
+from typing import TYPE_CHECKING, Any, ParamSpec, Self
 
 from raftcoord.client.callbacks import check_function
-from raftcoord.client.handle import Handle, KnowsOtherNames, full_name
+from raftcoord.client.handle import Handle, full_name, missing
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import Stored
 from raftcoord.protocol.values import Name
@@ -26,7 +26,7 @@ from raftcoord.sync.loop_thread import loop_thread
 _P = ParamSpec("_P")
 
 
-class SyncHandle(KnowsOtherNames):
+class SyncHandle:
     """One named object in the store, usable from any thread.
 
     Args:
@@ -54,6 +54,11 @@ class SyncHandle(KnowsOtherNames):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} {self._client!r}>"
+
+    if not TYPE_CHECKING:  # a checker would take any name for one of these
+
+        def __getattr__(self, name: str) -> Any:
+            raise missing(self, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
         _, (_, *rest) = self._aio.__reduce__()

@@ -274,5 +274,3 @@ async def test_a_long_wait_for_an_unset_variable_is_told_once(
 def test_names_of_other_libraries_are_not_offered(flavour: Any) -> None:
     queue = flavour.Queue("q", client=flavour.Client("127.0.0.1:1", set_as_default=False))
     assert {"put", "_client", "put_nowait"} - set(dir(queue)) == {"put_nowait"}
-    mixed: Any = type("Mixed", (flavour.Queue, type("Other", (), {"pop": lambda self: 1})), {})
-    assert mixed("q", client=queue.client).pop() == 1

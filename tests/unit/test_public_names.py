@@ -29,7 +29,7 @@ def texts_of(module: str) -> Iterator[tuple[str, str]]:
         yield name, inspect.getdoc(value) or ""
         for part in dir(value) if inspect.isclass(value) else ():
             if not part.startswith("_"):
-                yield f"{name}.{part}", inspect.getdoc(getattr(value, part, None)) or ""
+                yield f"{name}.{part}", inspect.getdoc(getattr(value, part)) or ""
 
 
 def errors_in(text: str) -> set[str]:
