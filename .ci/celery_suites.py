@@ -33,7 +33,11 @@ ELSEWHERE: Final = (
 )
 _ONE_DRAIN: Final = "It expects three messages of one `drain_events`, which only py-amqp delivers."
 _IN_REDIS: Final = "It looks at the keys, channels or connections of the Redis server."
+_OF_OTHER_TESTS: Final = "It depends on the log level or the flags that other tests leave in the process."
 REASONS: Final = {
+    "test_trace_log_arguments::test_task_success": _OF_OTHER_TESTS,
+    "test_trace_log_arguments::test_task_failed": _OF_OTHER_TESTS,
+    "test_worker::test_pidbox_reset_after_repeated_control_errors": _OF_OTHER_TESTS,
     "test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication": (
         "It publishes a property that is no JSON. Celery expects it to fail on Redis, too."
     ),

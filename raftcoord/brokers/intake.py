@@ -4,13 +4,15 @@ Invariants:
   1. There is one wait in the cluster, however many queues there are. Among equal priorities they take turns.
   2. A message that was claimed is in `held` until it is settled. So `close` can give all of them back.
   3. No more are claimed than `prefetch` permits. If that falls, the wait that has begun still counts.
-  4. A forked child never touches what its parent has claimed.
+  4. An acknowledgement that lingers is sent before the process ends in an orderly way.
+  5. A forked child never touches what its parent has claimed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
@@ -30,6 +32,7 @@ from raftcoord.protocol.errors import (
     RaftcoordError,
     SessionLost,
 )
+from raftcoord.sync.exits import call_at_exit
 from raftcoord.sync.loop_thread import is_exiting, loop_thread
 
 logger = get_logger(__name__)
@@ -76,6 +79,7 @@ class Intake:
         self._changing = asyncio.Lock()
         self._claiming: asyncio.Task[None] | None = None
         self._settling: set[asyncio.Task[Any]] = set()
+        _intakes.add(self)
 
     def consume(self, queues: Iterable[str]) -> None:
         """Claim from these queues from now on. Give back what has arrived from others, and was not taken.
@@ -126,6 +130,11 @@ class Intake:
         elif not self._lingers:
             self._lingers = True
             _on_loop(self._linger)
+
+    def flush(self) -> None:
+        """Send the acknowledgements that linger, and wait for all answers."""
+        if self._done or self._settling:
+            self._run(self._flush())
 
     def close(self) -> None:
         """Claim nothing more, give back all that is not settled, and wait for all answers."""
@@ -235,12 +244,27 @@ class Intake:
         for claim in list(self._held):
             self._withdraw(claim)
             self._start(claim, give_back)
+        await self._flush()
+
+    async def _flush(self) -> None:
+        self._acknowledge_done()
         if self._settling:
             await asyncio.wait(self._settling)
 
     def _fail(self, error: RaftcoordError) -> None:
         self._failure = error
         self._wake()
+
+
+_intakes: Final[weakref.WeakSet[Intake]] = weakref.WeakSet()
+
+
+def _flush_all() -> None:
+    for intake in list(_intakes):
+        intake.flush()
+
+
+call_at_exit(_flush_all)  # before the clients close
 
 
 def _on_loop(function: Callable[[], object]) -> None:

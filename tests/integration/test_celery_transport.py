@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import os
+import subprocess
+import sys
 import uuid
 
 import pytest
@@ -183,6 +185,19 @@ def test_the_end_of_the_session_is_a_lost_connection(cluster, connection, store)
             receive()
         message.ack()  # too late
     assert eventually(lambda: waiting_in(store, "q") == 2)
+
+
+_ENDS_AT_ONCE = """
+import sys, kombu, raftcoord.celery, raftcoord.brokers.intake
+raftcoord.brokers.intake.LINGER_S = 3600
+kombu.Connection(sys.argv[1]).SimpleQueue("q").get_nowait().ack()
+"""
+
+
+def test_what_a_program_acknowledges_just_before_its_end_is_done(connection, url, store):
+    send(connection, "q", 1, 2)
+    subprocess.run([sys.executable, "-c", _ENDS_AT_ONCE, url], check=True)
+    assert KombuQueue("q")(connection).get(no_ack=True).payload == 2
 
 
 def test_a_foreign_item_stops_no_consumer(connection, store, caplog):
