@@ -89,7 +89,7 @@ def _zones(figures: Figures) -> str:
     rows = []
     for title in (each for each in titles if not each.endswith(", p99")):
         row = [named[apart(distance, title)] for distance in ROUND_TRIPS_MS]
-        for system in row[0].systems:
+        for system in (each for each in row[0].systems if each in row[-1].systems):  # at every distance
             cells = [_cells(figure, [system])[0] for figure in row]
             if system != OWN and row[0].unit == "/s":
                 cells = [f"{cell} ({one.ratio(system):.1f})" for cell, one in zip(cells, row, strict=True)]

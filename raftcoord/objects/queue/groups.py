@@ -27,7 +27,7 @@ from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import ANSWER_BYTES_MAX
 
-PLACES_MAX: Final = 24_000  # of all waits for several queues together; see `places_of`
+PLACES_MAX: Final = 12_000  # of all waits for several queues together; see `places_of`
 _PLACE_BYTES: Final = 3 * PLACE_BYTES  # in another line than the first: [session, sequence] in a list
 _TOO_MANY_PLACES: Final[Result] = (int(Code.LIMIT), "too many calls wait for several queues")
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
