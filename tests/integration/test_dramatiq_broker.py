@@ -112,5 +112,5 @@ def test_the_message_of_a_worker_that_crashes_returns(broker, url):
 
 def test_an_outage_is_an_error_of_dramatiq(nobody):
     broker = Broker(f"raftcoord://{nobody}", timeout=0.05, middleware=[])
-    with contextlib.closing(broker.client), pytest.raises(dramatiq.BrokerConnectionError, match=nobody):
+    with contextlib.closing(broker.client), pytest.raises(dramatiq.ConnectionClosed, match=nobody):
         dramatiq.actor(print, broker=broker).send()

@@ -120,7 +120,12 @@ async def _take_reply(caller: Caller, step: Step, value: str) -> None:
     """Use the queue of replies in one of the ways that keep it."""
     step = msgspec.structs.replace(step, name=_REPLIES)
     if step.count == 1:
-        await caller.call(step, "configure", None, _handle(caller, _REPLIES).configure(unused_ttl=_UNUSED_S))
+        await caller.call(
+            step,
+            "configure",
+            None,
+            _handle(caller, _REPLIES).configure(unused_ttl=_UNUSED_S, timeout=seconds(step)),
+        )
     await (_claim_ack if step.count == 2 else _take)(caller, step, value)
 
 
