@@ -12,8 +12,8 @@ Invariants:
   2. A replica stores the number of another one, durably, before it says so; and only if the other one holds
      the number that was stored before.
   3. A replica votes, acknowledges and campaigns only once a majority, itself included, has stored its number.
-     Only a replica that has never taken part needs nobody. Those that it does not reach learn the number from
-     others (`witnesses.py`).
+     Only a new folder needs nobody: at its first start, or while it knows no voters. Those that it does not
+     reach learn the number from others (`witnesses.py`).
 
 The leader notices one more case: a log that is shorter than what this replica acknowledged to it
 (`replication.py`). What cannot be noticed: a copy that meets only replicas which never met a later start;
@@ -57,6 +57,7 @@ class Lives:
         stored = self._read()
         self._known_by: dict[str, str] = stored.get("known_by", {})
         self._met: dict[str, list[str]] = stored.get("met", {})
+        self._has_started = bool(stored.get("starts"))
         self._starts: list[str] = [*stored.get("starts", []), self.start][-STARTS_MAX:]
         self.write_anew()
 
@@ -93,7 +94,9 @@ class Lives:
     def may_take_part(self, own_id: str, voters: Collection[str]) -> bool:
         """Whether a majority knows of this start (invariant 3)."""
         known = self.confirmed.union([own_id]).intersection(voters)
-        return not self._has_taken_part or 2 * len(known) > len(voters)
+        # A folder that has only started so far may be a copy from before its replica first took part.
+        may_be_old = self._has_taken_part or (self._has_started and bool(voters))
+        return not may_be_old or 2 * len(known) > len(voters)
 
     # Others.
 

@@ -42,6 +42,18 @@ class Replica:
         return holds
 
 
+def test_a_folder_that_has_only_started_before_needs_a_majority_too() -> None:
+    """It may be a copy from before the cluster formed, whose original has voted since."""
+    one, voters = Replica("r1"), ["r1", "r2", "r3", "r4", "r5"]
+    assert one.lives.may_take_part("r1", voters)
+    one.start()
+    assert one.lives.may_take_part("r1", [])
+    assert one.meets(Replica("r2"))
+    assert not one.lives.may_take_part("r1", voters)
+    assert one.meets(Replica("r3"))
+    assert one.lives.may_take_part("r1", voters)
+
+
 def test_an_older_copy_is_noticed_however_often_it_starts() -> None:
     a, b = Replica("a"), Replica("b")
     assert a.meets(b)
