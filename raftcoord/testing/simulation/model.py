@@ -89,14 +89,19 @@ def compare(expected: Any, actual: Any, on_new: Callable[[Any], None]) -> bool:
     return bool(actual == expected) and isinstance(actual, bool) == isinstance(expected, bool)
 
 
-def was_seen(expected: Any, actual: Any) -> bool:
-    """Tell whether a read saw this state; if it saw another one, it names no numbers of this one."""
+def was_seen(expected: Any, actual: Any, *, learns: bool = True) -> bool:
+    """Tell whether a read saw this state; only then, and if it `learns`, it names the numbers of this one."""
     unknown = [number for number in _numbers(expected) if number.value is None]
-    if compare(expected, actual, lambda number: None):
-        return True
-    for number in unknown:
-        number.value = None
-    return False
+    is_seen = compare(expected, actual, lambda number: None)
+    if not (is_seen and learns):
+        for number in unknown:
+            number.value = None
+    return is_seen
+
+
+def has_unknown_numbers(expected: Any) -> bool:
+    """Whether an answer has a number that no answer of the real machine has told yet."""
+    return any(number.value is None for number in _numbers(expected))
 
 
 def _numbers(answer: Any) -> Iterator[Number]:

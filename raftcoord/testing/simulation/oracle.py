@@ -38,6 +38,7 @@ from raftcoord.testing.simulation.model import (
     Session,
     Wait,
     compare,
+    has_unknown_numbers,
     place_of,
     was_seen,
 )
@@ -283,13 +284,17 @@ class Oracle:
         """Return the index since which the state was as a read saw it, or None when it never was."""
         history: list[tuple[int, Any]] = [(0, None), *self._versions.get(place_of(operation), [])]
         until = self.index
-        position = len(history) - 1
+        position, fitting = len(history) - 1, []
         while until >= oldest:
             since, state = history[position]
-            if was_seen(self.model.read_in(state, operation), answer):
-                return since
+            expected = self.model.read_in(state, operation)
+            if was_seen(expected, answer, learns=False):
+                fitting.append((since, expected))
             until, position = since - 1, position - 1
-        return None
+        # A list without values fits every state of a variable whose revision is not known yet.
+        if len(fitting) > 1 and any(has_unknown_numbers(expected) for _, expected in fitting):
+            return fitting[-1][0]
+        return next((since for since, expected in fitting if was_seen(expected, answer)), None)
 
     # Clients.
 
