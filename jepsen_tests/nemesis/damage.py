@@ -15,6 +15,7 @@ from jepsen_tests.hosts.replica import Replica
 from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
 from jepsen_tests.nemesis.operator import all_up, renew, settled, until
 from raftcoord.runtime import RealDisk
+from raftcoord.storage.batches import PLAIN
 from raftcoord.storage.segment import HEADER_BYTES, StoredSegment, segment_number
 
 _NOTICED: Final = "damage"  # in all that a replica says of it
@@ -83,6 +84,7 @@ def flip_bit(data: Path, rng: Random, *, newest: bool) -> str:
     """
     folder = data / "journal"
     writes: list[tuple[Path, int, int]] = []
+    is_last_plain = False
     for path in sorted(folder.iterdir()):
         number = segment_number(path.name)
         if number is None:
@@ -94,8 +96,10 @@ def flip_bit(data: Path, rng: Random, *, newest: bool) -> str:
         begin = HEADER_BYTES
         while (batch := stored.batch_at(begin)) is not None:
             writes.append((path, begin, batch.end))
-            begin = batch.end
+            begin, is_last_plain = batch.end, stored.format == PLAIN
         stored.close()
+    if is_last_plain:  # as while a cluster forms: in that format, a damaged last write looks like a torn one
+        writes.pop()
     path, begin, end = writes[-1] if newest else rng.choice(writes)
     offset = rng.randrange(begin, end)
     with path.open("r+b") as file:
