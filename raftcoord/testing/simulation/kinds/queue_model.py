@@ -502,11 +502,17 @@ class Queues(ObjectKind):
         is_over = taken.fence is not None and taken.queue.is_last(taken.items[0])
         return is_over and self._can_bury(taken)
 
+    def _with_a_queue(self, returning: list[Taken]) -> list[Taken]:
+        """Return those whose queue is still there. The items of the others have gone with it."""
+        there = [one for one in returning if one.queue in self.table.values()]
+        self.dropped += [item.value for one in returning if one not in there for item in one.items]
+        return there
+
     def end(self, ended: list[int], fences: set[Number]) -> None:
         over = [
             one for one in self.taken if (one.session in ended if one.fence is None else one.fence in fences)
         ]
-        taken = [one for one in over if one.queue in self.table.values()]
+        taken = self._with_a_queue(over)
         for one in taken:
             if self._is_dead(one):
                 self._bury(one)
@@ -548,7 +554,7 @@ class Queues(ObjectKind):
     def undo(self, session_id: int, target: int) -> Answer | None:
         answers = self.store.sessions[session_id].answers
         own = [one for one in self.taken if (one.session, one.sequence) == (session_id, target)]
-        own = [one for one in own if one.queue in self.table.values()]
+        own = self._with_a_queue(own)
         if not own or target not in answers:
             return None
         for one in own:
