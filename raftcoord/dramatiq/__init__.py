@@ -212,8 +212,10 @@ class _Consumer(dramatiq.Consumer):
         message.end(self._burial(message.encode()))  # with the traceback that the worker has added
 
     def requeue(self, messages: Iterable[Any]) -> None:
+        self.close()  # a worker requeues only before it closes, and would claim the same messages again
         for message in messages:
             message.end(give_back)
 
     def close(self) -> None:
         self._intake.consume(())  # threads may still work on what was taken
+        self._intake.flush()

@@ -87,8 +87,10 @@ def test_a_worker_that_pauses_or_stops_keeps_nothing(broker):
             thread.paused_event.wait()
         for _ in range(10):
             note.send()
-        assert eventually(lambda: queue.qsize() == 10 - worker.queue_prefetch)
-    assert queue.qsize() == 10
+        assert eventually(lambda: worker.work_queue.qsize() == worker.queue_prefetch)
+        assert queue.qsize() == 10 - worker.queue_prefetch
+    # Each goes back once: a worker that stops does not claim again what it has returned.
+    assert [item.deliveries for item in queue.items()] == [1] * 4 + [0] * 6
 
 
 _CRASHING = """
