@@ -37,7 +37,8 @@ def _version() -> str | None:
 
 
 @contextlib.contextmanager
-def _start(folder: Path) -> Iterator[Servers]:
+def run_redis(folder: Path, appendfsync: str = "always") -> Iterator[Servers]:
+    """Run one Redis."""
     (port,) = free_ports(1)
     with Servers("redis", folder) as servers:
         settings = {
@@ -45,7 +46,7 @@ def _start(folder: Path) -> Iterator[Servers]:
             "bind": HOST,
             "dir": str(servers.folder),
             "appendonly": "yes",
-            "appendfsync": "always",
+            "appendfsync": appendfsync,
             "save": "",
         }
         arguments = [part for name, value in settings.items() for part in (f"--{name}", value)]
@@ -116,7 +117,7 @@ REDIS: Final = System(
     name="redis",
     version=_version,
     package="apt-get install redis-server, and pip install redis hiredis",
-    start=_start,
+    start=run_redis,
     connect=RedisDriver,
     measures=frozenset({"set", "get", "lock", "update", "queue", "claim", "publish"}),
 )

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from benchmarks.clusters import RaftcoordCluster, raftcoord_cluster
-from benchmarks.systems.servers import HOST, Servers, ask, free_ports
+from benchmarks.systems.redis_server import run_redis
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -35,19 +35,7 @@ def raftcoord_broker(folder: Path) -> Iterator[Broker]:
 @contextlib.contextmanager
 def redis_broker(folder: Path) -> Iterator[Broker]:
     """Run one Redis as most teams do: it syncs once a second."""
-    (port,) = free_ports(1)
-    with Servers("redis", folder) as servers:
-        settings = {
-            "port": str(port),
-            "bind": HOST,
-            "appendonly": "yes",
-            "appendfsync": "everysec",
-            "save": "",
-        }
-        servers.run(
-            "redis-server", *(part for name, value in settings.items() for part in (f"--{name}", value))
-        )
-        servers.wait_for(lambda: f"{HOST}:{port}" if "PONG" in ask(port, b"PING\r\n") else None)
+    with run_redis(folder, appendfsync="everysec") as servers:
         yield Broker(f"redis://{servers.address}/0", servers.address)
 
 
