@@ -137,10 +137,10 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     # Chords
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
-        Chord(self, header_result_args[0]).keep_structure(header_result_args)
+        self.repeated(lambda: Chord(self, header_result_args[0]).begin(header_result_args))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self.repeated(lambda: Chord(self, group_id).begin(chord_size))
+        self.repeated(lambda: Chord(self, group_id).set_size(chord_size))
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
         self.repeated(lambda: Chord(self, group_id).add_member(result.id))

@@ -11,7 +11,6 @@ Invariants:
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections.abc import Iterable
 from datetime import UTC, datetime
@@ -23,7 +22,17 @@ from celery.exceptions import ImproperlyConfigured
 from celery.utils.log import get_logger
 from kombu.exceptions import OperationalError
 
-from raftcoord import UNSET, Client, Conflict, Indeterminate, NotApplied, Schedule, Transaction, Variable
+from raftcoord import (
+    UNSET,
+    Client,
+    Conflict,
+    Indeterminate,
+    NotApplied,
+    Schedule,
+    StoreFull,
+    Transaction,
+    Variable,
+)
 from raftcoord.celery.messages import is_task
 from raftcoord.celery.publishing import Letter, collected
 from raftcoord.celery.transport import Transport
@@ -31,7 +40,7 @@ from raftcoord.celery.transport import Transport
 logger = get_logger(__name__)
 
 RETRY_S: Final = 1.0
-_OUTAGES: Final = (ConnectionError, OperationalError, NotApplied, Indeterminate)
+_PASSING: Final = (ConnectionError, OperationalError, NotApplied, Indeterminate, StoreFull)
 _OF_ONE_TURN: Final = frozenset({"countdown", "eta", "task_id"})  # options that a schedule cannot repeat
 _TEMPLATE_ID: Final = "of each turn"  # so that all beats store the same
 _FIELDS: Final = {
@@ -82,6 +91,11 @@ def _field(chosen: Iterable[int], values: range) -> str:
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
+def _copy_of(entry: Any) -> Any:
+    """Not `copy.copy`: that takes the app, and so the time zone, from the schedule that both entries have."""
+    return type(entry)(**dict(entry))
+
+
 class Scheduler(beat.Scheduler):
     """`celery beat --scheduler raftcoord`, or `beat_scheduler = "raftcoord"`."""
 
@@ -123,8 +137,8 @@ class Scheduler(beat.Scheduler):
         try:
             if not self.schedules_equal(self._handed_over, self.schedule):
                 self._hand_over()
-        except _OUTAGES as error:
-            logger.error("beat: The cluster does not answer: %s", error)
+        except _PASSING as error:
+            logger.error("beat: The cluster has not taken the entries, and is asked again: %s", error)
             return RETRY_S
         return min([self.max_interval, *map(self._tick_entry, list(self._own))])
 
@@ -142,7 +156,7 @@ class Scheduler(beat.Scheduler):
             Schedule(self._folder("beat") + name, client=self._client).stop()
         for name in self._stored("sent", "variable") - own.keys():
             self._sent(name).delete()
-        self._own, self._handed_over = own, {name: copy.copy(entry) for name, entry in self.schedule.items()}
+        self._own, self._handed_over = own, {name: _copy_of(entry) for name, entry in self.schedule.items()}
 
     def _schedule_of(self, entry: Any) -> Schedule:
         """Raises StaysWithBeat."""
@@ -156,6 +170,8 @@ class Scheduler(beat.Scheduler):
         if len(letters) != 1 or letters[0].options.keys() != {"priority"}:
             raise StaysWithBeat("it is not one plain task in one queue")
         letter, missed = letters[0], entry.options.get("missed", "last")
+        if letter.payload["properties"]["delivery_info"]["exchange"]:  # a broadcast, with one worker so far
+            raise StaysWithBeat("it goes through an exchange, whose queues may change")
         try:
             return Schedule(
                 self._folder("beat") + entry.name,
@@ -171,13 +187,13 @@ class Scheduler(beat.Scheduler):
 
     def _letters_of(self, entry: Any, **options: Any) -> list[Letter]:
         """Return what Celery would publish for an entry; nothing if it is wrong, such as its arguments."""
-        entry = copy.copy(entry)
+        entry = _copy_of(entry)
         entry.options = {name: value for name, value in entry.options.items() if name != "missed"} | options
         with collected() as letters:
             try:
                 self.apply_async(entry, producer=self.producer, advance=False)
             except beat.SchedulingError as error:
-                if isinstance(error.__context__, _OUTAGES):
+                if isinstance(error.__context__, _PASSING):
                     raise error.__context__ from None
                 logger.error("beat: %s", error)
         return letters

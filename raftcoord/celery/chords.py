@@ -14,6 +14,7 @@ Invariants:
   1. A member counts once, however often it runs. No step conflicts with another member's.
   2. A member that runs again after a crash completes what its first run left undone. So with `acks_late` no
      callback is lost. It is sent twice only if a worker crashes between sending it and setting `ended`.
+  3. Each member that ends gives all of the chord a new time to live. So a chord may take longer than that.
 """
 
 from __future__ import annotations
@@ -50,18 +51,18 @@ class Chord:
     def _queue(self, name: str) -> Queue[Any]:
         return Queue(self._folder + name, client=self._client)
 
-    def keep_structure(self, header: Any) -> None:
-        """Store the header if it has groups within: the callback gets their results as lists."""
+    def begin(self, header: Any) -> None:
+        """No member is sent yet. If the header has groups within, store it: their results become lists."""
+        self._variable("ended").delete()  # a task that runs again sends its chord again
         if type(header[1]) in (list, tuple):  # else a generator, whose tasks must be sent while it runs
             group = self._backend.app.GroupResult(*header)
             if any(isinstance(member, GroupResult) for member in group.results):
                 group.save(backend=self._backend)
+                self._client.run(self._renew_structure())
 
-    def begin(self, size: int) -> None:
+    def set_size(self, size: int) -> None:
         """Say how many members there are, before the last of them is sent."""
-        with self._client.pipeline() as writes:
-            writes.delete(self._variable("ended"))  # a task that runs again sends its chord again
-            writes.set(self._variable("size"), size, ttl=self._ttl_s)
+        self._variable("size").set(size, ttl=self._ttl_s)
 
     def add_member(self, task_id: str) -> None:
         """Wait for one more member."""
@@ -91,15 +92,27 @@ class Chord:
 
     async def _put_and_count(self, item: Any, key: str) -> bool:
         """Return whether the chord may be complete, or has ended."""
-        await self._put("parts", item, key)
         client = self._client.aio
+        size_variable = aio.Variable[int](self._folder + "size", client=client)
+        added_queue = aio.Queue[Any](self._folder + "added", client=client)
+        await asyncio.gather(
+            self._put("parts", item, key), size_variable.touch(self._ttl_s), self._renew_structure()
+        )
         parts, added, size, ended = await asyncio.gather(
             aio.Queue[Any](self._folder + "parts", client=client).qsize(),
-            aio.Queue[Any](self._folder + "added", client=client).qsize(),
-            aio.Variable[int](self._folder + "size", client=client).get(default=None),
+            added_queue.qsize(),
+            size_variable.get(default=None),
             aio.Variable[bool](self._folder + "ended", client=client).get(default=False),
         )
+        if added and self._ttl_s is not None:
+            await added_queue.configure(unused_ttl=self._ttl_s)
         return bool(ended or (size is not None and parts >= size + added))
+
+    async def _renew_structure(self) -> None:
+        """Keep the header, if it is stored, as long as the chord, and no shorter than any result."""
+        backend = self._backend
+        ttl_s = max(self._ttl_s, backend.expires) if self._ttl_s and backend.expires else None
+        await backend.variable(backend.get_key_for_group(self._group_id)).touch(ttl_s)
 
     def _end(self, callback: Any) -> None:
         ended, parts, added = self._variable("ended"), self._queue("parts"), self._queue("added")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from kombu.exceptions import OperationalError
 
@@ -54,17 +54,20 @@ def _put(writes: Pipeline, letters: list[Letter]) -> None:
 
 
 class _Pipelines(Outlet):
-    """Puts messages without waiting for the answers. It reads the bindings of each exchange once."""
+    """Puts messages without waiting for the answers. It reads bindings again only if this process binds."""
+
+    binds: ClassVar[int] = 0  # of all threads: they share connections, each of which declares a queue once
 
     def __init__(self, ends: contextlib.ExitStack) -> None:
         self._ends = ends
         self._pipelines: dict[Client, Pipeline] = {}
-        self._bindings: dict[tuple[Client, str], list[Binding]] = {}
+        self._bindings: dict[tuple[Client, str], tuple[int, list[Binding]]] = {}
 
     def bindings(self, client: Client, exchange: str) -> list[Binding]:
-        if (client, exchange) not in self._bindings:
-            self._bindings[client, exchange] = super().bindings(client, exchange)
-        return self._bindings[client, exchange]
+        known = self._bindings.get((client, exchange))
+        if known is None or known[0] != self.binds:
+            known = self._bindings[client, exchange] = self.binds, super().bindings(client, exchange)
+        return known[1]
 
     def send(self, client: Client, letters: list[Letter], timeout: Timeout) -> None:
         if client not in self._pipelines:
@@ -125,6 +128,11 @@ def collected() -> Iterator[list[Letter]]:
     collector = _Collector()
     with _through(collector):
         yield collector.letters
+
+
+def note_binding() -> None:
+    """A binding was stored. A pipeline that went by what it had read would drop the messages for it."""
+    _Pipelines.binds += 1
 
 
 def targets_of(client: Client, exchange: str, routing_key: str) -> list[Target]:

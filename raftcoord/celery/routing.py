@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from raftcoord import Client, Queue, Variable
+from raftcoord import Client, Queue, StoreFull, Variable
 
 QUEUES: Final = "queues/"
 TEMPORARY_MS: Final = 3_600_000  # a temporary queue without `expires` stays for so long after its last use
@@ -83,8 +83,12 @@ def bind(client: Client, binding: Binding, connection: str | None) -> Variable[A
     """
     parts = (binding.target.name, binding.routing_key, *([] if connection is None else [connection]))
     name = _folder_of(binding.exchange) + "/".join(quote(part, safe="@*#") for part in parts)
-    variable = Variable[Any](name, client=client)
-    variable.set([*binding[:3], *binding.target], ephemeral=connection is not None)
+    variable, value = Variable[Any](name, client=client), [*binding[:3], *binding.target]
+    try:
+        variable.set(value, ephemeral=connection is not None)
+    except StoreFull:  # a worker binds its queues before it consumes, which is what makes room
+        if variable.get(default=None) != value:
+            raise
     return variable
 
 

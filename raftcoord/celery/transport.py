@@ -376,6 +376,7 @@ class Transport(virtual.Transport):
             if is_temporary:
                 self.listen()
             variable = routing.bind(self.raftcoord, binding, self._id if is_temporary else None)
+        publishing.note_binding()
         if is_temporary:
             self._own_bindings.add(variable.name)
 

@@ -1,0 +1,152 @@
+"""Celery amid changes: bindings that come, chords that last or repeat, a store that fills."""
+
+import contextlib
+import uuid
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery, group, states
+from celery.schedules import crontab
+from kombu import Exchange
+from kombu import Queue as KombuQueue
+from kombu.common import Broadcast
+from waiting import eventually
+
+from benchmarks.tasks.app import add
+from raftcoord import LocalCluster, Queue, StoreFull, Variable
+from raftcoord.celery.beat import RETRY_S, Scheduler
+
+pytest_plugins = ["cluster_fixtures"]
+
+
+@contextlib.contextmanager
+def app_at(cluster):
+    url = f"raftcoord://{cluster.address}/{uuid.uuid4().hex}"
+    with Celery("shop", broker=url, backend="raftcoord://", set_as_current=False) as app:
+        app.task(name="add", shared=False)(add)
+        with contextlib.closing(app.backend.client):
+            yield app
+
+
+@pytest.fixture
+def app(cluster):
+    with app_at(cluster) as app:
+        yield app
+
+
+def waiting_in(app, queue):
+    return Queue(f"queues/{queue}", client=app.backend.client).qsize()
+
+
+def names_in(app, folder):
+    return sorted({one.name for one in app.backend.client.names(folder)})
+
+
+def beat_of(app, **entries):
+    app.conf.beat_schedule = {
+        name: {"task": "add", "args": (0, 0), **entry} for name, entry in entries.items()
+    }
+    return contextlib.closing(Scheduler(app))
+
+
+def end_member(app, number):
+    request = SimpleNamespace(id=f"m{number}", group="g", group_index=number, chord=app.tasks["add"].s([]))
+    app.backend.on_chord_part_return(request, states.SUCCESS, number)
+
+
+def test_a_group_reaches_the_queues_that_it_binds_itself(app):
+    app.conf.task_queues = [KombuQueue(name, Exchange("tasks", "topic"), name) for name in "ab"]
+    group([app.tasks["add"].s(1, 1).set(queue=name) for name in "ab"], app=app).apply_async()
+    assert [waiting_in(app, name) for name in "ab"] == [1, 1]
+
+
+def test_a_broadcast_of_beat_reaches_workers_that_come_later(app):
+    now = [app.now()]
+    app.now = lambda: now[0]
+    app.conf.task_queues = [Broadcast("all")]
+    with app.connection() as workers:
+        first, second = (Broadcast("all")(workers) for _ in range(2))
+        first.declare()
+        with beat_of(app, all={"schedule": 3600, "options": {"queue": "all"}}) as beat:
+            beat.tick()
+            assert names_in(app, "beat/") == []
+            second.declare()
+            now[0] += beat.schedule["all"].schedule.run_every
+            beat.tick()
+        assert [waiting_in(app, queue.name) for queue in (first, second)] == [1, 1]
+
+
+def test_an_entry_that_stays_with_beat_keeps_the_time_zone_of_its_app(app):
+    app.conf.timezone = "Asia/Tokyo"
+    with beat_of(app, own={"schedule": crontab(0, 9, day_of_week=5, day_of_month=13)}) as beat:
+        beat.tick()
+        assert str(beat.schedule["own"].schedule.now().tzinfo) == "Asia/Tokyo"
+
+
+def test_each_member_gives_all_of_its_chord_a_new_time_to_live(app):
+    backend, inner = app.backend, app.GroupResult("inner", [app.AsyncResult("m0"), app.AsyncResult("m1")])
+    backend.apply_chord(("g", [inner]), None)
+    backend.set_chord_size("g", 2)
+    backend.add_to_chord("g", SimpleNamespace(id="m2"))
+    backend.expires = 1  # shorter than before, so that it shows
+    end_member(app, 0)
+    assert eventually(lambda: names_in(app, "") == [], 20), names_in(app, "")
+
+
+def test_a_chord_that_is_sent_again_counts_members_that_end_before_its_last_is_sent(app):
+    for runs in (1, 2):
+        app.backend.apply_chord(("g", [app.AsyncResult("m0"), app.AsyncResult("m1")]), None)
+        end_member(app, 0)
+        app.backend.set_chord_size("g", 2)
+        end_member(app, 1)
+        assert waiting_in(app, "celery") == runs
+
+
+@pytest.fixture(scope="module")
+def small_cluster():
+    with LocalCluster(1, limits={"store_bytes_max": 1_000_000}) as cluster:
+        yield cluster
+
+
+@contextlib.contextmanager
+def full(app):
+    ballast, probe = (Variable(name, client=app.backend.client) for name in ("ballast", "probe"))
+
+    def is_full():
+        try:
+            probe.set(0)
+        except StoreFull:
+            return True
+        return False
+
+    ballast.set(bytes(1_020_000))
+    assert eventually(is_full)
+    try:
+        yield
+    finally:
+        ballast.delete()
+        assert eventually(lambda: not is_full())
+
+
+def test_a_new_consumer_can_empty_a_full_store(small_cluster):
+    with app_at(small_cluster) as app:
+        app.tasks["add"].delay(1, 2)
+        with full(app), app.connection() as connection:
+            with connection.SimpleQueue(app.amqp.queues["celery"]) as queue:
+                assert queue.get(timeout=60).headers["task"] == "add"
+            with pytest.raises(StoreFull):  # else its messages would be dropped
+                KombuQueue("new", Exchange("celery"), "new")(connection).declare()
+
+
+def test_beat_waits_for_room_in_a_full_store(small_cluster):
+    entry = {"schedule": 3600, "options": {"queue": "first"}}
+    with app_at(small_cluster) as app:
+        with beat_of(app, prices=entry) as beat:
+            beat.tick()
+        with beat_of(app, prices={**entry, "options": {"queue": "second"}}) as beat:
+            with full(app):
+                pause_s = beat.tick()
+                assert names_in(app, "beat/") == ["beat/shop/prices"]
+                assert pause_s == RETRY_S
+            assert beat.tick() == beat.max_interval
+            assert (names_in(app, "beat/"), names_in(app, "sent/")) == (["beat/shop/prices"], [])
