@@ -230,10 +230,12 @@ def test_a_child_that_closes_the_connection_takes_nothing_from_its_parent(connec
         assert receive().payload == 1
 
 
-def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, url, store):
+def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, url, store, monkeypatch):
     def entries():
         return cluster.status(0)["commit_index"]
 
+    # Pipelines send at their ends only: a replica that is quicker than the publisher gets each task alone.
+    monkeypatch.setattr("raftcoord.objects.store.sync_pipeline._on_loop_thread", lambda function: None)
     with Celery(broker=url, set_as_current=False) as app:
         before = entries()
         with raftcoord.celery.pipeline():
@@ -242,7 +244,7 @@ def test_pipelines_and_groups_need_few_entries_of_the_log(cluster, connection, u
         assert waiting_in(store, "celery") == 300
         group([app.signature("t", [number]) for number in range(300, 600)], app=app).delay()
         assert waiting_in(store, "celery") == 600
-        assert entries() - before < 600
+        assert entries() - before < 300
     with consuming(connection, "celery", no_ack=True) as receive:
         assert [receive().payload[0] for _ in range(600)] == [[number] for number in range(600)]
 

@@ -125,14 +125,19 @@ def test_threads_wait_for_more_results_than_are_followed(app, monkeypatch, is_sh
     monkeypatch.setattr(waiting, "_places", waiting.UnderWay())
     monkeypatch.setattr(waiting, "FOLLOWED_MAX", 2)
     monkeypatch.setattr(waiting, "TURN_S", 0.05)
-    backend, consumers = app.backend, set()
-    follow = waiting.ResultConsumer._follow
-    monkeypatch.setattr(
-        waiting.ResultConsumer, "_follow", lambda self, *a, **k: (consumers.add(self), follow(self, *a, **k))
-    )
+    backend, consumers = app.backend, {}  # by thread, once that follows all that it waits for
+    drain = waiting.ResultConsumer.drain_events
+
+    def drain_and_note(consumer, timeout=None):
+        try:
+            drain(consumer, timeout)
+        finally:
+            consumers[threading.get_ident()] = consumer
+
+    monkeypatch.setattr(waiting.ResultConsumer, "drain_events", drain_and_note)
 
     def followed():
-        return [consumer._followed for consumer in list(consumers)]
+        return [consumer._followed for consumer in set(consumers.values())]
 
     never, *others = (
         app.GroupResult(name, [app.AsyncResult(f"{name}{n}") for n in range(3)]) for name in "abc"
@@ -140,8 +145,11 @@ def test_threads_wait_for_more_results_than_are_followed(app, monkeypatch, is_sh
     with ThreadPoolExecutor() as threads:
         with pytest.raises(celery.exceptions.TimeoutError):
             never.get(0.01)  # its members go on waiting, and take all places
+        with contextlib.suppress(TimeoutError):
+            backend.result_consumer.drain_events(0)  # also if its time was over before it began to wait
         waits = [threads.submit(one.get, WAIT_S) for one in others]
-        assert eventually(lambda: sum(map(len, followed())) >= 9)
+        assert eventually(lambda: len(consumers) == 3)
+        assert sum(map(len, followed())) >= 9
         for member in (member for one in others for member in one):
             backend.mark_as_done(member.id, member.id)
         assert [wait.result() for wait in waits] == [["b0", "b1", "b2"], ["c0", "c1", "c2"]]
@@ -189,7 +197,8 @@ def test_the_cluster_runs_entries_without_beat_and_the_newest_beat_decides(app, 
     each_second = {"schedule": 1, "args": (1, 2), "options": {"priority": 5, "missed": "all"}}
     wrong = {"schedule": 3600, "args": ()}
     lazy = {"schedule": 3600, "args": (BeatLazyFunc(int), 1)}
-    with beat_of(app, often=each_second, old={"schedule": 3600}, lazy=lazy, wrong=wrong) as beat:
+    old = {"schedule": 3600, "options": {"queue": "other"}}  # it is due if an hour begins meanwhile
+    with beat_of(app, often=each_second, old=old, lazy=lazy, wrong=wrong) as beat:
         beat.tick()
     assert "missing 2 required" in caplog.text
     assert kept() == ["beat/measured/often", "beat/measured/old"]

@@ -46,8 +46,8 @@ def test_a_group_claims_by_priority_and_then_by_its_order(client: Client) -> Non
     claims[1].nack(0)
     claims[2].nack(0)
     assert [(one.value, one.deliveries) for one in plain.claim_many(5, timeout=0)] == [("p1", 2), ("p2", 2)]
-    with pytest.raises(CallTimeout, match=r"group of queue 'typed' and 2 more stayed empty within 0\.05 s"):
-        group.claim_many(2, timeout=0.05)
+    with pytest.raises(CallTimeout, match="group of queue 'typed' and 2 more has too few items"):
+        group.claim_many(2, timeout=0)
 
 
 @pytest.mark.parametrize("ack_with_next", [False, True])

@@ -17,7 +17,7 @@ from raftcoord.objects.queue.operations import Claim, ClaimMany, Put, PutLabelle
 from raftcoord.objects.store.operations import CommitInOrder
 from raftcoord.protocol import sessions
 from raftcoord.protocol.cluster import RaiseVersion
-from raftcoord.protocol.errors import Code, LockLost, UnsupportedVersion
+from raftcoord.protocol.errors import CallTimeout, Code, LockLost, UnsupportedVersion
 from raftcoord.protocol.requests import refusal_of
 from raftcoord.protocol.values import VALUE_BYTES_MAX
 
@@ -113,6 +113,13 @@ async def test_a_lost_acknowledgement_ends_a_loop_that_finds_nothing(peer: Peer,
     await lose_session(peer, client, session=8)
     with pytest.raises(LockLost):
         await step
+
+
+@connected()
+async def test_a_group_says_for_how_long_it_stayed_empty(peer: Peer, client: aio.Client) -> None:
+    peer.answers = scripted({ClaimMany: waiting, sessions.Cancel: lambda r: ok(r, [Code.CANCELLED, None])})
+    with pytest.raises(CallTimeout, match=r"group of queue 'a' and 2 more stayed empty within 0\.05 s"):
+        await aio.QueueGroup(["a", "b", "c"], client).claim_many(2, timeout=0.05)
 
 
 @connected()

@@ -9,6 +9,7 @@ import socket
 import ssl
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +69,18 @@ def client_hello() -> bytes:
     return hello.read()
 
 
+@pytest.fixture
+def threads_take_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the loop's time runs on while a slow thread makes the certificate, or computes a handshake."""
+    submit = ThreadPoolExecutor.submit
+
+    def submit_and_wait(*arguments: Any) -> Future[Any]:
+        wait([future := submit(*arguments)])
+        return future
+
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", submit_and_wait)
+
+
 async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytest.LogCaptureFixture) -> None:
     async with listening() as (_, host, port):
         client = socket.socket()
@@ -85,6 +98,7 @@ async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytes
     assert caplog.text.count("accept_failed") == 1
 
 
+@pytest.mark.usefixtures("threads_take_no_time")
 async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> None:
     """Each costs CPU time, whoever hangs up in the middle."""
     begun = 0
@@ -109,6 +123,7 @@ async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> No
         assert await is_served(host, port, source="127.0.0.2", tls=True)
 
 
+@pytest.mark.usefixtures("threads_take_no_time")
 async def test_an_address_whose_handshakes_stall_does_not_block_the_line() -> None:
     said = client_hello()
 
@@ -178,14 +193,14 @@ async def test_others_are_served_while_handshakes_are_computed(stalling: Stallin
 
 
 async def test_a_listener_closes_while_a_handshake_is_computed(stalling: Stalling) -> None:
-    async with listening(certificate=stalling) as (_, host, port):
+    async with listening(certificate=stalling) as (server, host, port):
         dialling = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(4)]
         async with asyncio.timeout(WAIT_S):
             await stalling.is_computing.wait()
     for outcome in await asyncio.gather(*dialling, return_exceptions=True):
         assert isinstance(outcome, ConnectionError)
     stalling.go_on.set()
-    await let_pass(1)  # time stands still until the thread has finished
+    await until(lambda: not server._first_steps)  # the thread has finished, and the loop has seen that
 
 
 @pytest.mark.parametrize("piece_bytes", [7, 10_000])
@@ -218,6 +233,7 @@ async def test_one_port_serves_tls_and_plain_text() -> None:
 
 
 @pytest.mark.parametrize("said", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"])
+@pytest.mark.usefixtures("threads_take_no_time")
 async def test_whoever_does_not_go_on_is_cut_off(said: bytes) -> None:
     async with listening() as (server, host, port):
         began = jumping_loop().time()
@@ -264,6 +280,7 @@ async def test_who_has_spoken_keeps_his_place_though_the_replica_was_slow_to_lis
             writer.close()
 
 
+@pytest.mark.usefixtures("threads_take_no_time")
 async def test_a_client_is_greeted_before_others_of_its_address_get_their_handshake(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
