@@ -147,7 +147,10 @@ class Operator:
                 known |= {former.id for former in membership.removed}
                 known |= {each.peer_address for each in membership.expected}
         for host in list(self._world.replicas.values()):
-            if known and host.join and host.view is not None and not known & {host.view.name, host.address}:
+            if not known or not host.join or host.view is None:
+                continue
+            is_healing = newest is not None and newest.find(host.given_up) is not None
+            if not is_healing and not known & {host.view.name, host.address}:
                 self._world.trace("operator", f"{host.name} is not needed")
                 host.leave()
 
