@@ -21,7 +21,8 @@ import raftcoord.celery
 
 app = Celery("celery_crash", broker="raftcoord://", backend="raftcoord://")  # at RAFTCOORD_ADDRESS
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
-app.conf.broker_transport_options = {"session_ttl": "3s"}  # so you need not wait for 10 s
+if __name__ != "__main__":  # in the workers: so you need not wait for 10 s after a crash
+    app.conf.broker_transport_options = {"session_ttl": "3s"}
 
 
 def make_thumbnail(number: int) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
 from celery import states
@@ -120,6 +120,14 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     def forget(self, task_id: str) -> None:
         super().forget(task_id)
         self.result_consumer.cancel_for(task_id)
+
+    def iter_native(self, result: Any, no_ack: bool = True, **options: Any) -> Iterator[tuple[str, Any]]:
+        """Iterate over the members of a group as they end. Celery may miss those that other threads learn."""
+        missed = {member.id: member for member in result.results}
+        for task_id, meta in super().iter_native(result, no_ack, **options):
+            missed.pop(task_id, None)
+            yield task_id, meta
+        yield from ((task_id, member._cache) for task_id, member in missed.items() if member._cache)
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any

@@ -57,7 +57,7 @@ class ResultConsumer(BaseResultConsumer):
         self._generation = forking.generation
         self._wanted: dict[str, None] = {}  # task ids that are not followed yet, in their order
         self._followed: dict[str, Future[None]] = {}
-        self._news: deque[tuple[str, Stored | Exception]] = deque()  # of these task ids
+        self._news: deque[tuple[str, Stored | Exception | None]] = deque()  # None: its client has closed
         self._changed = threading.Condition()
         self._changes = 0
         self._of_thread = threading.local()  # how many of them it has `seen`
@@ -121,7 +121,12 @@ class ResultConsumer(BaseResultConsumer):
             if isinstance(news, Exception):  # not as it is: Celery would take an OSError for an outage
                 self.cancel_for(task_id)
                 raise BackendError(f"the result of task {task_id} cannot be read: {news}") from news
-            if task_id in self._followed:
+            if task_id not in self._followed:
+                continue
+            if news is None:
+                self.cancel_for(task_id)
+                self.consume_from(task_id)
+            else:
                 self._learn(task_id, news)
 
     def _learn(self, task_id: str, stored: Stored) -> None:
@@ -167,6 +172,8 @@ class ResultConsumer(BaseResultConsumer):
             self._tell_threads()
             if isinstance(news, Exception) or news.is_ready:
                 return
+        self._news.append((task_id, None))
+        self._tell_threads()
 
 
 def _members(result: Any) -> Iterator[Any]:

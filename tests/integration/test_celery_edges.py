@@ -150,3 +150,26 @@ def test_beat_waits_for_room_in_a_full_store(small_cluster):
                 assert pause_s == RETRY_S
             assert beat.tick() == beat.max_interval
             assert (names_in(app, "beat/"), names_in(app, "sent/")) == (["beat/shop/prices"], [])
+
+
+def test_a_group_gets_the_result_that_another_thread_has_learned(app, monkeypatch):
+    backend, collect_into = app.backend, app.backend._collect_into
+
+    def learn_first(member, bucket):  # as a thread does that shares the backend, and waits for something else
+        backend.mark_as_done(member.id, member.id)
+        member.get(60)
+        collect_into(member, bucket)
+
+    monkeypatch.setattr(backend, "_collect_into", learn_first)
+    assert app.GroupResult("g", [app.AsyncResult("m0"), app.AsyncResult("m1")]).get(60) == ["m0", "m1"]
+
+
+def test_a_wait_for_a_result_outlives_its_client(app):
+    first = app.backend.client
+
+    def close_and_finish():
+        first.close()
+        app.backend.mark_as_done("late", 7)
+
+    assert app.AsyncResult("late").get(20, on_interval=close_and_finish) == 7
+    app.backend.client.close()
