@@ -19,8 +19,8 @@ Invariants:
   3. A leader answers a question at once only if it was asked in this term by a voter, with whom the leader is
      a majority by its own log. Else it answers behind a round that began after the question came.
   4. No two questions of a replica have the same number, also across its starts: an answer may be that late.
-  5. At most `ROUNDS_MAX` rounds are under way, and fewer the nearer the others are. Reads that arrive
-     meanwhile share the next one. Only this depends on a clock.
+  5. At most `ROUNDS_MAX` rounds are under way, and fewer the nearer or busier the replicas are. Reads that
+     arrive meanwhile share the next one. Only this depends on a clock.
   6. Every read at a follower ends: if the answer can no longer come, or takes longer than `ANSWER_LIMIT_S`,
      it is refused.
 """
@@ -46,6 +46,7 @@ ANSWER_LIMIT_S: Final = 0.5
 ROUNDS_MAX: Final = 16
 # A round costs the replicas about so much work. If it takes hardly longer, a second one only slows the first.
 ROUND_WORK_S: Final = 0.00025
+_WEIGHT: Final = 1 / 16  # of the newest round
 
 Ended = tuple[Any, bool]  # the token of a read, and whether the state may be read for it now
 
@@ -83,6 +84,7 @@ class Rounds:
         self.begun = 0
         self._width = 1
         self._fastest_s = float("inf")  # the distance: slower rounds have waited for a processor or a disk
+        self._late_s = 0.0  # how long they did lately
 
     def __repr__(self) -> str:
         rounds = f"{len(self.under_way)}/{self._width}"
@@ -100,7 +102,7 @@ class Rounds:
 
     def forget_distance(self) -> None:
         """Other replicas answer from now on, which may be farther away."""
-        self._fastest_s = float("inf")
+        self._fastest_s, self._late_s = float("inf"), 0.0
 
     def _begin(self, number: int, index: int | None) -> None:
         self.under_way.append(Round(self.arrived, number, index, self._clock.now()))
@@ -116,10 +118,14 @@ class Rounds:
         while under_way and self._is_confirmed(under_way[0]):
             ended = under_way.popleft()
             confirmed += ended.tokens
-            if (took_s := self._clock.now() - ended.began_at) < self._fastest_s:
-                self._fastest_s = took_s
-                self._width = max(1, min(ROUNDS_MAX, int(took_s / ROUND_WORK_S)))
+            self._note(self._clock.now() - ended.began_at)
         return confirmed
+
+    def _note(self, took_s: float) -> None:
+        """A round took so long. Late rounds mean busy replicas, where fewer large ones serve more."""
+        fastest_s = self._fastest_s = min(self._fastest_s, took_s)
+        self._late_s += _WEIGHT * (min(took_s - fastest_s, fastest_s) - self._late_s)  # a stall counts little
+        self._width = max(1, min(ROUNDS_MAX, int(fastest_s / max(ROUND_WORK_S, self._late_s / 2))))
 
     def take_all(self) -> list[Any]:
         """No round can end any more: return all reads that wait."""

@@ -215,6 +215,22 @@ async def test_reads_have_rounds_of_their_own_if_the_others_are_far(
     assert follower.gateway.reads.waiting._pending == 19, "the answer says nothing of later reads"
 
 
+async def test_reads_share_rounds_while_these_are_late(servers: list[ReplicaServer]) -> None:
+    leader, *_ = await leader_and_followers(servers)
+    rounds = leader._engine._reads
+    rounds.forget_distance()
+
+    def width_after(*took_s: float) -> int:
+        for each in took_s:
+            rounds._note(each)
+        return rounds._width
+
+    assert width_after(0.005) == read_index.ROUNDS_MAX
+    assert width_after(60.0) > read_index.ROUNDS_MAX // 2, "one stall"
+    assert width_after(*[0.010] * 50) == 2
+    assert width_after(*[0.005] * 100) == read_index.ROUNDS_MAX
+
+
 async def test_questions_of_another_start_have_other_numbers(servers: list[ReplicaServer]) -> None:
     await leader_and_followers(servers)
     assert len({server._engine._questions._first_number for server in servers}) == len(servers)
