@@ -184,7 +184,9 @@ class Participation:
         is_member = membership.find(self._id) is not None
         voters = membership.voters if is_member else [*self.contacts.to_seek(self._id, membership)]
         # This log may be old, and most of its voters replaced: then those count of whom a member tells.
-        told = [view for view in self.contacts.views.values() if self._id in view]
+        # The same holds for a newcomer: it seeks learners, too, and these must not keep it out if down.
+        is_new = not (is_member or self._lives.has_taken_part)
+        told = [view for view in self.contacts.views.values() if self._id in view or (is_new and view)]
         if any(self._lives.may_take_part(self._id, each) for each in (voters, *told)):
             self._elections.begin()
         else:

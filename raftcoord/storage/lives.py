@@ -91,6 +91,11 @@ class Lives:
         self._known_by = _with_newest(self._known_by, peer, self.start)
         return True
 
+    @property
+    def has_taken_part(self) -> bool:
+        """Whether this folder knew its cluster before this start."""
+        return self._has_taken_part
+
     def may_take_part(self, own_id: str, voters: Collection[str]) -> bool:
         """Whether a majority knows of this start (invariant 3)."""
         known = self.confirmed.union([own_id]).intersection(voters)

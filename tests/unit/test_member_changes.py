@@ -129,6 +129,23 @@ async def test_a_learner_is_not_counted_and_reads_along() -> None:
         assert learner.engine.status().term == 1
 
 
+@pytest.mark.parametrize("starts", [1, 2])
+async def test_a_learner_that_is_down_keeps_no_newcomer_out(starts: int) -> None:
+    """A folder that has started before needs a majority: that of the voters, not of all members."""
+    async with cluster("a") as running:
+        learner = await running.member("b", running["a"].address)
+        await running.change(add("b", learner, learner=True))
+        await running.write(b"1")
+        await running.agree()
+        await learner.kill()
+        newcomer = await running.member("c", running["a"].address)
+        for _ in range(1, starts):
+            await newcomer.kill()
+            await newcomer.start()
+        await running.change(add("c", newcomer))
+        await votes(newcomer)
+
+
 async def test_who_is_removed_stops_says_so_and_stays_out(running: Cluster) -> None:
     leader = await running.leader()
     await running.write(b"1")
