@@ -290,7 +290,7 @@ class HelloHandler:
             self._held_timer = asyncio.get_running_loop().call_later(HELD_S, self.answer_held)
 
     def look(self) -> None:
-        """Answer those who wait for a leader if there is one; called in each turn."""
+        """Answer those who wait for a leader if there is one; one of the chores."""
         if self._held and not self._expects_leader():
             self.answer_held()
 
