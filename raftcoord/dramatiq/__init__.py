@@ -6,6 +6,7 @@ delayed messages, so there are no delay queues.
 Invariants:
   1. A message that a worker has is a claim of its session. If the worker crashes, the message returns.
   2. One transaction ends the claim of a failed message and makes it a dead letter.
+  3. A message whose retry could not be sent has failed: it is never just acknowledged.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ try:
 except ImportError as error:
     raise ImportError("raftcoord.dramatiq needs Dramatiq: pip install 'raftcoord[dramatiq]'") from error
 
-from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, aio
+from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, client_at, outages_as, place_of
 from raftcoord.brokers.intake import Claim, Ending, Intake, acknowledge, give_back
 from raftcoord.client.logs import get_logger
@@ -83,8 +84,13 @@ class Broker(dramatiq.Broker):
         """Send a message, and return once a majority of the replicas has it. The delay is in milliseconds."""
         self.emit_before("enqueue", message, delay)
         with _outages():
-            queue = self._queue(_QUEUES, message.queue_name)
-            queue.put(message.encode(), self._place.timeout, delay=max(delay or 0, 0) / 1000)
+            try:
+                queue = self._queue(_QUEUES, message.queue_name)
+                queue.put(message.encode(), self._place.timeout, delay=max(delay or 0, 0) / 1000)
+            except RaftcoordError:
+                if isinstance(message, _Delivery):  # a retry: the worker only logs what middleware raises
+                    message.fail()
+                raise
         self.emit_after("enqueue", message, delay)
         return message
 
@@ -196,11 +202,15 @@ class _Consumer(dramatiq.Consumer):
         async def bury(claim: Claim) -> None:
             def move(transaction: aio.Transaction) -> None:
                 transaction.ack(claim)
-                transaction.put(self._dead, item, ttl=self._dead_s)
+                try:
+                    transaction.put(self._dead, item, ttl=self._dead_s)
+                except ValueTooLarge:  # with its traceback
+                    transaction.put(self._dead, claim.value, ttl=self._dead_s)
 
             try:
                 await claim.client.transact(move)
-            except RaftcoordError:  # such as a full store: the message is not lost, and comes again later
+            except RaftcoordError as error:  # such as a full store: the message comes again later
+                logger.warning("dead_letter_not_stored queue=%r error=%r", claim.name, error)
                 await claim.nack()
 
         return bury

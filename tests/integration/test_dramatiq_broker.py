@@ -78,6 +78,20 @@ def test_what_fails_for_good_is_a_dead_letter_and_can_be_tried_again(broker):
     assert [item.value for item in Queue("dead/default", client=broker.client).items()] == [b"no message"]
 
 
+def test_a_message_whose_retry_is_refused_is_a_dead_letter(broker):
+    tries = []
+
+    @dramatiq.actor(broker=broker)
+    def pay(order):
+        tries.append(order)
+        raise KeyError("x" * 2**20)  # with its traceback, the message is too large
+
+    pay.send(7)
+    with working(broker):
+        broker.join("default", timeout=WAIT_MS)
+    assert ([letter.args for letter in broker.dead_letters()], tries) == ([(7,)], [7])
+
+
 def test_a_worker_that_pauses_or_stops_keeps_nothing(broker):
     queue = Queue("queues/default", client=broker.client)
     note = dramatiq.actor(lambda: None, actor_name="note", broker=broker)
