@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -295,6 +295,25 @@ async def test_a_cancelled_block_drops_what_waits(server: ReplicaServer, is_at_e
         assert [await queue.get(), await queue.qsize(), pipeline.done] == [0, 0, 1]
         with pytest.raises(errors.OutcomeUnknown, match="interrupted"):
             await pipeline.put(queue, 3)
+
+
+async def test_a_generator_that_is_closed_in_the_block_drops_nothing(server: ReplicaServer) -> None:
+    async with client_of(server) as client:
+        queue = aio.Queue[int]("small", 3, client)
+
+        async def numbers() -> AsyncGenerator[int, None]:
+            async with client.pipeline(timeout=0) as pipeline:
+                for number in range(10):
+                    await pipeline.put(queue, number)
+                    yield number
+
+        fitting, overflowing = numbers(), numbers()
+        assert [await anext(fitting) for _ in range(3)] == [0, 1, 2]
+        await fitting.aclose()
+        assert await queue.qsize() == 3
+        await anext(overflowing)
+        with pytest.raises(errors.CallTimeout):
+            await overflowing.aclose()
 
 
 async def test_a_cancelled_flush_stops_nothing(server: ReplicaServer) -> None:

@@ -102,6 +102,8 @@ def write_of_add(variable: Variable[T], n: float, ttl: Timeout) -> Write:
 
 async def end_block(backlog: Backlog, error: BaseException | None) -> None:
     """Wait for the writes of a block, which this error may have ended. After an interrupt, drop them."""
+    if isinstance(error, GeneratorExit):  # a `break` in the caller of a generator; nobody would see a note
+        error = None
     if error is not None and not isinstance(error, Exception):
         backlog.drop()
         return
