@@ -202,6 +202,7 @@ class Limits(ObjectKind):
 
 TURNS: Final = 3
 PER_S: Final = 0.3
+_PACE: Final = 1.1
 _STEADY: Final = "turns"  # all its calls are of this release, and have the same options
 
 
@@ -258,10 +259,11 @@ _THEMES: Final = (
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
     """In any time, no more turns are taken than the limit allows for that time, and once the limit at once.
 
-    A turn is at some time between its call and its end. The time of the cluster may pass faster than that of
-    the world.
+    A turn is at some time between its call and its end. The time of the cluster may pass a little faster than
+    that of the world. If a leader's clock may jump, only the model judges, by the time of the log.
     """
-    pace = 1.1 if fair_clocks else 1.5
+    if not fair_clocks:
+        return
     turns = [one for one in records if one.kind == "take_turn" and one.name == _STEADY and took(one)]
     turns = sorted((one for one in turns if one.result is True), key=lambda turn: turn.return_at)
     for begin in {turn.call_at for turn in turns}:
@@ -270,7 +272,7 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
             if turn.call_at < begin:
                 continue
             taken += turn.argument
-            allowed = TURNS + ((turn.return_at - begin) * pace + _LATE_US / 1e6) * TURNS / PER_S
+            allowed = TURNS + ((turn.return_at - begin) * _PACE + _LATE_US / 1e6) * TURNS / PER_S
             if taken > allowed + 0.1:
                 text = f"{taken} turns within {turn.return_at - begin:.3f} s, {allowed:.1f} are allowed"
                 raise Violation("never above the rate", text)
