@@ -173,3 +173,13 @@ class TestTopics:
         missed_at(2.5).check(fair_clocks=True)
         missed_at(2.3).check()
         missed_at(2.3).rejected("topics", "which was not 0.4 s old", fair_clocks=True)
+
+
+def test_a_rate_limit_gives_no_more_turns_than_its_time_allows() -> None:
+    def twice_within(time_s: float) -> History:
+        history = History().add("take_turn", 3, True, at=(0, 0.001), name="turns")
+        return history.add("take_turn", 3, True, at=(0.002, time_s), name="turns")
+
+    twice_within(0.3).check(fair_clocks=True)
+    twice_within(0.1).check()  # the clock of the leader may have jumped
+    twice_within(0.1).rejected("never above the rate", "6 turns within 0.100 s", fair_clocks=True)
