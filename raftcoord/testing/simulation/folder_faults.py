@@ -76,6 +76,8 @@ def _put_back(nemesis: Nemesis, host: JudgedHost, copy: dict[str, bytes], fault:
     is_known = bool(knowing) if hides else knowing == others
     if host.view is None or host.excuse is not None or host.may_not_take_part or not is_known:
         return
+    if host.is_damaged:  # the copy would hide that, and a second disk could be damaged meanwhile
+        return
     heals = bool(fault.options.get("heals"))
     if heals and not (heals_by_itself(nemesis.world, host) and _knows_its_place(copy, host.replica_id)):
         return
