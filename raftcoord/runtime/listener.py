@@ -19,7 +19,7 @@ Invariants:
      say hello in time, and all would come again. After `PATIENCE_S`, or up to twice that, nobody counts any
      more. A handshake that failed counts for as long: else a stranger could have one after the other.
   7. At most `Bounds.accepted_of_turn` connections are accepted in one turn, so that a flood is no more than
-     one of the things that the process does.
+     one of the things that the process does. After so many, none is accepted for `Bounds.rest_s`.
   8. If the system has no file for a connection, this file waits, and says so once in a while.
   9. An address *stalls* if `STALLS_MAX` of its handshakes had no greeting in time within the last `WAIT_S`.
      If all places are taken, it loses `SHED_AT_ONCE` connections every `SHED_EVERY_S`, of those whose
@@ -71,11 +71,13 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         waiting_max: how many connections may be open that are not made yet.
         patience_s: how long a client may take for its first byte, whoever needs its place.
+        rest_s: without it, a flood that replaces what is dropped at once would keep the process busy.
     """
 
     waiting_max: int = 512
     accepted_of_turn: int = 4
     patience_s: float = PATIENCE_S
+    rest_s: float = 0.0
 
 
 class _Waiting(msgspec.Struct, eq=False):
@@ -124,6 +126,7 @@ class Listener(asyncio.AbstractServer):
         self._stalls: Counter[str] = Counter()  # by host
         self._timer: asyncio.TimerHandle | None = None
         self._room_timer: asyncio.TimerHandle | None = None
+        self._rest_timer: asyncio.TimerHandle | None = None
         self._is_accepting = False
         self._seldom = Seldom(self._loop.time)
         self._accept()
@@ -149,7 +152,7 @@ class Listener(asyncio.AbstractServer):
         for listening in self._sockets:
             listening.close()
         self._sockets = []
-        for timer in (self._timer, self._room_timer):
+        for timer in (self._timer, self._room_timer, self._rest_timer):
             if timer is not None:
                 timer.cancel()
         for waiting in list(self._waiting):
@@ -163,7 +166,7 @@ class Listener(asyncio.AbstractServer):
     # Accepting
 
     def _accept(self) -> None:
-        if not self._is_accepting:
+        if not self._is_accepting and self._rest_timer is None:
             self._is_accepting = True
             for listening in self._sockets:
                 self._loop.add_reader(listening.fileno(), self._accept_from, listening)
@@ -203,6 +206,14 @@ class Listener(asyncio.AbstractServer):
             self._loop.add_reader(accepted.fileno(), self._look, waiting)
             if self._timer is None:
                 self._timer = self._loop.call_later(WAIT_S, self._end_late)
+        if self.bounds.rest_s:
+            self._pause()
+            self._rest_timer = self._loop.call_later(self.bounds.rest_s, self._end_rest)
+
+    def _end_rest(self) -> None:
+        self._rest_timer = None
+        self._sockets.append(self._sockets.pop(0))  # else a flood at the first would keep the others waiting
+        self._accept_again()
 
     def _accept_again(self) -> None:
         if self._sockets:

@@ -36,8 +36,8 @@ REQUESTS_MAX: Final = 64
 REQUEST_S: Final = 5.0
 REQUEST_BYTES_MAX: Final = 16 * 1024
 METRICS_KEPT_S: Final = 1.0
-# One connection a turn, and so one answer: whatever else the replica does goes on between them.
-BOUNDS: Final = Bounds(waiting_max=32, accepted_of_turn=1, patience_s=0.0)
+# Whatever else the replica does goes on between a few answers. A probe passes a full queue within a second.
+BOUNDS: Final = Bounds(waiting_max=32, accepted_of_turn=2, patience_s=0.0, rest_s=0.001)
 _REFUSALS: Final = {
     Fullness.FULL: "the store is full and refuses new data; reads, deletes and releases work",
     Fullness.OVERFULL: "the store is more than full and refuses new data, locks, leases, waits and events; "

@@ -81,6 +81,17 @@ def threads_take_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ThreadPoolExecutor, "submit", submit_and_wait)
 
 
+async def test_a_listener_rests_between_the_connections_of_a_flood() -> None:
+    """Also if it drops some, which makes room for others."""
+    async with listening(waiting_max=2, accepted_of_turn=2, patience_s=0.0, rest_s=0.1) as (_, host, port):
+        with contextlib.ExitStack() as flood:
+            for _ in range(20):
+                flood.enter_context(socket.create_connection((host, port)))
+            began = jumping_loop().time()
+            assert await is_served(host, port)
+            assert 0.99 < jumping_loop().time() - began < listener.WAIT_S
+
+
 async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytest.LogCaptureFixture) -> None:
     async with listening() as (_, host, port):
         client = socket.socket()
