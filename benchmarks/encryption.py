@@ -25,7 +25,7 @@ from benchmarks.host import cpu_s
 from raftcoord import Admin
 from raftcoord.admin.observer import ReplicaConnection
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TokenSource
-from raftcoord.protocol.proofs import Credential
+from raftcoord.protocol.authentication import Credential
 from raftcoord.runtime.tls import _contexts, _own_certificate, client_context
 
 ROUNDS: Final = 5

@@ -38,13 +38,13 @@ from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX, ClaimMany, Get,
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.releases import THIS_RELEASE
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
 from raftcoord.protocol.values import pack_name, pack_value
+from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.runtime.clock import wall_clock_ms
 from raftcoord.server.__main__ import GC_THRESHOLDS
-from raftcoord.server.config import ServerConfig
+from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.replica import ReplicaServer
 
 WRITES: Final = 50_000

@@ -35,7 +35,7 @@ import msgspec
 import raftcoord
 from raftcoord import aio
 from raftcoord.local.ports import reserve
-from raftcoord.server.config import ServerConfig, checked
+from raftcoord.server.config.settings import ServerConfig, checked
 from raftcoord.server.replica import ReplicaServer
 
 NAMES: Final = ("r1", "r2", "r3")

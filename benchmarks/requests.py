@@ -29,12 +29,12 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import FRAME_BYTES_MAX, encode_frame
-from raftcoord.protocol.grants import GRANTS_MAX, Rights
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, Stores, name_of
-from raftcoord.protocol.releases import THIS_RELEASE
+from raftcoord.protocol.permissions import GRANTS_MAX, Rights
 from raftcoord.protocol.requests import Command, request_decoder, tag_of
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, pack_value
+from raftcoord.protocol.versions import THIS_RELEASE
 
 RUNS: Final = 3
 WAITS: Final = 10_000  # as many as one client may have

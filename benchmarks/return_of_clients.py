@@ -2,7 +2,7 @@
 
 Each client speaks TLS, and holds a lock. After a while the leader is killed, and all come to the next one at
 once. A client is back when it has released its lock, which fails if its session was lost. If they have run
-for less than half a minute, some have no connection yet that stands by (`raftcoord/client/standby.py`).
+for less than half a minute, some have no connection yet that stands by (`raftcoord/client/net/standby.py`).
 
 The clients share one process, and a handshake takes them as much CPU time as the replica. So measure on a
 machine that does nothing else.

@@ -38,11 +38,11 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import tag_of
 from raftcoord.runtime import Runtime
-from raftcoord.server.config import Limits, ServerConfig, checked
-from raftcoord.server.ops_metrics import _ENGINE_COUNTERS as ENGINE_COUNTERS
-from raftcoord.server.ops_metrics import ReplicaCollector
+from raftcoord.server.config.settings import Limits, ServerConfig, checked
+from raftcoord.server.ops.prometheus import _ENGINE_COUNTERS as ENGINE_COUNTERS
+from raftcoord.server.ops.prometheus import ReplicaCollector
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.testing.simulation.promises import PROMISES
+from raftcoord.testing.simulation.checks.invariants import PROMISES
 
 HERE = Path(__file__).resolve().parent
 PART = re.compile(

@@ -9,10 +9,10 @@ from typing import Final
 
 from jepsen_tests.releases import next_machine
 from raftcoord.runtime import RealDisk
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.journal_log import COMMAND
-from raftcoord.storage.segment import SEGMENT_BYTES_MIN
-from raftcoord.storage.snapshot_store import SnapshotStore
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import COMMAND
+from raftcoord.storage.journal.segment import SEGMENT_BYTES_MIN
+from raftcoord.storage.snapshot.store import SnapshotStore
 
 _JOURNAL: Final = "journal"
 _SNAPSHOTS: Final = "snapshots"

@@ -20,8 +20,8 @@ from raftcoord.admin.observer import RequestRefused, observe
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.ports import ReservedPort, reserve
+from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.authorization import AddToken
-from raftcoord.protocol.proofs import Credential
 from raftcoord.protocol.tokens import SECRET_BEARER
 
 CLIENT_PORT: Final = 7400

@@ -16,7 +16,7 @@ from jepsen_tests.planted import planted
 from jepsen_tests.releases import next_machine
 from raftcoord.runtime import Disk, RealDisk, Runtime
 from raftcoord.server import __main__ as server
-from raftcoord.server.config import ServerConfig
+from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.replica import ReplicaServer
 
 

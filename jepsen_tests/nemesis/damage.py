@@ -15,8 +15,8 @@ from jepsen_tests.hosts.replica import Replica
 from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
 from jepsen_tests.nemesis.operator import all_up, renew, settled, until
 from raftcoord.runtime import RealDisk
-from raftcoord.storage.batches import PLAIN
-from raftcoord.storage.segment import HEADER_BYTES, StoredSegment, segment_number
+from raftcoord.storage.journal.batch_format import PLAIN
+from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_number
 
 _NOTICED: Final = "damage"  # in all that a replica says of it
 _REFUSED: Final = "replace this replica"

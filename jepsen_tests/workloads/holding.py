@@ -18,7 +18,7 @@ from jepsen_tests.clients.worker import Outcome, Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.workload import Finding, Problem, judged
 from raftcoord.protocol.errors import OutcomeUnknown
-from raftcoord.testing.simulation.holds import Grant, check_holds
+from raftcoord.testing.simulation.checks.mutual_exclusion import Grant, check_holds
 from raftcoord.testing.simulation.records import Record
 
 WAIT_S: Final = 2.0

@@ -3,7 +3,7 @@
 Invariants:
   1. Every request may be repeated: a second one finds its work done, or joins it. So `Admin` sends a request
      that got no answer to the next leader.
-  2. `finder.py` finds the replicas and their leader, for this and for all commands.
+  2. `discovery.py` finds the replicas and their leader, for this and for all commands.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from raftcoord.admin.clusters import only_cluster
-from raftcoord.admin.finder import TIMEOUT_S, Finder, Reached, statuses_in
+from raftcoord.admin.discovery import TIMEOUT_S, Finder, Reached, statuses_in
 from raftcoord.admin.member_list import member_named, members_of
 from raftcoord.admin.observer import ObserveError, places_of
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, address_from_environment, parse_addresses
@@ -28,7 +28,7 @@ from raftcoord.protocol.errors import (
     RaftcoordError,
     RequestImpossible,
 )
-from raftcoord.protocol.grants import Rights, check_grant
+from raftcoord.protocol.permissions import Rights, check_grant
 from raftcoord.protocol.tokens import SECRET_BYTES, Token
 
 if TYPE_CHECKING:

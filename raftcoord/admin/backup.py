@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 from raftcoord.admin.clusters import Cluster
 from raftcoord.admin.observer import ObserveError, ReplicaConnection, RequestRefused
 from raftcoord.backup.backup_file import BackupError, BackupInfo, BackupWriter, check_target
-from raftcoord.backup.origin import check_replacement
+from raftcoord.backup.lineage import check_replacement
 from raftcoord.protocol.errors import Code, NotConnected, RequestImpossible
 from raftcoord.runtime.clock import wall_clock_ms
 

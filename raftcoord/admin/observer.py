@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterator, Sequence
 from threading import Thread
 from typing import Any, Final, Self
 
-from raftcoord.client.host_names import PLACES_MAX, Place
+from raftcoord.client.net.resolver import PLACES_MAX, Place
 from raftcoord.protocol.addresses import join_address, parse_address
+from raftcoord.protocol.authentication import NONCE_BYTES, ClientSide, Credential, NotProven
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, FrameError, encode_frame
-from raftcoord.protocol.proofs import NONCE_BYTES, ClientSide, Credential, NotProven
-from raftcoord.protocol.shown_text import text_of_error
+from raftcoord.protocol.sanitize import text_of_error
 from raftcoord.runtime.tls import NO_TLS, client_context, seen_by
 
 LOOK_S: Final = 1.0  # how long to wait for each answer of a replica that nobody vouches for

@@ -1,6 +1,6 @@
 """The file of a backup: a line that names the format, JSON about the backup, its CRC, and a snapshot file.
 
-The snapshot file is as in `storage/snapshot_file.py`: every part of it has a CRC, and so has their order.
+The snapshot file is as in `storage/snapshot/file_format.py`: every part of it has a CRC, and so has their order.
 
 Invariants:
   1. A file gets its name only when all of it was verified and is on stable storage. It then replaces an older
@@ -23,7 +23,7 @@ from raftcoord.machine.snapshot import Contents, examine
 from raftcoord.members.membership import Membership
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.runtime import File, ReadOnlyDisk, RealDisk
-from raftcoord.storage.snapshot_file import read_chunks, read_header
+from raftcoord.storage.snapshot.file_format import read_chunks, read_header
 
 PART_SUFFIX: Final = ".part"
 _FIRST_LINE: Final = b"raftcoord backup 1\n"

@@ -4,7 +4,7 @@ The folder may be on a network disk that hangs, is full or is away. Then this pr
 replica goes on. It writes the answer to standard output, as JSON.
 
 Invariants:
-  1. A backup gets its name when it is whole, and only then older ones go (`backup_file.py`, `origin.py`).
+  1. A backup gets its name when it is whole, and only then older ones go (`backup_file.py`, `lineage.py`).
   2. On the disk of the data folder, it leaves room for the replica.
 """
 
@@ -20,7 +20,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from raftcoord.backup.backup_file import BackupError, BackupInfo, BackupWriter, check_target
-from raftcoord.backup.origin import Rotation, check_replacement
+from raftcoord.backup.lineage import Rotation, check_replacement
 from raftcoord.runtime.clock import wall_clock_ms
 
 FILE_NAME: Final = "store.backup"

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from raftcoord.backup.backup_file import BackupError
+from raftcoord.backup.offline_reader import Survivor, surviving_folder
 from raftcoord.backup.restore import NewCluster, begin_cluster, give_to_owner_of
-from raftcoord.backup.survivor import Survivor, surviving_folder
 from raftcoord.machine import Machine, MachineError
 from raftcoord.members.membership import name_of
 from raftcoord.objects.kinds import KINDS

@@ -26,17 +26,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcoord.backup.backup_file import BackupError, BackupInfo, opened_backup
-from raftcoord.backup.older_cluster import OlderCluster
+from raftcoord.backup.predecessor import OlderCluster
 from raftcoord.machine import Machine
 from raftcoord.members.membership import succeeding
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.values import Name, unpack_value
 from raftcoord.runtime import Disk, Runtime
 from raftcoord.runtime.clock import wall_clock_ms
+from raftcoord.storage.data_directory import DataFolder
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.identity import DataFolder
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.snapshot_store import SnapshotStore
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.snapshot.store import SnapshotStore
 
 NUMBERS_PER_MS: Final = 1000
 SCHEDULES_SHOWN: Final = 5

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 
 from kombu.utils import json
 
-from raftcoord.brokers.intake import Claim
+from raftcoord.brokers.prefetch import Claim
 from raftcoord.objects.queue.operations import PRIORITY_MAX
 from raftcoord.objects.queue.options_handle import ItemOptions
 from raftcoord.protocol.operation import TTL_MS_MAX

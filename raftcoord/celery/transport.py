@@ -27,7 +27,7 @@ from kombu.transport import base, virtual
 
 from raftcoord import Client, ClientState, Variable, __version__
 from raftcoord.brokers.clients import SCHEME, Place, client_at, outages_as, place_of, without_token
-from raftcoord.brokers.intake import AHEAD_MAX, Claim, Intake, give_back
+from raftcoord.brokers.prefetch import AHEAD_MAX, Claim, Intake, give_back
 from raftcoord.celery import publishing, routing
 from raftcoord.celery.messages import Payload, delivered
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_of

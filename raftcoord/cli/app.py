@@ -60,9 +60,9 @@ _MODULES: Final = {
     "topic": "topic_commands",
     "ui": "ui_command",
     "up": "cluster_commands",
-    "upgrade": "care_commands",
+    "upgrade": "maintenance_commands",
     "variable": "variable_commands",
-    "verify": "care_commands",
+    "verify": "maintenance_commands",
 }
 
 

@@ -15,7 +15,7 @@ from rich.progress import Progress
 
 from raftcoord.admin.admin import Admin
 from raftcoord.backup.backup_file import BackupInfo, check_target, opened_backup
-from raftcoord.backup.origin import Rotation
+from raftcoord.backup.lineage import Rotation
 from raftcoord.backup.recover import Comparison, compared
 from raftcoord.backup.recover import recover as recover_from
 from raftcoord.backup.restore import NewCluster, time_text

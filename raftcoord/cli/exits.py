@@ -22,7 +22,7 @@ import click
 from raftcoord.cli.output import discard, say
 from raftcoord.local.local_cluster import LocalClusterError
 from raftcoord.protocol.errors import LockLost, NotConnected, RaftcoordError
-from raftcoord.protocol.shown_text import text_of_error
+from raftcoord.protocol.sanitize import text_of_error
 
 
 class Exit(IntEnum):

@@ -50,8 +50,8 @@ class _Way(NamedTuple):
 
 
 def _way(*, needs_secret: bool = False) -> _Way:
-    from raftcoord.server.config import ConfigError
-    from raftcoord.server.config_sources import load_config
+    from raftcoord.server.config.settings import ConfigError
+    from raftcoord.server.config.sources import load_config
 
     file = root_option("config")
     has_token = TOKEN_ENVIRONMENT in os.environ or TOKEN_FILE_ENVIRONMENT in os.environ

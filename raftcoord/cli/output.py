@@ -17,7 +17,7 @@ import os
 import sys
 from typing import Final, TextIO
 
-from raftcoord.protocol.shown_text import visible_lines
+from raftcoord.protocol.sanitize import visible_lines
 
 _JSON_ESCAPES: Final = "raftcoord.json"
 

@@ -28,8 +28,6 @@ from raftcoord.cli.guarded_command import (
     holding_options,
     run_while_held,
 )
-from raftcoord.cli.lines import check_source, put_lines, stdin_options
-from raftcoord.cli.loans import print_all_items, print_items
 from raftcoord.cli.options import (
     CommandWithValues,
     Duration,
@@ -39,6 +37,8 @@ from raftcoord.cli.options import (
     wait_options,
 )
 from raftcoord.cli.output import say
+from raftcoord.cli.queue_get import print_all_items, print_items
+from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import parse_value, shown
 from raftcoord.console.rows import notes_of_item, row_of_item
 from raftcoord.console.texts import json_text

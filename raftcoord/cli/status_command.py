@@ -15,7 +15,7 @@ from raftcoord.console.commands import ANYWHERE, Commands
 from raftcoord.console.health import label_of, problems_of, role_of
 from raftcoord.console.texts import json_text
 from raftcoord.protocol.founders import cluster_text
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 
 _REFUSALS = {
     "full": ", full: it refuses data",

@@ -8,7 +8,7 @@ from typing import Any, Final
 from rich.console import Console
 from rich.table import Table
 
-from raftcoord.protocol.shown_text import visible, visible_lines
+from raftcoord.protocol.sanitize import visible, visible_lines
 
 _WIDE_ENOUGH: Final = 10_000
 

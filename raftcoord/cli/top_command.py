@@ -20,7 +20,7 @@ from raftcoord.console.overview import Overview, overview_of
 from raftcoord.console.rows import clients_text, held_for_text, waits_text
 from raftcoord.console.schedules import COLUMNS as SCHEDULE_COLUMNS
 from raftcoord.console.texts import json_text, name_text
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 
 _COLUMNS: Final = ("object", "kind", "length", "held by", "for", "waiting", "who waits")
 _EVERY_S_MIN: Final = 0.5

@@ -9,10 +9,10 @@ import click
 
 from raftcoord import Pub, aio
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.lines import check_source, put_lines, stdin_options
 from raftcoord.cli.options import CommandWithValues, Duration, address_option, connected_client
 from raftcoord.cli.output import announce, say
-from raftcoord.cli.reader import Reader
+from raftcoord.cli.pipe_reader import Reader
+from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import parse_value, print_value
 from raftcoord.console.texts import json_text
 from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT, START

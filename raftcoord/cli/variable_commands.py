@@ -8,10 +8,10 @@ import click
 
 from raftcoord import Variable, aio
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.lines import encoding_option, read_text
 from raftcoord.cli.options import CommandWithValues, Duration, address_option, connected_client, wait_options
 from raftcoord.cli.output import say
-from raftcoord.cli.reader import Reader
+from raftcoord.cli.pipe_reader import Reader
+from raftcoord.cli.stdin_lines import encoding_option, read_text
 from raftcoord.cli.values import parse_value, print_value
 from raftcoord.console.texts import json_text
 from raftcoord.objects.variable.handle import UNSET, Versioned

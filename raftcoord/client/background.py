@@ -21,9 +21,9 @@ from collections.abc import Coroutine
 from typing import Any, Final, Generic, TypeVar
 
 from raftcoord.client import forking
-from raftcoord.client.attempts import Backoff
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.logs import get_logger
+from raftcoord.client.net.backoff import Backoff
 from raftcoord.protocol.errors import AccessDenied, AuthenticationFailed, LimitReached, NotApplied, StoreFull
 from raftcoord.runtime import Rng
 

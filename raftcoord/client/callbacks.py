@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-from raftcoord.client.scopes import in_these_scopes
+from raftcoord.client.current.scopes import in_these_scopes
 
 Callback: TypeAlias = Callable[..., None]
 

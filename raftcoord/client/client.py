@@ -27,13 +27,13 @@ from raftcoord.client.addresses import (
 )
 from raftcoord.client.callbacks import Callback, callback
 from raftcoord.client.core import Core
+from raftcoord.client.current.registry import Registry
+from raftcoord.client.current.spawn import told_by_parent
 from raftcoord.client.logs import get_logger
-from raftcoord.client.registry import Registry
-from raftcoord.client.session_state import ClientSession
+from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
 from raftcoord.client.token_source import TokenSource
-from raftcoord.client.workers import told_by_parent
 from raftcoord.protocol.errors import ClientClosed
 from raftcoord.protocol.operation import Answer, Operation
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN

@@ -19,17 +19,17 @@ from typing import Any, Final
 
 from raftcoord.client import forking
 from raftcoord.client.addresses import KnownReplicas
-from raftcoord.client.attempts import Backoff
 from raftcoord.client.background import BackgroundTasks
-from raftcoord.client.exchange import Exchange
 from raftcoord.client.follower_reads import FollowerReads
-from raftcoord.client.heartbeat import Heartbeat
-from raftcoord.client.host_names import HostNames
-from raftcoord.client.leader_search import LeaderSearch, Welcome
 from raftcoord.client.logs import get_logger
+from raftcoord.client.net.backoff import Backoff
+from raftcoord.client.net.resolver import HostNames
+from raftcoord.client.net.standby import StandbyConnections
 from raftcoord.client.ownership import Owner
-from raftcoord.client.session_state import ClientSession
-from raftcoord.client.standby import StandbyConnections
+from raftcoord.client.session.dispatcher import Exchange
+from raftcoord.client.session.keepalive import Heartbeat
+from raftcoord.client.session.leader_discovery import LeaderSearch, Welcome
+from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import ClientClosed, Code, NotConnected, RaftcoordError, SessionLost

@@ -23,11 +23,11 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from raftcoord.client.addresses import KnownReplicas
-from raftcoord.client.attempts import Backoff, TryLimits
-from raftcoord.client.host_names import HostNames, Place
-from raftcoord.client.link import ClientLink
 from raftcoord.client.logs import get_logger
-from raftcoord.client.opening import final_refusal, is_hello, try_hello
+from raftcoord.client.net.backoff import Backoff, TryLimits
+from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.net.handshake import final_refusal, is_hello, try_hello
+from raftcoord.client.net.resolver import HostNames, Place
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame

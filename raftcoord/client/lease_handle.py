@@ -15,10 +15,9 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar
 
-from raftcoord.client.acceptance import undo_unless_accepted
 from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle
-from raftcoord.client.leases import Hold, Holdings, hold_of
+from raftcoord.client.holdings import Hold, Holdings, hold_of
 from raftcoord.client.logs import get_logger
 from raftcoord.client.ownership import (
     Owner,
@@ -27,6 +26,7 @@ from raftcoord.client.ownership import (
     for_its_caller,
     on_behalf_of,
 )
+from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, SessionLost
 from raftcoord.protocol.operation import Answer, Operation, without_waiting

@@ -6,7 +6,7 @@ client. On that event loop, it would then wait for ever.
 Invariants:
   1. No record of these loggers is handled on a thread that `keep_handlers_off` names. Another thread handles
      it soon, and in order.
-  2. Handlers get what replicas and other programs say as `protocol/shown_text.py` shows it.
+  2. Handlers get what replicas and other programs say as `protocol/sanitize.py` shows it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import threading
 from typing import Final
 
 from raftcoord.client import forking
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 
 _LAST_RECORDS_S: Final = 1.0  # how long an exit waits for a handler
 

@@ -13,10 +13,10 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from raftcoord.protocol.proofs import Credential
-from raftcoord.protocol.shown_text import without_tokens
+from raftcoord.protocol.authentication import Credential
+from raftcoord.protocol.sanitize import without_tokens
 from raftcoord.protocol.tokens import SECRET_BEARER, Token
-from raftcoord.runtime.marked_text import text_of
+from raftcoord.runtime.bom import text_of
 
 TOKEN_ENVIRONMENT: Final = "RAFTCOORD_TOKEN"
 TOKEN_FILE_ENVIRONMENT: Final = "RAFTCOORD_TOKEN_FILE"

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args, get_type_hin
 import msgspec
 
 from raftcoord.protocol.errors import RaftcoordError, WrongType
-from raftcoord.protocol.plain import plain_form
+from raftcoord.protocol.value_subclasses import plain_form
 from raftcoord.protocol.values import pack_value, unpack_value
 
 if TYPE_CHECKING:  # Python 3.13 has defaults of type variables; type checkers know them in all versions

@@ -37,7 +37,7 @@ from raftcoord.console.viewer import Place, Viewer
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.store.names_handle import KINDS
 from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 from raftcoord.protocol.values import Name, pack_value, unpack_value
 
 SHOWN_MAX: Final = 200  # rows of one table

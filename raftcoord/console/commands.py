@@ -12,7 +12,7 @@ import shlex
 from dataclasses import dataclass
 from typing import Final
 
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 
 _PROGRAM: Final = "raftcoord"
 

@@ -13,7 +13,7 @@ from raftcoord.console.rows import row_of
 from raftcoord.console.schedules import SeenSchedule, problems_of_schedules
 from raftcoord.console.viewer import Listing, Viewer
 from raftcoord.protocol.errors import RaftcoordError
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 
 _NOBODY: Final[tuple[Any, Any]] = (([], "No replica answers."), ([], True))
 _NOT_APPLIED: Final = "What is held is not known before a replica leads."

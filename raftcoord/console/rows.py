@@ -7,7 +7,7 @@ from typing import Any
 
 from raftcoord import ClientInfo, ObjectInfo, QueueItem
 from raftcoord.console.texts import duration_text, json_text, jsonable, name_text
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 
 
 def row_of(info: ObjectInfo, *, values: bool = False) -> dict[str, Any]:

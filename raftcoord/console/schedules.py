@@ -10,7 +10,7 @@ from raftcoord import ScheduleStatus
 from raftcoord.console.commands import Commands
 from raftcoord.console.health import Problem
 from raftcoord.console.texts import jsonable, name_text
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 from raftcoord.protocol.values import Name
 
 COLUMNS: Final = ("schedule", "due", "into", "next", "last", "missed", "")

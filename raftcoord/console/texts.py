@@ -1,7 +1,7 @@
 """Names and values as text that is safe to show.
 
 Invariants:
-  1. Whatever users write is made `visible` (`protocol/shown_text.py`).
+  1. Whatever users write is made `visible` (`protocol/sanitize.py`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import math
 import uuid
 from typing import Any, NoReturn
 
-from raftcoord.protocol.shown_text import OBEYED, visible, visible_lines
+from raftcoord.protocol.sanitize import OBEYED, visible, visible_lines
 
 
 def json_text(value: Any) -> str:

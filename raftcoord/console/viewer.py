@@ -18,7 +18,7 @@ import msgspec
 from raftcoord import Admin, ObjectInfo, ScheduleStatus, aio
 from raftcoord.admin.summary import summarize_all
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.looking import ask_any, look
+from raftcoord.client.stale_reads import ask_any, look
 from raftcoord.console.commands import ANYWHERE, Commands
 from raftcoord.console.schedules import SeenSchedule
 from raftcoord.objects.queue.listed_handle import NOT_LISTED, ItemPage, page_of
@@ -29,7 +29,7 @@ from raftcoord.objects.schedule.operations import Look
 from raftcoord.objects.store.names_handle import Area, Names, info_of, name_within
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
 from raftcoord.protocol.errors import CallTimeout, Code, Indeterminate, NotConnected, exception_for
-from raftcoord.protocol.grants import EVERYTHING, Rights
+from raftcoord.protocol.permissions import EVERYTHING, Rights
 from raftcoord.protocol.values import Name, unpack_value
 
 TIME_S: Final = 3.0  # for one read

@@ -26,7 +26,7 @@ import msgspec
 
 from raftcoord.console.api import Api, Ask
 from raftcoord.protocol.errors import RaftcoordError
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.sanitize import visible
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 _LOOPBACK: Final = "127.0.0.1"

@@ -10,9 +10,9 @@ from distributed import Client as DaskClient
 from distributed import Future
 
 from raftcoord import aio
-from raftcoord.client.acceptance import IsThere, accepted_by
 from raftcoord.client.client import Client
 from raftcoord.client.logs import get_logger
+from raftcoord.client.session.grant_handoff import IsThere, accepted_by
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
 from raftcoord.dask.handle import DaskHandle

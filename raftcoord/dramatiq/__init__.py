@@ -24,7 +24,7 @@ except ImportError as error:
 
 from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, client_at, outages_as, place_of
-from raftcoord.brokers.intake import Claim, Ending, Intake, acknowledge, give_back
+from raftcoord.brokers.prefetch import Claim, Ending, Intake, acknowledge, give_back
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_duration
 

@@ -28,8 +28,8 @@ from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.ports import ReservedPort, reserve
 from raftcoord.local.replica_process import STOP_WAIT_S, ProcessState, ReplicaProcess
 from raftcoord.local.toml_text import toml_text
+from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.proofs import Credential
 from raftcoord.protocol.tokens import SECRET_BEARER
 
 logger = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from raftcoord.machine.context import Context
 from raftcoord.machine.outcome import DONE, OK, Agreed, Frozen, Result
 from raftcoord.protocol.cluster import BeginCluster, BeginComparison, EndComparison, NoteBackup, RaiseVersion
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.releases import Release
+from raftcoord.protocol.versions import Release
 
 
 class MachineError(Exception):

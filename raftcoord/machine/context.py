@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable, Sized
 from typing import Any, Final
 
 from raftcoord.machine.deadlines import Deadlines
-from raftcoord.machine.moments import Moments
 from raftcoord.machine.outcome import CANCELLED, OK, STALE, Applied, Completed, Result
-from raftcoord.machine.readers import Readers
+from raftcoord.machine.reader_quota import Readers
+from raftcoord.machine.revision_times import Moments
 from raftcoord.machine.session import Hold, Loan, Session
 from raftcoord.machine.sizes import ANSWER_BYTES, BARE, OBJECT_BYTES, PLACE_BYTES, size_of, size_of_stored
 from raftcoord.machine.snapshot import CopyOnWrite, Stored

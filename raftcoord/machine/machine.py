@@ -7,7 +7,7 @@ Invariants:
      at a rise to a version that this release does not know, after the commands before it.
   3. Time comes from the batches, and never goes back. A batch first expires the objects that are due at its
      time, at most `EXPIRIES_PER_BATCH_MAX` (the next one expires the rest). Then it releases a part of what
-     ended sessions still hold (`endings.py`), and applies its commands.
+     ended sessions still hold (`session_cleanup.py`), and applies its commands.
 """
 
 from __future__ import annotations
@@ -17,10 +17,9 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final
 
-from raftcoord.machine import endings
+from raftcoord.machine import session_cleanup as endings
 from raftcoord.machine.cluster import Cluster, MachineError
 from raftcoord.machine.context import Context
-from raftcoord.machine.endings import Endings
 from raftcoord.machine.object_kind import Handler, ObjectKind, Query
 from raftcoord.machine.outcome import (
     CANCELLED,
@@ -31,6 +30,7 @@ from raftcoord.machine.outcome import (
     SessionView,
 )
 from raftcoord.machine.session import Session
+from raftcoord.machine.session_cleanup import Endings
 from raftcoord.machine.sizes import size_of_stored
 from raftcoord.machine.snapshot import (
     FORMAT,
@@ -46,7 +46,6 @@ from raftcoord.protocol.authorization import OpenTokenSession
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fullness import Fullness, SetFullness, SetStoreLimit
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.releases import THIS_RELEASE, Release
 from raftcoord.protocol.requests import DECODE_ERRORS, Command, Operations, entry_decoder
 from raftcoord.protocol.sessions import (
     Cancel,
@@ -58,6 +57,7 @@ from raftcoord.protocol.sessions import (
     Return,
 )
 from raftcoord.protocol.tokens import NO_BEARER
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 
 SESSIONS_MAX: Final = 100_000
 EXPIRIES_PER_BATCH_MAX: Final = 10_000  # since version 2 also at most `RELEASED_PER_BATCH_MAX`

@@ -71,7 +71,7 @@ class Session:
         self.token = token  # the name of the token that its client has proved
         self.mark = mark
         self.is_ending = False  # it can do nothing any more, and goes with its last wait
-        self.is_reader = False  # its token permits only to read: see `readers.py`
+        self.is_reader = False  # its token permits only to read: see `reader_quota.py`
         self.size_bytes = self.waits_bytes = 0
         self.floor = 0
         self.answers: dict[int, Result] = {}

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Any, Final, TypeVar
 
-from raftcoord.machine.run import Run
+from raftcoord.machine.sorted_list import Run
 
 NEW_NAMES_MAX: Final = 500
 SORTED_AT_ONCE_MAX: Final = 1000

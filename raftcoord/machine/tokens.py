@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
+from raftcoord.machine.auth_observe import Observing
 from raftcoord.machine.context import Context
-from raftcoord.machine.observing import Observing
 from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.sizes import size_of_stored
 from raftcoord.machine.snapshot import Stored
@@ -33,8 +33,8 @@ from raftcoord.protocol.authorization import (
     SetAccess,
 )
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.grants import GRANTS_MAX, Rights
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.permissions import GRANTS_MAX, Rights
 from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER
 
 TOKENS_MAX: Final = 10_000

@@ -17,7 +17,7 @@ profile with its own and a proof. So it is dialled again, and told all: then it 
 Invariants:
   1. Only a replica with the secret and the expected identity becomes a peer.
   2. Proofs cover both profiles and the role, so none can be replayed or reflected.
-  3. A replica believes what others say of its own folder (`members.py`, `lives.py`) only after a proof.
+  3. A replica believes what others say of its own folder (`members/admission.py`, `storage/boot_history.py`) only after a proof.
   4. Both name the certificate that was shown. If there was none, and both know TLS, the dialer has wanted
      plain text (`dialling.py`).
   5. Before the dialer's proof leaves, it has stored the acceptor's start; before the welcome leaves, the
@@ -31,10 +31,10 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftcoord.members.contacts import Contacts
-from raftcoord.members.members import Members
+from raftcoord.members.address_book import Contacts
+from raftcoord.members.admission import Members
 from raftcoord.members.membership import name_of
-from raftcoord.members.profile import (
+from raftcoord.members.peer_hello import (
     NONCE_BYTES,
     PEER_VERSION,
     Profile,
@@ -43,12 +43,12 @@ from raftcoord.members.profile import (
     pack_profile,
     parse_profile,
 )
-from raftcoord.protocol.proofs import is_one_of, proof
+from raftcoord.protocol.authentication import is_one_of, proof
 from raftcoord.runtime import Rng
 from raftcoord.runtime.tls import Certificate
+from raftcoord.storage.boot_history import Lives
+from raftcoord.storage.data_directory import id_of
 from raftcoord.storage.eligibility import Fact
-from raftcoord.storage.identity import id_of
-from raftcoord.storage.lives import Lives
 
 __all__ = ["NONCE_BYTES", "Handshake", "Profile", "Refused", "parse_profile"]
 

@@ -22,7 +22,7 @@ from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
-from raftcoord.members.profile import is_text
+from raftcoord.members.peer_hello import is_text
 from raftcoord.protocol.frames import FrameError, decode_payload, encode_frame
 
 ENTRIES_MAX: Final = 100_000

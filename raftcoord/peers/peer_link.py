@@ -16,11 +16,11 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcoord.members.profile import Profile, Refused, Unproved, is_text, parse_profile
+from raftcoord.members.peer_hello import Profile, Refused, Unproved, is_text, parse_profile
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol.frames import FrameDecoder, FrameError, decode_payload, encode_frame
-from raftcoord.runtime.crowds import host_of
+from raftcoord.runtime.load_shedding import host_of
 from raftcoord.runtime.tls import certificate_of
 from raftcoord.storage.errors import FatalError
 

@@ -18,17 +18,17 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
-from raftcoord.members.profile import NAMES_MAX, Profile
+from raftcoord.members.peer_hello import NAMES_MAX, Profile
 from raftcoord.peers import messages as m
 from raftcoord.peers.dialling import dial, wants_tls
 from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.peer_link import PeerLink
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.runtime import Runtime
-from raftcoord.runtime.crowds import of_busiest_host
 from raftcoord.runtime.listener import Bounds
+from raftcoord.runtime.load_shedding import of_busiest_host
+from raftcoord.runtime.log_throttle import Seldom
 from raftcoord.runtime.rng import draw_timeout_s
-from raftcoord.runtime.seldom import Seldom
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import ipaddress
 import re
 from typing import Final
 
-from raftcoord.protocol.shown_text import without_tokens
+from raftcoord.protocol.sanitize import without_tokens
 
 # No host has them, and addresses stand in commands that people copy into a shell.
 _NOT_IN_HOSTS: Final = frozenset("[]/,;&|<>(){}$`\\\"'*?!#~=")

@@ -10,8 +10,8 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 
 from msgspec import Meta
 
-from raftcoord.protocol.grants import Rights
 from raftcoord.protocol.operation import Duration, LeaderOperation
+from raftcoord.protocol.permissions import Rights
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN, Nonce
 from raftcoord.protocol.tokens import NAME_LENGTH_MAX, SEAL_BYTES
 

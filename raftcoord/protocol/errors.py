@@ -5,7 +5,7 @@ Invariants:
   2. The first level of the exception tree says what a caller must know after a failure:
      `NotApplied` (the call had no effect; repeat it), `Indeterminate` (it may have taken effect),
      `Rejected` (the store refused it, and will do so until something changes).
-  3. Texts of replicas, and of whoever pretends to be one, stand in errors only as `shown_text.py` says.
+  3. Texts of replicas, and of whoever pretends to be one, stand in errors only as `sanitize.py` says.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import builtins
 from enum import IntEnum
 from typing import Any, TypeAlias
 
-from raftcoord.protocol.shown_text import text_of_error
+from raftcoord.protocol.sanitize import text_of_error
 
 
 class Code(IntEnum):

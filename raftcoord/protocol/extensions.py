@@ -1,7 +1,7 @@
 """The single values that msgpack lacks: each is packed as a list of plain parts.
 
 To add a type, give it the next free code, and as its `since` the version that its release brings
-(`releases.py`). Sets and tuples are in `values.py`, because they hold other values.
+(`versions.py`). Sets and tuples are in `values.py`, because they hold other values.
 
 Invariants:
   1. A code has one meaning for ever.

@@ -8,7 +8,7 @@ Invariants:
   1. A tag has one meaning, and no later release uses it for another operation. Its fields never change: an
      older release refuses an entry with another field, and stops. What needs one is a new operation.
   2. Bounds may only ever widen: a replica that replays its log checks old entries again. A wider one needs a
-     new version of the cluster, as `releases.py` says: older releases refuse what is beyond their own bound.
+     new version of the cluster, as `versions.py` says: older releases refuse what is beyond their own bound.
   3. If an operation decodes, every replica can apply it without an exception.
   4. Each operation that clients may ask for states what their tokens need (`Needs`). The objects that it is
      about are in fields of the type `Name`, at any depth, and such a field has nothing else.
@@ -35,7 +35,7 @@ Answer = TypeVar("Answer")
 
 Counter: TypeAlias = Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)]
 OF_AN_OBJECT: Final = "of an object"
-# Tokens are judged by all fields of this type (`grants.py`).
+# Tokens are judged by all fields of this type (`permissions.py`).
 Name: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX), OF_AN_OBJECT]
 Key: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX)]  # names no object
 Blob: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=VALUE_BYTES_MAX)]
@@ -52,7 +52,7 @@ class Stores(IntEnum):
 
 
 class Needs(IntEnum):
-    """What the token of a caller must permit. `grants.py` has the rules.
+    """What the token of a caller must permit. `permissions.py` has the rules.
 
     READ and WRITE are about every object that the operation names, also in structures and lists, and in
     other operations that it contains. If it names none, it is about all objects: it needs a grant for `*`.
@@ -77,7 +77,7 @@ class Operation(Struct, Generic[Answer], array_like=True, forbid_unknown_fields=
         gives_back: it releases a grant. The client repeats it until it is answered, even if its caller has
             gone: else the grant would stay held for as long as the session lives.
         hint: what the client logs if an endless wait lasts: for one that may wait for nothing by mistake.
-        since: the version of the cluster from which on it may be logged (`releases.py`). Only the leader
+        since: the version of the cluster from which on it may be logged (`versions.py`). Only the leader
             checks that, before the log: if each replica judged for itself, their states could differ.
         stores: decides whether a full store refuses it (see `fullness.py`).
     """

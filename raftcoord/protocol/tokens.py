@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from raftcoord.protocol.shown_text import without_tokens
+from raftcoord.protocol.sanitize import without_tokens
 
 PREFIX: Final = "raftcoord_"
 NAME_LENGTH_MAX: Final = 64

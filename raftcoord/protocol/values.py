@@ -8,7 +8,7 @@ cluster needs. So the leader can refuse it without looking inside.
 
 Invariants:
   1. A packed value unpacks equal and of the same type; one of a subclass as what it is a kind of
-     (`plain.py`). If it could not, packing raises `TypeError` before anything is sent.
+     (`value_subclasses.py`). If it could not, packing raises `TypeError` before anything is sent.
   2. Unpacking never runs code, takes no more of the stack for a deeper value, and never puts more than
      `_EQUAL_HASHES_MAX` values with the same hash into a set or dict, whoever made the blob.
   3. Two names of different types never share a key.
@@ -28,9 +28,9 @@ import msgspec
 
 from raftcoord.protocol.errors import BadRequest, UnsupportedVersion, ValueTooLarge, WrongType
 from raftcoord.protocol.extensions import UnknownZone, extension_for, extension_of_code
-from raftcoord.protocol.hints import refusal_of_type
-from raftcoord.protocol.plain import plain_form
-from raftcoord.protocol.releases import THIS_RELEASE
+from raftcoord.protocol.value_hints import refusal_of_type
+from raftcoord.protocol.value_subclasses import plain_form
+from raftcoord.protocol.versions import THIS_RELEASE
 
 Name: TypeAlias = str | int | bytes | tuple[Any, ...]
 

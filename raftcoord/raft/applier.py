@@ -17,10 +17,10 @@ from typing import Any, Final
 from raftcoord.raft.compaction import Compaction
 from raftcoord.raft.interface import StateMachine
 from raftcoord.runtime import Clock
-from raftcoord.runtime.failures import is_out_of_memory
+from raftcoord.runtime.redaction import is_out_of_memory
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.journal_log import COMMAND, MEMBERS, NO_OP
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import COMMAND, MEMBERS, NO_OP
 
 logger = logging.getLogger(__name__)
 

@@ -23,15 +23,15 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
-from raftcoord.members.members_in_force import MembersInForce
+from raftcoord.members.membership_log import MembersInForce
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Runtime
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.reserve import RETRY_S, Reserves, is_out_of_room
-from raftcoord.storage.snapshot_store import SnapshotFailed, SnapshotStore
-from raftcoord.storage.snapshot_transfer import run_to_end
-from raftcoord.storage.synced_mark import Synced, SyncedMark
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.synced_mark import Synced, SyncedMark
+from raftcoord.storage.snapshot.store import SnapshotFailed, SnapshotStore
+from raftcoord.storage.snapshot.transfer import run_to_end
+from raftcoord.storage.space_reserve import RETRY_S, Reserves, is_out_of_room
 
 ENTRY_BYTES: Final = 100  # what an entry takes in memory beside its command
 HELD_LOGS: Final = 4  # times `snapshot_log_bytes` are kept for followers that catch up, or the store's size

@@ -1,6 +1,6 @@
 """Elections: who campaigns, who votes for whom, and whether the leader is alive.
 
-The library (`core.py`) counts votes, and trusts every message. So what it may see is decided here. It could
+The library (`pysyncobj_adapter.py`) counts votes, and trusts every message. So what it may see is decided here. It could
 start an election whenever its deadline passes. Here a pre-vote comes first (Ongaro, "Consensus: Bridging
 Theory and Practice", section 9.6), so that a replica that cannot win never raises the term. A broken
 connection to the leader starts an election at once, because a killed process closes its sockets.
@@ -21,13 +21,13 @@ from collections.abc import Collection
 from typing import Final
 
 from raftcoord.peers import messages as m
-from raftcoord.raft.core import RaftCore
 from raftcoord.raft.interface import EngineConfig, Role
 from raftcoord.raft.outbox import Outbox
+from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.rng import draw_timeout_s
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.promise import Promise
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.vote_floor import Promise
 
 logger = logging.getLogger(__name__)
 

@@ -31,18 +31,18 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from raftcoord.members.contacts import Contacts
+from raftcoord.members.address_book import Contacts
+from raftcoord.members.eligibility_actions import follow, found_among
 from raftcoord.members.membership import Change, name_of
-from raftcoord.members.own_folder import follow, found_among
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
-from raftcoord.peers.joining import refuse_beside_older, refuse_own_cluster
+from raftcoord.peers.split_brain_guard import refuse_beside_older, refuse_own_cluster
 from raftcoord.peers.transport import PORT_FILES, PeerTransport
 from raftcoord.raft.applier import Applier
 from raftcoord.raft.compaction import Compaction
-from raftcoord.raft.core import RaftCore
+from raftcoord.raft.configuration import Participation
 from raftcoord.raft.elections import Elections
-from raftcoord.raft.following import Follower
+from raftcoord.raft.follower import Follower
 from raftcoord.raft.interface import (
     EngineConfig,
     EngineStatus,
@@ -55,22 +55,22 @@ from raftcoord.raft.interface import (
 from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.member_changes import MemberChanges
 from raftcoord.raft.outbox import Outbox
-from raftcoord.raft.participation import Participation
+from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.raft.read_index import FollowerRounds, LeaderRounds
-from raftcoord.raft.recovery import own_contact, recover
 from raftcoord.raft.replication import Replication
 from raftcoord.raft.reports import RawReports
 from raftcoord.raft.scrubber import Scrubber
+from raftcoord.raft.startup import own_contact, recover
 from raftcoord.raft.turns import Background, DeadlineTimer
 from raftcoord.runtime import Runtime, at_work
-from raftcoord.runtime.failures import describe, is_out_of_memory
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
+from raftcoord.runtime.redaction import describe, is_out_of_memory
 from raftcoord.runtime.tls import Certificate
+from raftcoord.storage.data_directory import BeginsAgain, Excluded
 from raftcoord.storage.eligibility import Fact
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.identity import BeginsAgain, Excluded
-from raftcoord.storage.journal_log import COMMAND
-from raftcoord.storage.snapshot_store import SnapshotMeta
+from raftcoord.storage.journal.memory_log import COMMAND
+from raftcoord.storage.snapshot.store import SnapshotMeta
 
 PEER_FILES: Final = PORT_FILES  # that connections with replicas can take
 _FRAME_OVERHEAD_BYTES: Final = 2 * 1024 * 1024  # an append has one large entry, or many within its own bound

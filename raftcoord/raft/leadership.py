@@ -19,14 +19,14 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from raftcoord.raft.applier import Applier
-from raftcoord.raft.core import RaftCore
+from raftcoord.raft.configuration import Participation
 from raftcoord.raft.interface import Happened
 from raftcoord.raft.member_changes import MemberChanges
-from raftcoord.raft.participation import Participation
+from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.raft.read_index import LeaderRounds
 from raftcoord.raft.replication import Replication
 from raftcoord.raft.reports import RawReports
-from raftcoord.storage.journal import Journal
+from raftcoord.storage.journal.journal import Journal
 
 logger = logging.getLogger(__name__)
 

@@ -25,8 +25,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from raftcoord.members.contacts import Contacts
-from raftcoord.members.members_in_force import MembersInForce, members_command
+from raftcoord.members.address_book import Contacts
 from raftcoord.members.membership import (
     Change,
     Contact,
@@ -38,11 +37,12 @@ from raftcoord.members.membership import (
     next_step,
     replaced_in_place,
 )
+from raftcoord.members.membership_log import MembersInForce, members_command
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import NotLeaderError
 from raftcoord.raft.replication import Replication
 from raftcoord.runtime import Clock
-from raftcoord.storage.journal import Journal
+from raftcoord.storage.journal.journal import Journal
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftcoord.peers import messages as m
-from raftcoord.raft.core import RaftCore
+from raftcoord.raft.pysyncobj_adapter import RaftCore
 
 _NUMBERED: Final = (m.APPEND, m.SNAPSHOT_CHUNK)
 

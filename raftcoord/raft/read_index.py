@@ -34,13 +34,13 @@ from typing import Any, Final
 from msgspec import Struct
 
 from raftcoord.peers import messages as m
-from raftcoord.raft.core import RaftCore
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.interface import Role
 from raftcoord.raft.outbox import Outbox
+from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.raft.replication import Replication
 from raftcoord.runtime import Clock
-from raftcoord.storage.journal import Journal
+from raftcoord.storage.journal.journal import Journal
 
 ANSWER_LIMIT_S: Final = 0.5
 ROUNDS_MAX: Final = 16

@@ -38,14 +38,14 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.peers import messages as m
-from raftcoord.raft.core import RaftCore
 from raftcoord.raft.interface import EngineConfig
 from raftcoord.raft.outbox import Outbox
+from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.runtime import Clock
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.journal_log import Entry
-from raftcoord.storage.snapshot_store import SnapshotStore
-from raftcoord.storage.snapshot_transfer import SnapshotReader
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import Entry
+from raftcoord.storage.snapshot.store import SnapshotStore
+from raftcoord.storage.snapshot.transfer import SnapshotReader
 
 logger = logging.getLogger(__name__)
 

@@ -21,13 +21,13 @@ from typing import Any, Final, TypeVar
 from raftcoord.raft.compaction import Compaction
 from raftcoord.runtime import Runtime
 from raftcoord.storage.bad_sectors import ReadableFile, WhatIsLeft
-from raftcoord.storage.identity import DataFolder
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.segment import check_segment, segment_name
-from raftcoord.storage.small_files import SmallFile, fields_in
-from raftcoord.storage.snapshot_file import read_chunks
-from raftcoord.storage.snapshot_store import SnapshotStore
-from raftcoord.storage.snapshot_transfer import run_to_end
+from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.segment import check_segment, segment_name
+from raftcoord.storage.metadata_file import SmallFile, fields_in
+from raftcoord.storage.snapshot.file_format import read_chunks
+from raftcoord.storage.snapshot.store import SnapshotStore
+from raftcoord.storage.snapshot.transfer import run_to_end
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
 PIECE_BYTES: Final = 128 * 1024

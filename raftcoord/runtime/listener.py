@@ -43,8 +43,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raftcoord.runtime.crowds import of_busiest_host
-from raftcoord.runtime.seldom import Seldom
+from raftcoord.runtime.load_shedding import of_busiest_host
+from raftcoord.runtime.log_throttle import Seldom
 from raftcoord.runtime.tls import Certificate, TlsError
 from raftcoord.runtime.tls_transport import TlsTransport
 

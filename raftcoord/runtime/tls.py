@@ -2,7 +2,7 @@
 
 A replica needs no authority: it makes itself a certificate at each start. It means nothing by itself. Both
 ends prove that they know a secret, over the hash of the certificate that the dialling end saw
-(`protocol/proofs.py`). So somebody in between, whose certificate is another one, is noticed.
+(`protocol/authentication.py`). So somebody in between, whose certificate is another one, is noticed.
 
 Invariants:
   1. There is no TLS below 1.3, and no session is resumed: each connection shows its certificate.
@@ -29,7 +29,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftcoord.runtime.certificate_ends import ends_of
+from raftcoord.runtime.certificate_expiry import ends_of
 from raftcoord.runtime.clock import Clock
 
 logger = logging.getLogger(__name__)

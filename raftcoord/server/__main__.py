@@ -24,23 +24,23 @@ from typing import Any, Final
 import uvloop
 from msgspec.structs import replace
 
-from raftcoord.protocol.shown_text import text_of_error, visible
+from raftcoord.protocol.sanitize import text_of_error, visible
 from raftcoord.runtime import MonotonicClock, ReadOnlyDisk
-from raftcoord.runtime.failures import describe, is_out_of_memory
+from raftcoord.runtime.redaction import describe, is_out_of_memory
 from raftcoord.runtime.tls import Certificate, TlsError, TlsFiles
-from raftcoord.server.audit_file import write_audit_log
-from raftcoord.server.config import ConfigError, ServerConfig, refuse_open_beginning
-from raftcoord.server.config_sources import add_arguments, load_config
-from raftcoord.server.forming import tell_what_is_missing, while_it_runs
+from raftcoord.server.auth.audit_file import write_audit_log
+from raftcoord.server.config.settings import ConfigError, ServerConfig, refuse_open_beginning
+from raftcoord.server.config.sources import add_arguments, load_config
+from raftcoord.server.health.operator_warnings import log_warnings
+from raftcoord.server.host.fd_limit import Shares, raise_file_limit
+from raftcoord.server.host.file_modes import close_to_others
+from raftcoord.server.host.store_limit import fitting_store_bytes
 from raftcoord.server.logs import configure_logging
-from raftcoord.server.open_files import Shares, raise_file_limit
-from raftcoord.server.private_files import close_to_others
 from raftcoord.server.replica import ListenError, ReplicaServer
 from raftcoord.server.runner import run_replica
-from raftcoord.server.store_limit import fitting_store_bytes
-from raftcoord.server.upkeep import log_warnings
+from raftcoord.server.startup_log import tell_what_is_missing, while_it_runs
+from raftcoord.storage.data_directory import read_owner
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.identity import read_owner
 
 logger = logging.getLogger("raftcoord.server")
 

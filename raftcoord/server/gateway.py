@@ -24,28 +24,28 @@ from raftcoord.raft.interface import Engine, Happened
 from raftcoord.raft.turns import Turns
 from raftcoord.runtime import Clock, Rng, Runtime, at_work
 from raftcoord.runtime.clock import wall_clock_ms
-from raftcoord.server.attaching import HelloHandler, Phase, refuse
-from raftcoord.server.batcher import Batcher
-from raftcoord.server.beginning import Beginning
-from raftcoord.server.capacity import Capacity
-from raftcoord.server.cluster_care import ClusterCare
-from raftcoord.server.config import Limits, ServerConfig
-from raftcoord.server.connection import Connection, ConnectionState
-from raftcoord.server.connections import Connections
-from raftcoord.server.control import Control
-from raftcoord.server.deferred_work import DeferredWork
-from raftcoord.server.expiry_clock import ExpiryClock
-from raftcoord.server.judge import Judge
-from raftcoord.server.leader_log import LeaderLog
+from raftcoord.server.admin.dispatch import Operators
+from raftcoord.server.admin.tokens import TokenRequests
+from raftcoord.server.api.control import Control
+from raftcoord.server.api.dispatch import Requests
+from raftcoord.server.api.handshake import HelloHandler, Phase, refuse
+from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.api.reads import Reads, Subscribers, readers_of
+from raftcoord.server.auth.authorizer import Judge
+from raftcoord.server.auth.keyring import TokenKeys
+from raftcoord.server.config.settings import Limits, ServerConfig
+from raftcoord.server.host.fd_limit import Shares
+from raftcoord.server.leader.bootstrap import Beginning
+from raftcoord.server.leader.object_expiry import ExpiryClock
+from raftcoord.server.leader.quota import Capacity
+from raftcoord.server.leader.scheduler import ScheduleClock
+from raftcoord.server.leader.session_expiry import SessionClock
+from raftcoord.server.maintenance import ClusterCare
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.open_files import Shares
-from raftcoord.server.operators import Operators
-from raftcoord.server.reads import Reads, Subscribers, readers_of
-from raftcoord.server.requests import Requests
-from raftcoord.server.schedule_clock import ScheduleClock
-from raftcoord.server.session_clock import SessionClock
-from raftcoord.server.token_keys import TokenKeys
-from raftcoord.server.token_requests import TokenRequests
+from raftcoord.server.net.connection import Connection, ConnectionState
+from raftcoord.server.net.connection_table import Connections
+from raftcoord.server.proposals.batcher import Batcher
+from raftcoord.server.proposals.internal_proposer import LeaderLog
 
 logger = logging.getLogger(__name__)
 

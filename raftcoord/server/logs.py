@@ -12,8 +12,8 @@ import sys
 import time
 from typing import Any, Final, TextIO
 
-from raftcoord.protocol.shown_text import visible, visible_lines
-from raftcoord.runtime.failures import trace_of
+from raftcoord.protocol.sanitize import visible, visible_lines
+from raftcoord.runtime.redaction import trace_of
 
 _PAIR: Final = re.compile(r"(\w+)=('(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|\S+)")
 

@@ -1,4 +1,4 @@
-"""Plain counters of one replica. Counting must cost next to nothing. `ops_metrics.py` and the status request
+"""Plain counters of one replica. Counting must cost next to nothing. `server/ops/prometheus.py` and the status request
 name and format the values when they read them."""
 
 from __future__ import annotations

@@ -26,24 +26,24 @@ from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import EngineStatus
 from raftcoord.runtime import Runtime, at_work
 from raftcoord.runtime.clock import wall_clock_ms
-from raftcoord.runtime.failures import describe, is_out_of_memory
 from raftcoord.runtime.listener import Bounds
+from raftcoord.runtime.redaction import describe, is_out_of_memory
 from raftcoord.runtime.tls import Certificate, TlsFiles
-from raftcoord.server.attaching import Phase
-from raftcoord.server.config import ServerConfig
+from raftcoord.server.api.handshake import Phase
+from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.gateway import Gateway
+from raftcoord.server.health.operator_warnings import SET_ASIDE, Upkeep
+from raftcoord.server.health.quarantine import record_that_it_differs, refuse_if_differed
+from raftcoord.server.health.reports import has_applied
+from raftcoord.server.host.fd_limit import Shares
+from raftcoord.server.leader.auto_backup import OwnBackups
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.open_files import Shares
-from raftcoord.server.ops_http import OpsServer, start_ops
-from raftcoord.server.own_backups import OwnBackups
-from raftcoord.server.quarantine import record_that_it_differs, refuse_if_differed
-from raftcoord.server.report import has_applied
-from raftcoord.server.status import Observation, status_map
-from raftcoord.server.upkeep import SET_ASIDE, Upkeep
-from raftcoord.server.watched_queues import WatchedQueues
+from raftcoord.server.ops.http_server import OpsServer, start_ops
+from raftcoord.server.ops.queue_metrics import WatchedQueues
+from raftcoord.server.ops.status import Observation, status_map
+from raftcoord.storage.data_directory import BeginsAgain
 from raftcoord.storage.errors import ConsensusError, FatalError
-from raftcoord.storage.identity import BeginsAgain
-from raftcoord.storage.reserve import is_out_of_room, wait_for_room
+from raftcoord.storage.space_reserve import is_out_of_room, wait_for_room
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class ReplicaServer:
         runtime: time, randomness, network and disk; the real ones when None.
         machine: an empty one; None for that of this release.
         shares: how many connections may be open; None for what the settings say.
-        store_bytes_fit: sizes of the store that fit this machine (`store_limit.py`); none: any size does.
+        store_bytes_fit: sizes of the store that fit this machine (`server/host/store_limit.py`); none: any size does.
         count_from: if the cluster is new, its fences, revisions and offsets begin above this number.
         ends_with_owner: whether a program runs it, such as `raftcoord up`.
     """

@@ -14,10 +14,10 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from raftcoord.runtime.failures import is_out_of_memory
+from raftcoord.runtime.redaction import is_out_of_memory
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.storage.identity import BeginsAgain
-from raftcoord.storage.reserve import is_out_of_room
+from raftcoord.storage.data_directory import BeginsAgain
+from raftcoord.storage.space_reserve import is_out_of_room
 
 PAUSE_S_MAX: Final = 60.0  # between two starts that soon found no room
 LASTED_S: Final = 3600.0  # a replica that ran for longer has found room

@@ -1,7 +1,7 @@
 """May this data folder take part? The one rule for that, asked again with each fact that is found.
 
 A folder may be damaged, or an older copy, or its replica may have lost its place. Much of that only others
-know, and say later: so no answer is kept. `members/own_folder.py` does what follows.
+know, and say later: so no answer is kept. `members/eligibility_actions.py` does what follows.
 
 Invariants:
   1. A replica goes on with its identity only if it can keep what it has promised with it.
@@ -19,8 +19,8 @@ from typing import Final
 
 import msgspec
 
-from raftcoord.storage.batches import Reached
 from raftcoord.storage.errors import Remains
+from raftcoord.storage.journal.batch_format import Reached
 
 
 class Fact(Flag):
@@ -56,7 +56,7 @@ class Step(Enum):
 
     GO_ON = auto()
     ACCEPT_LOSS = auto()  # and go on: nobody else has what is missing
-    SET_ASIDE = auto()  # what is damaged, and go on with a promise (`setting_aside.py`)
+    SET_ASIDE = auto()  # what is damaged, and go on with a promise (`repair.py`)
     JOIN_ANEW = auto()  # as a new member, in the old place
     WAIT = auto()
     STOP = auto()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from typing import ClassVar, NamedTuple
 
-from raftcoord.storage.batches import Reached
+from raftcoord.storage.journal.batch_format import Reached
 
 _ADVICE = {
     errno.ENOSPC: "free space on this disk; a replica that runs goes on by itself then",

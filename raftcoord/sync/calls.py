@@ -18,8 +18,8 @@ from collections.abc import Coroutine, Generator
 from types import FrameType
 from typing import Any, Final, Generic, TypeVar
 
-from raftcoord.client.acceptance import Receipt, set_receipt
 from raftcoord.client.ownership import acts_for, set_caller
+from raftcoord.client.session.grant_handoff import Receipt, set_receipt
 
 _T = TypeVar("_T")
 # Methods that begin even if their thread was interrupted before: else a lock would stay held.

@@ -17,8 +17,8 @@ from typing import Any, ClassVar, Self, TypeVar, overload
 from raftcoord.client import client as aio_client
 from raftcoord.client.addresses import NOTHING, Addresses, Learned, parse_addresses
 from raftcoord.client.callbacks import check_function
-from raftcoord.client.registry import Registry
-from raftcoord.client.scopes import follow_threads
+from raftcoord.client.current.registry import Registry
+from raftcoord.client.current.scopes import follow_threads
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
 from raftcoord.sync.exits import call_at_exit, run_before_cluster_ends

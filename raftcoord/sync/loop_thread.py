@@ -26,8 +26,8 @@ from types import FrameType
 from typing import Any, Final, TypeAlias, TypeVar, overload
 
 from raftcoord.client import forking
+from raftcoord.client.current.scopes import in_these_scopes
 from raftcoord.client.logs import allow_handlers_on, get_logger, keep_handlers_off
-from raftcoord.client.scopes import in_these_scopes
 from raftcoord.protocol.errors import ClientClosed, RaftcoordError
 from raftcoord.sync.calls import Call, CallLoop, Submitted, name_of
 

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from raftcoord import Client, Variable, aio
-from raftcoord.testing.simulation.token_faults import token_of
+from raftcoord.testing.simulation.faults.tokens import token_of
 
 pytestmark = pytest.mark.raftcoord_seeds(2)
 LONG_S = 50

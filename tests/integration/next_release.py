@@ -18,7 +18,7 @@ from raftcoord.objects.variable.operations import Get, Versioned
 from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.extensions import EXTENSIONS, Extension
 from raftcoord.protocol.operation import Blob, Name, Needs, WriteOperation
-from raftcoord.protocol.releases import THIS_RELEASE, Release
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.server import __main__ as server
 from raftcoord.server.replica import ReplicaServer
 

@@ -188,8 +188,8 @@ def test_the_end_of_the_session_is_a_lost_connection(cluster, connection, store)
 
 
 _ENDS_AT_ONCE = """
-import sys, kombu, raftcoord.celery, raftcoord.brokers.intake
-raftcoord.brokers.intake.LINGER_S = 3600
+import sys, kombu, raftcoord.celery, raftcoord.brokers.prefetch
+raftcoord.brokers.prefetch.LINGER_S = 3600
 kombu.Connection(sys.argv[1]).SimpleQueue("q").get_nowait().ack()
 """
 

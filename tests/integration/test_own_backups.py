@@ -21,8 +21,8 @@ import pytest
 from raftcoord import Client, LocalCluster, Variable
 from raftcoord.backup.backup_file import opened_backup
 from raftcoord.backup.restore import restore
-from raftcoord.server import own_backups
-from raftcoord.server.own_backups import OwnBackups
+from raftcoord.server.leader import auto_backup as own_backups
+from raftcoord.server.leader.auto_backup import OwnBackups
 
 EVERY_S = 1
 

@@ -15,7 +15,7 @@ import raftcoord
 import raftcoord.aio
 from raftcoord import CallTimeout, Client, Election, Queue, Schedule, Variable
 from raftcoord.local.local_cluster import LocalCluster
-from raftcoord.objects.schedule import released_handle
+from raftcoord.objects.schedule import compat_handle as released_handle
 
 pytest_plugins = ["cluster_fixtures"]
 

@@ -27,8 +27,8 @@ from raftcoord.local.replica_process import ProcessState, ReplicaProcess
 from raftcoord.objects.variable.operations import CompareAndSet, Set
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.extensions import EXTENSIONS
-from raftcoord.protocol.releases import THIS_RELEASE
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
+from raftcoord.protocol.versions import THIS_RELEASE
 
 THIS = THIS_RELEASE.newest
 LARGE = "x" * 500_000  # 10 of them are more than the log keeps behind a snapshot

@@ -21,7 +21,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, encode_frame
 from raftcoord.protocol.values import pack_name, pack_value
 from raftcoord.runtime import RealDisk
-from raftcoord.server.quarantine import record_that_it_differs
+from raftcoord.server.health.quarantine import record_that_it_differs
 
 START_TIMEOUT_S = 120.0
 NAME, VALUE = pack_name("name"), pack_value("value")

@@ -31,7 +31,7 @@ from terminals import Terminal
 from raftcoord import Admin, Client, Pub, Queue, Variable
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.protocol.errors import RaftcoordError
-from raftcoord.server.config_peers import expanded
+from raftcoord.server.config.peers import expanded
 
 BIN: Final = Path(sys.executable).parent
 ROOT: Final = Path(__file__).resolve().parents[2]

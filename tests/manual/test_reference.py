@@ -16,8 +16,8 @@ from server_harness import serving
 
 import raftcoord
 from raftcoord import LimitReached, RaftcoordError
-from raftcoord.server.config import Limits, ServerConfig
-from raftcoord.server.ops_metrics import ReplicaCollector
+from raftcoord.server.config.settings import Limits, ServerConfig
+from raftcoord.server.ops.prometheus import ReplicaCollector
 
 COMMENT = re.compile(r"<!--.*?-->", re.DOTALL)
 

@@ -20,7 +20,7 @@ from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable.operations import Set
-from raftcoord.storage.snapshot_file import ChunkWriter, SnapshotHeader
+from raftcoord.storage.snapshot.file_format import ChunkWriter, SnapshotHeader
 
 INFO = {
     "taken_at_ms": 1_790_000_000_000,

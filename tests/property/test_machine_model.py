@@ -35,13 +35,13 @@ from raftcoord.objects.store.operations import Commit
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fullness import Fullness, SetFullness
-from raftcoord.protocol.releases import THIS_RELEASE
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ClientNames, ExpireSessions, OpenSession
+from raftcoord.protocol.versions import THIS_RELEASE
+from raftcoord.testing.raft_checks.probe import size_of_store
 from raftcoord.testing.simulation.kinds import MODELS
 from raftcoord.testing.simulation.kinds.queue_model import Queues
-from raftcoord.testing.simulation.model import Answer, Model, Session, Wait, compare
-from raftcoord.testing.simulation.probe import size_of_store
+from raftcoord.testing.simulation.model.store import Answer, Model, Session, Wait, compare
 
 QUEUE_NAMES = [b"a", b"b"]
 READ_EVERY = 4  # a step is followed by every fourth of all reads: these take most of the time

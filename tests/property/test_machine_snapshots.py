@@ -31,7 +31,7 @@ from random_operations import questions
 from raftcoord.machine import Machine, snapshot
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.errors import Code
-from raftcoord.testing.simulation.probe import size_of_store
+from raftcoord.testing.raft_checks.probe import size_of_store
 
 HEADER_BYTES = 300
 CODES = {int(code) for code in Code}

@@ -28,8 +28,8 @@ from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.grants import Rights, needed_by
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.permissions import Rights, needed_by
 from raftcoord.protocol.sessions import CloseSession, OpenSession
 from raftcoord.protocol.values import pack_name, pack_value
 

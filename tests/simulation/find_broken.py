@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from broken import VARIANTS, Variant
 
-from raftcoord.testing.simulation.generate import PROFILES, generate
-from raftcoord.testing.simulation.scenario import Scenario
+from raftcoord.testing.simulation.scenarios.generate import PROFILES, generate
+from raftcoord.testing.simulation.scenarios.scenario import Scenario
 from raftcoord.testing.simulation.simulation import simulate
 
 LIVENESS = frozenset({"liveness", "progress"})

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.testing.simulation.raft_checks import Entry, RaftChecks
+from raftcoord.testing.raft_checks.safety import Entry, RaftChecks
 from raftcoord.testing.world.violation import Violation
 
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from raftcoord.testing.simulation.judged_world import JudgedWorld
-from raftcoord.testing.simulation.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
 from raftcoord.testing.simulation.simulation import _undisturbed
 
 _T = TypeVar("_T")

@@ -7,11 +7,11 @@ import random
 import pytest
 from little_disk import Host, fill
 
-from raftcoord.storage.journal import JournalDamaged
-from raftcoord.storage.journal_recovery import recover
-from raftcoord.storage.snapshot_store import SnapshotDamaged
-from raftcoord.storage.synced_mark import SyncedMark
-from raftcoord.testing.simulation.bit_rot import JOURNAL, SNAPSHOTS, Rot, find_lost_end, find_rot
+from raftcoord.storage.journal.journal import JournalDamaged
+from raftcoord.storage.journal.recovery import recover
+from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.storage.snapshot.store import SnapshotDamaged
+from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, SNAPSHOTS, Rot, find_lost_end, find_rot
 
 SEEDS = range(60)
 

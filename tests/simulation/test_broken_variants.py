@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from broken import VARIANTS
 
-from raftcoord.testing.simulation.generate import PROFILES
+from raftcoord.testing.simulation.scenarios.generate import PROFILES
 from raftcoord.testing.simulation.simulation import simulate
 
 SEEDS_MAX = 150

@@ -15,11 +15,11 @@ from raftcoord.machine import Machine
 from raftcoord.objects.semaphore.operations import Status
 from raftcoord.protocol.errors import NotHolder, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
+from raftcoord.testing.simulation.checked_world import JudgedWorld
 from raftcoord.testing.simulation.clients import ClientHost
-from raftcoord.testing.simulation.judged_world import JudgedWorld
 from raftcoord.testing.simulation.objects import Belief, Objects
 from raftcoord.testing.simulation.records import Outcome
-from raftcoord.testing.simulation.scenario import ClientPlan, Fault, Scenario, Step
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step
 from raftcoord.testing.simulation.simulation import simulate
 
 SLOW: dict[str, int] = {"election_timeout_ms": 3000, "heartbeat_ms": 500}  # so that waiting costs little

@@ -6,7 +6,8 @@ from itertools import count
 
 import pytest
 
-from raftcoord.testing.simulation import corners, extras
+from raftcoord.testing.raft_checks import coverage_marks as corners
+from raftcoord.testing.simulation.scenarios import rare_cases as extras
 from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.scheduler import stream
 

@@ -11,7 +11,7 @@ import pytest
 from little_disk import Host, fill
 from little_world import finish, pass_time
 
-from raftcoord.storage.identity import DataFolder
+from raftcoord.storage.data_directory import DataFolder
 from raftcoord.testing.world.disk import MOMENTS, OPERATION_S, THREAD_START_S
 from raftcoord.testing.world.faulty_disk import PowerFailure
 from raftcoord.testing.world.hosts import SimRng

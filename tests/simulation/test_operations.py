@@ -17,11 +17,11 @@ from raftcoord.objects.queue.operations import Claim
 from raftcoord.objects.store.operations import TimeOfDay
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import ClientNames
-from raftcoord.testing.simulation.generate import PROFILES
+from raftcoord.testing.simulation.checks.oracle import Oracle
 from raftcoord.testing.simulation.kind import Call, Theme
 from raftcoord.testing.simulation.kinds import THEMES
-from raftcoord.testing.simulation.oracle import Oracle
-from raftcoord.testing.simulation.scenario import ClientPlan, Step
+from raftcoord.testing.simulation.scenarios.generate import PROFILES
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Step
 from raftcoord.testing.simulation.simulation import simulate
 
 NOT_HERE = {

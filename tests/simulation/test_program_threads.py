@@ -9,10 +9,10 @@ import pytest
 
 from raftcoord.admin.observer import SILENT_S
 from raftcoord.sync import loop_thread
-from raftcoord.testing.simulation.directed import DIRECTED
-from raftcoord.testing.simulation.directed_clients import QUICK
 from raftcoord.testing.simulation.records import Record
-from raftcoord.testing.simulation.scenario import ClientPlan, Fault, Scenario, Step
+from raftcoord.testing.simulation.scenarios.directed import DIRECTED
+from raftcoord.testing.simulation.scenarios.directed_clients import QUICK
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step
 from raftcoord.testing.simulation.simulation import simulate
 
 EXPIRED_S = 10  # the sessions of commands

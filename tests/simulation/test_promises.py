@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import raftcoord.testing.simulation
-from raftcoord.testing.simulation.promises import PROMISES
+from raftcoord.testing.simulation.checks.invariants import PROMISES
 
 SIMULATION = Path(raftcoord.testing.simulation.__file__).parent
 SOURCES = SIMULATION, SIMULATION.parent / "world"

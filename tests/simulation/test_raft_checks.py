@@ -9,7 +9,7 @@ import pytest
 from little_replicas import Cluster, View, rejects
 
 from raftcoord.peers import messages as m
-from raftcoord.testing.simulation.disk_checks import check_ends
+from raftcoord.testing.simulation.checks.disk import check_ends
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 

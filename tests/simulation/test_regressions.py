@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.testing.simulation.scenario import decode
+from raftcoord.testing.simulation.scenarios.scenario import decode
 from raftcoord.testing.simulation.simulation import simulate
 
 SCENARIOS = sorted((Path(__file__).parent / "regressions").glob("*.json"))

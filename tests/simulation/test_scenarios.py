@@ -10,17 +10,17 @@ import pytest
 from little_scenarios import fault, scenario
 
 from raftcoord.peers import messages as m
-from raftcoord.testing.simulation import extras
-from raftcoord.testing.simulation import generate as tables
-from raftcoord.testing.simulation.directed import DIRECTED, directed
-from raftcoord.testing.simulation.directed_clients import with_one_theme
-from raftcoord.testing.simulation.generate import generate, generate_mixed
-from raftcoord.testing.simulation.judged_host import config_of, replica_names
+from raftcoord.testing.simulation.checked_host import config_of, replica_names
+from raftcoord.testing.simulation.faults.mixed_versions import RELEASE_FAULTS
+from raftcoord.testing.simulation.faults.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
 from raftcoord.testing.simulation.kinds import CALLS, FURTHER, THEMES
 from raftcoord.testing.simulation.kinds.variable import COUNTERS
-from raftcoord.testing.simulation.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
-from raftcoord.testing.simulation.releases import RELEASE_FAULTS
-from raftcoord.testing.simulation.scenario import ClientPlan, Fault, Scenario, decode, encode
+from raftcoord.testing.simulation.scenarios import generate as tables
+from raftcoord.testing.simulation.scenarios import rare_cases as extras
+from raftcoord.testing.simulation.scenarios.directed import DIRECTED, directed
+from raftcoord.testing.simulation.scenarios.directed_clients import with_one_theme
+from raftcoord.testing.simulation.scenarios.generate import generate, generate_mixed
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, decode, encode
 from raftcoord.testing.simulation.simulation import known
 from raftcoord.testing.world.disk import MOMENTS
 

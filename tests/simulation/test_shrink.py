@@ -11,8 +11,8 @@ from little_scenarios import fault, scenario, steps
 
 from raftcoord.objects.variable.state import Variables
 from raftcoord.testing.simulation import shrink
-from raftcoord.testing.simulation.generate import generate
-from raftcoord.testing.simulation.scenario import ClientPlan, Scenario
+from raftcoord.testing.simulation.scenarios.generate import generate
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario
 from raftcoord.testing.simulation.shrink import Shrinker
 from raftcoord.testing.simulation.simulation import Result, simulate
 from raftcoord.testing.world.violation import Violation

@@ -10,7 +10,7 @@ from little_scenarios import fault, scenario
 
 from raftcoord.cli.exits import Exit
 from raftcoord.testing.simulation.command import run
-from raftcoord.testing.simulation.scenario import Scenario, decode, encode
+from raftcoord.testing.simulation.scenarios.scenario import Scenario, decode, encode
 from raftcoord.testing.simulation.simulation import simulate
 
 SEED = 87  # one of the quickest

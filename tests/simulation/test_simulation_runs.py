@@ -12,12 +12,12 @@ import pytest
 from broken import VARIANTS
 from little_scenarios import after_run, fault, scenario
 
-from raftcoord.testing.simulation.generate import generate
-from raftcoord.testing.simulation.judged_world import JudgedWorld
+from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.faults.nemesis import FAULTS, MESSAGE_MOMENTS
 from raftcoord.testing.simulation.kinds import CALLS
-from raftcoord.testing.simulation.nemesis import FAULTS, MESSAGE_MOMENTS
 from raftcoord.testing.simulation.records import Outcome
-from raftcoord.testing.simulation.scenario import ClientPlan, Fault, Scenario, Settings, Step
+from raftcoord.testing.simulation.scenarios.generate import generate
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
 from raftcoord.testing.simulation.simulation import Result, simulate
 from raftcoord.testing.simulation.trace import KEPT_LINES, Trace
 from raftcoord.testing.world.disk import MOMENTS

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from little_scenarios import after_run, fault, steps
 
-from raftcoord.server import slow_leader
-from raftcoord.testing.simulation.scenario import ClientPlan, Fault, Scenario, Settings
+from raftcoord.server.leader import slow_disk_transfer as slow_leader
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings
 
 RUN_MS = 50_000
 FACTOR = 500  # a sync takes some 150 ms

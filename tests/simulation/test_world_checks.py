@@ -16,19 +16,20 @@ from raftcoord.machine import Machine, SessionView
 from raftcoord.protocol.errors import NotHolder
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions
-from raftcoord.server.connection import Connection
-from raftcoord.server.control import Control
+from raftcoord.server.api.control import Control
+from raftcoord.server.leader.session_expiry import SessionEntry
+from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.server.session_clock import SessionEntry
 from raftcoord.storage.errors import FatalError
-from raftcoord.testing.simulation import judged_world, nemesis
-from raftcoord.testing.simulation.bit_rot import Rot
+from raftcoord.testing.raft_checks.read_index import Confirmations, WatchedConnection, WatchedExpiry
+from raftcoord.testing.simulation import checked_world as judged_world
+from raftcoord.testing.simulation.checked_host import JudgedHost
+from raftcoord.testing.simulation.checked_world import JudgedWorld
 from raftcoord.testing.simulation.clients import ClientHost
-from raftcoord.testing.simulation.confirmed import Confirmations, WatchedConnection, WatchedExpiry
-from raftcoord.testing.simulation.judged_host import JudgedHost
-from raftcoord.testing.simulation.judged_world import JudgedWorld
+from raftcoord.testing.simulation.faults import nemesis
+from raftcoord.testing.simulation.faults.bit_rot import Rot
 from raftcoord.testing.simulation.objects import Belief
-from raftcoord.testing.simulation.scenario import Scenario
+from raftcoord.testing.simulation.scenarios.scenario import Scenario
 from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.faulty_disk import FaultyDisk, Inode
 from raftcoord.testing.world.violation import Violation

@@ -17,12 +17,12 @@ from world import Message, World, Write
 from raftcoord.peers import messages as m
 from raftcoord.peers.transport import PeerTransport
 from raftcoord.protocol.frames import FrameDecoder, encode_frame
-from raftcoord.raft.core import RaftCore
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import EngineConfig, Role
+from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.network import ProtocolFactory
-from raftcoord.storage.journal import Journal
+from raftcoord.storage.journal.journal import Journal
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from jumping_time import LoopClock, jumping_loop
 from msgspec.structs import replace
 from ours import SeededRng
 
-from raftcoord.members.contacts import Contacts
-from raftcoord.members.members import GUARDED_SINCE, Members
+from raftcoord.members.address_book import Contacts
+from raftcoord.members.admission import GUARDED_SINCE, Members
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.peer_link import PeerLink
@@ -20,8 +20,8 @@ from raftcoord.peers.transport import PeerTransport
 from raftcoord.protocol.frames import FrameDecoder, encode_frame
 from raftcoord.runtime import LoopNetwork, MonotonicClock, Runtime
 from raftcoord.runtime.tls import NO_FILES, Certificate
-from raftcoord.storage.identity import DataFolder
-from raftcoord.storage.lives import Lives
+from raftcoord.storage.boot_history import Lives
+from raftcoord.storage.data_directory import DataFolder
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 FRAME_BYTES_MAX = 256 * 1024

@@ -15,11 +15,11 @@ from loopback import free_addresses
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, encode_frame
-from raftcoord.protocol.releases import THIS_RELEASE, Release
 from raftcoord.protocol.values import pack_name, pack_value
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.tls import client_context
-from raftcoord.server.config import ServerConfig, checked
+from raftcoord.server.config.settings import ServerConfig, checked
 from raftcoord.server.replica import ReplicaServer
 
 NAME = pack_name("a name")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftcoord.storage.snapshot_store import SnapshotMeta, SnapshotStore
+from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 FOLDER = "/data/snapshots"

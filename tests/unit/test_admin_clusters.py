@@ -17,7 +17,7 @@ from raftcoord import Admin, NotConnected
 from raftcoord.admin.clusters import clusters_in, leader_in
 from raftcoord.backup.restore import restore
 from raftcoord.cli.app import run as run_command
-from raftcoord.peers import joining
+from raftcoord.peers import split_brain_guard as joining
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer

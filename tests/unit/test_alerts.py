@@ -14,7 +14,7 @@ from jumping_time import run
 from prometheus_client import generate_latest
 from server_harness import serving
 
-from raftcoord.server.ops_metrics import make_registry
+from raftcoord.server.ops.prometheus import make_registry
 
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="promtool is missing (Debian: prometheus)"

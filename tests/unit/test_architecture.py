@@ -442,7 +442,7 @@ def test_the_world_checker_complains() -> None:
     source = "from raftcoord.testing.world.x import y\nfrom raftcoord.testing.simulation import oracle"
     found = list(world_complaints(Path("raftcoord/testing/world/x.py"), source))
     assert found == [
-        "raftcoord/testing/world/x.py:2: the world must not import raftcoord.testing.simulation.oracle"
+        "raftcoord/testing/world/x.py:2: the world must not import raftcoord.testing.simulation.checks.oracle"
     ]
 
 

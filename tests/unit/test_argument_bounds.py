@@ -19,9 +19,9 @@ from raftcoord.objects.queue.operations import DELIVERIES_MAX, MAXSIZE_MAX
 from raftcoord.objects.topic.operations import BYTES_MAX, MESSAGES_MAX
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, HOLDERS_MAX, SEQUENCE_MAX, TTL_MS_MAX
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
-from raftcoord.server import config
-from raftcoord.storage.journal import Journal, JournalFailed
-from raftcoord.storage.segment import SALT_BYTES, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN
+from raftcoord.server.config import settings as config
+from raftcoord.storage.journal.journal import Journal, JournalFailed
+from raftcoord.storage.journal.segment import SALT_BYTES, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 

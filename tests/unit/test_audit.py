@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from jumping_time import let_pass
 
-from raftcoord.server import audit_file
-from raftcoord.server.audit import (
+from raftcoord.server.auth import audit_file
+from raftcoord.server.auth.audit import (
     ARGUMENTS_LENGTH_MAX,
     COUNTED_MAX,
     COUNTED_S,
@@ -20,7 +20,7 @@ from raftcoord.server.audit import (
     Audit,
     audit_logger,
 )
-from raftcoord.server.audit_file import FILE_NAME, OPERATORS_FILE_NAME, write_audit_log
+from raftcoord.server.auth.audit_file import FILE_NAME, OPERATORS_FILE_NAME, write_audit_log
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from machine_harness import Client, Harness, by_leader, entry, restored, snapsho
 
 from raftcoord.backup import recover, restore
 from raftcoord.backup.backup_file import BackupError, BackupInfo, BackupWriter, opened_backup
-from raftcoord.backup.origin import Rotation, check_replacement
+from raftcoord.backup.lineage import Rotation, check_replacement
 from raftcoord.backup.recover import compared
 from raftcoord.machine import Machine
 from raftcoord.members.membership import Former, Membership
@@ -23,11 +23,11 @@ from raftcoord.objects.schedule.operations import LAST, Definition, Keep, Run
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.authorization import AddToken, OpenTokenSession
 from raftcoord.protocol.cluster import RaiseVersion
-from raftcoord.protocol.grants import Rights
+from raftcoord.protocol.permissions import Rights
 from raftcoord.protocol.tokens import SEAL_BYTES
 from raftcoord.protocol.values import pack_name
 from raftcoord.runtime.disk import RealFile
-from raftcoord.storage.snapshot_file import ChunkWriter, SnapshotHeader
+from raftcoord.storage.snapshot.file_format import ChunkWriter, SnapshotHeader
 
 TAKEN_AT_MS = 1_790_000_000_000
 SEED = 20_240_601

@@ -6,10 +6,10 @@ import pytest
 from engine_cluster import Member, cluster
 from jumping_time import let_pass, until
 
-from raftcoord.storage import journal as journals
 from raftcoord.storage.bad_sectors import WhatIsLeft
-from raftcoord.storage.journal import JournalFailed
-from raftcoord.storage.segment import HEADER_BYTES
+from raftcoord.storage.journal import journal as journals
+from raftcoord.storage.journal.journal import JournalFailed
+from raftcoord.storage.journal.segment import HEADER_BYTES
 from raftcoord.testing.world.faulty_disk import PAGE_BYTES as SECTOR_BYTES
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 

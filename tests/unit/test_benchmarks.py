@@ -171,7 +171,7 @@ def test_the_report_shows_each_figure_and_saves_all_rounds(tmp_path: Path) -> No
 def test_a_set_goes_through_few_functions(tmp_path: Path) -> None:
     steps = asyncio.run(path_of_a_set.record(tmp_path, sets=5))
     hops = path_of_a_set.hops(steps)
-    assert ("server/batcher.py", "Batcher.submit") in hops, "leader and client are in it"
+    assert ("server/proposals/batcher.py", "Batcher.submit") in hops, "leader and client are in it"
     assert ("objects/variable/handle.py", "Variable.set") in hops
     assert sum(hops.values()) <= 75, sorted(hops)
     assert sum(step.role == path_of_a_set.LEADER for step in steps) <= 180, "each time that one is entered"

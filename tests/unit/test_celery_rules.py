@@ -16,7 +16,7 @@ from raftcoord.celery.beat import StaysWithBeat, times_of
 from raftcoord.celery.messages import delivered, item_of, options_of, payload_of
 from raftcoord.celery.routing import Binding, Target
 from raftcoord.celery.transport import place_of_connection
-from raftcoord.protocol.due_times import Cron
+from raftcoord.protocol.cron import Cron
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from raftcoord.local.cluster_folder import ClusterFolder
 from raftcoord.local.shared_cluster import name_cluster
 from raftcoord.runtime import RealDisk
-from raftcoord.storage.journal import Journal
+from raftcoord.storage.journal.journal import Journal
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ from server_harness import serving_three
 from raftcoord.admin.admin import Comparison
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.admin.summary import summarize, upgrade_of
-from raftcoord.cli.care_commands import verdict_on
 from raftcoord.cli.exits import CommandError
+from raftcoord.cli.maintenance_commands import verdict_on
 from raftcoord.cli.status_command import _print_summary
 from raftcoord.protocol.errors import Code
 

@@ -11,8 +11,8 @@ from typing import Any
 import click
 import pytest
 
-from raftcoord.cli import lines
-from raftcoord.cli.lines import put_lines, read_text
+from raftcoord.cli import stdin_lines as lines
+from raftcoord.cli.stdin_lines import put_lines, read_text
 from raftcoord.protocol.errors import CallTimeout, ValueTooLarge
 
 Feed = Callable[[bytes], None]

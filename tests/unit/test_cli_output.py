@@ -25,7 +25,7 @@ from test_backup_files import EMPTY, write_backup
 from raftcoord import NotConnected
 from raftcoord.cli import backup_commands, cluster_commands
 from raftcoord.cli.app import run
-from raftcoord.cli.loans import _Printer
+from raftcoord.cli.queue_get import _Printer
 from raftcoord.cli.tables import console_for_tables
 from raftcoord.cli.values import print_value
 from raftcoord.local.replica_process import ProcessState
@@ -200,7 +200,7 @@ def test_ctrl_c_takes_back_only_what_was_not_read(is_read: bool, monkeypatch: py
 
     with open(reading, "rb"), open(writing, "w") as output:
         monkeypatch.setattr(sys, "stdout", output)
-        monkeypatch.setattr("raftcoord.cli.loans.print_value", print_and_interrupt)
+        monkeypatch.setattr("raftcoord.cli.queue_get.print_value", print_and_interrupt)
         with pytest.raises(KeyboardInterrupt):
             _Printer(client, raw=False).hand_over([loan])
     assert kept == [True] * is_read

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcoord.cli import reader
-from raftcoord.cli.reader import Reader
+from raftcoord.cli import pipe_reader as reader
+from raftcoord.cli.pipe_reader import Reader
 
 
 class Pipe:

@@ -10,8 +10,8 @@ import pytest
 from client_peer import Answers, Peer, Request, answer, connected, granted, nothing, ok, scripted, waiting
 
 from raftcoord import aio
-from raftcoord.client.calls import Call
-from raftcoord.client.session_state import SessionState
+from raftcoord.client.session.call import Call
+from raftcoord.client.session.state import SessionState
 from raftcoord.objects.event import operations as events
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.lock.operations import Acquire

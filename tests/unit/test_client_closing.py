@@ -29,7 +29,7 @@ from jumping_time import until
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.client import session_state
+from raftcoord.client.session import state as session_state
 from raftcoord.local import shared_cluster
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues

@@ -21,10 +21,10 @@ from hypothesis import strategies as st
 from machine_harness import by_leader, entry
 from profiles import examples
 
-from raftcoord.client import outbox
-from raftcoord.client.exchange import Exchange
-from raftcoord.client.link import ClientLink
-from raftcoord.client.session_state import ClientSession
+from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.session import send_queue as outbox
+from raftcoord.client.session.dispatcher import Exchange
+from raftcoord.client.session.state import ClientSession
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.lock import operations as locks

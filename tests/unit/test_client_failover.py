@@ -29,7 +29,7 @@ from client_peer import (
 from jumping_time import LoopClock, jumping_loop
 
 from raftcoord import aio
-from raftcoord.client.acceptance import IsThere, accepted_by
+from raftcoord.client.session.grant_handoff import IsThere, accepted_by
 from raftcoord.client.states import ClientState
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues

@@ -14,7 +14,7 @@ from client_peer import Peer
 
 from raftcoord import aio
 from raftcoord.client import forking
-from raftcoord.client.link import ClientLink
+from raftcoord.client.net.connection import ClientLink
 from raftcoord.protocol.errors import NotConnected
 
 

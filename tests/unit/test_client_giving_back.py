@@ -111,7 +111,7 @@ async def test_a_release_is_not_refused_because_much_waits_to_be_sent(
     _, release = await held(kind, client)
     connection = client.core.exchange.connection
     assert connection is not None
-    monkeypatch.setattr("raftcoord.client.outbox.UNSENT_MAX", 0)
+    monkeypatch.setattr("raftcoord.client.session.send_queue.UNSENT_MAX", 0)
     connection.writable = False
     with pytest.raises(Overloaded):
         await aio.Event("e", client).set()

@@ -14,7 +14,7 @@ import pytest
 import raftcoord
 from raftcoord import aio
 from raftcoord.client.addresses import NOTHING, Addresses
-from raftcoord.client.registry import Registry
+from raftcoord.client.current.registry import Registry
 
 ONLY_AIO = {
     "ask_follower",

@@ -12,7 +12,7 @@ from client_peer import Peer, connected, lose_session, nothing, ok, scripted, wa
 from jumping_time import jumping_loop, let_pass, until
 
 from raftcoord import aio
-from raftcoord.client.leases import Hold
+from raftcoord.client.holdings import Hold
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores
@@ -111,7 +111,7 @@ async def test_what_is_granted_after_its_time_is_given_back(
     peer: Peer, client: aio.Client, acquire: Acquire, grant: Any, undo: Operation[Any]
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftcoord.client.exchange.CANCEL_GRACE_S", 0.03)
+        patch.setattr("raftcoord.client.session.dispatcher.CANCEL_GRACE_S", 0.03)
         try:
             assert not await acquire(client)
         except CallTimeout:

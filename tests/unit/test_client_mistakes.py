@@ -18,7 +18,7 @@ from jumping_time import let_pass
 import raftcoord
 from raftcoord import aio
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
-from raftcoord.client.exchange import HINT_AFTER_S
+from raftcoord.client.session.dispatcher import HINT_AFTER_S
 from raftcoord.objects.barrier import operations as barriers
 from raftcoord.objects.latch import operations as latches
 from raftcoord.objects.semaphore import operations as semaphores

@@ -14,10 +14,10 @@ import pytest
 import raftcoord
 from raftcoord import aio
 from raftcoord.client.addresses import parse_addresses
-from raftcoord.client.attempts import PAUSE_FIRST_S, PAUSE_LAST_S, Backoff
 from raftcoord.client.client import check_client_name
-from raftcoord.client.heartbeat import silence_limit_s
-from raftcoord.client.session_state import LISTED_MAX
+from raftcoord.client.net.backoff import PAUSE_FIRST_S, PAUSE_LAST_S, Backoff
+from raftcoord.client.session.keepalive import silence_limit_s
+from raftcoord.client.session.state import LISTED_MAX
 from raftcoord.client.timeouts import parse_duration, parse_timeout
 from raftcoord.objects.lock.handle import check_names, check_num_locks
 from raftcoord.objects.queue import handle as aio_queue

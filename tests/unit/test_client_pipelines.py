@@ -17,11 +17,11 @@ from server_harness import serving_three
 from raftcoord import aio
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.queue.options_handle import InconsistentOptions
-from raftcoord.objects.store import backlog_handle
+from raftcoord.objects.store import pipeline_sender_handle as backlog_handle
 from raftcoord.protocol import errors
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.releases import THIS_RELEASE, Release
 from raftcoord.protocol.values import unpack_value
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
 

@@ -16,9 +16,10 @@ from test_client_failover import CALLS
 import raftcoord
 from raftcoord import Admin, aio
 from raftcoord.client.core import TELL_AFTER_S
-from raftcoord.client.exchange import CANCEL_GRACE_S
-from raftcoord.client.opening import final_refusal
+from raftcoord.client.net.handshake import final_refusal
+from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
 from raftcoord.client.states import ClientState
+from raftcoord.protocol.authentication import ClientSide, Credential
 from raftcoord.protocol.errors import (
     AuthenticationFailed,
     CallTimeout,
@@ -29,7 +30,6 @@ from raftcoord.protocol.errors import (
     RaftcoordError,
     UnsupportedVersion,
 )
-from raftcoord.protocol.proofs import ClientSide, Credential
 from raftcoord.runtime import Runtime
 
 SILENT = None

@@ -23,10 +23,10 @@ import pytest
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.client import registry
-from raftcoord.client.scopes import follow_threads
+from raftcoord.client.current import registry
+from raftcoord.client.current.scopes import follow_threads
+from raftcoord.client.current.spawn import _configuration
 from raftcoord.client.states import ClientState
-from raftcoord.client.workers import _configuration
 from raftcoord.sync import client as sync_client
 
 _T = TypeVar("_T")

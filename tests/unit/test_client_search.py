@@ -18,11 +18,11 @@ from jumping_time import LoopClock, let_pass, until
 from server_harness import free_address, serving
 
 from raftcoord import aio
-from raftcoord.client import attempts
 from raftcoord.client.addresses import ADDRESSES_MAX, KnownReplicas, Learned
-from raftcoord.client.attempts import TryLimits
-from raftcoord.client.host_names import HostNames, Place
-from raftcoord.client.opening import try_hello
+from raftcoord.client.net import backoff as attempts
+from raftcoord.client.net.backoff import TryLimits
+from raftcoord.client.net.handshake import try_hello
+from raftcoord.client.net.resolver import HostNames, Place
 from raftcoord.client.states import ClientState
 from raftcoord.client.token_source import TokenSource
 from raftcoord.local import shared_cluster
@@ -107,7 +107,7 @@ async def test_a_failover_takes_as_long_as_the_election_however_many_addresses_a
 async def test_an_address_that_was_silent_is_tried_again_while_others_answer(
     client: aio.Client, follower: Peer, leader: Peer, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftcoord.client.leader_search.SILENT_PAUSE_S", 0.2)
+    monkeypatch.setattr("raftcoord.client.session.leader_discovery.SILENT_PAUSE_S", 0.2)
     follower.hello = lambda number, options: refusal(Code.NOT_LEADER)  # it never learns who leads
     port = int(leader.address.rpartition(":")[2])
     network.gone = {port}

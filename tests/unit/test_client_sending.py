@@ -24,9 +24,9 @@ from client_peer import (
 )
 
 from raftcoord import aio
-from raftcoord.client import outbox
-from raftcoord.client.link import WRITE_BUFFER_BYTES_MAX
-from raftcoord.client.outbox import IN_FLIGHT_MAX
+from raftcoord.client.net.connection import WRITE_BUFFER_BYTES_MAX
+from raftcoord.client.session import send_queue as outbox
+from raftcoord.client.session.send_queue import IN_FLIGHT_MAX
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.variable import operations as variables

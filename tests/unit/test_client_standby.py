@@ -14,11 +14,11 @@ from jumping_time import let_pass, until
 from server_harness import RawClient, leader_of, serving, serving_three, session_options
 
 from raftcoord import Admin, aio
-from raftcoord.client.standby import AGAIN_AFTER_S, PAUSE_S
+from raftcoord.client.net.standby import AGAIN_AFTER_S, PAUSE_S
 from raftcoord.client.states import ClientState
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.server.connection import OBSERVER_SILENCE_S, ConnectionState
+from raftcoord.server.net.connection import OBSERVER_SILENCE_S, ConnectionState
 from raftcoord.server.replica import ReplicaServer
 
 SECRET = "a secret of the replicas"

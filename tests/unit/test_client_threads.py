@@ -191,7 +191,7 @@ def test_a_destructor_on_the_event_loop_does_not_fail_in_silence(
 def test_a_long_coroutine_keeps_nothing_open(
     client: raftcoord.Client, peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftcoord.client.outbox.IN_FLIGHT_MAX", 5)
+    monkeypatch.setattr("raftcoord.client.session.send_queue.IN_FLIGHT_MAX", 5)
     lock, jobs = raftcoord.aio.Lock("n", client.aio), raftcoord.aio.Queue("n", client=client.aio)
 
     async def work() -> int:

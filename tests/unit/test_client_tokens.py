@@ -15,8 +15,8 @@ from test_peer_encryption import Relay, listen
 
 from raftcoord import Admin, aio
 from raftcoord.client.token_source import TokenSource
+from raftcoord.protocol.authentication import NONCE_BYTES, PROVE
 from raftcoord.protocol.errors import AuthenticationFailed, Code, NotConnected
-from raftcoord.protocol.proofs import NONCE_BYTES, PROVE
 from raftcoord.protocol.tokens import SECRET_BEARER, Token
 from raftcoord.runtime import MonotonicClock
 from raftcoord.runtime.tls import NO_FILES, Certificate

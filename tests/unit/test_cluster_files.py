@@ -14,8 +14,8 @@ import yaml
 
 import raftcoord
 from raftcoord.protocol.addresses import parse_address
-from raftcoord.server.config import ConfigError, ServerConfig, refuse_open_beginning
-from raftcoord.server.config_sources import add_arguments, load_config
+from raftcoord.server.config.settings import ConfigError, ServerConfig, refuse_open_beginning
+from raftcoord.server.config.sources import add_arguments, load_config
 
 CLUSTER = Path(__file__).resolve().parents[2] / "cluster"
 NAMES = ["raftcoord-0", "raftcoord-1", "raftcoord-2"]

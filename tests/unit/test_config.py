@@ -15,8 +15,14 @@ from msgspec.structs import replace
 
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.server.__main__ import main
-from raftcoord.server.config import ConfigError, ServerConfig, checked, refuse_open_beginning, warnings_of
-from raftcoord.server.config_sources import LoadedConfig, add_arguments, load_config
+from raftcoord.server.config.settings import (
+    ConfigError,
+    ServerConfig,
+    checked,
+    refuse_open_beginning,
+    warnings_of,
+)
+from raftcoord.server.config.sources import LoadedConfig, add_arguments, load_config
 
 THREE = {"a": "127.0.0.1:7001", "b": "127.0.0.1:7002", "c": "127.0.0.1:7003"}
 MINIMAL = ["--name", "a", "--data-dir", "/data"]

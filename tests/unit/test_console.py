@@ -24,8 +24,8 @@ from raftcoord.console.overview import in_order
 from raftcoord.console.texts import json_text, name_text
 from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, scope_of
 from raftcoord.objects.store.names_handle import Area
-from raftcoord.protocol.grants import Rights
-from raftcoord.protocol.shown_text import visible
+from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.sanitize import visible
 
 HOSTILE = ["\x1b[2J", "\x9b31m", "a\nb", "\x7f", "rtl\u202egpj.exe", "\u2066x", "\ud800", "\u2028"]
 

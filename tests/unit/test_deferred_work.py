@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftcoord.server import deferred_work
-from raftcoord.server.deferred_work import DeferredWork
+from raftcoord.server.api import read_barrier as deferred_work
+from raftcoord.server.api.read_barrier import DeferredWork
 
 
 def test_work_that_is_collected_together_asks_for_one_turn() -> None:

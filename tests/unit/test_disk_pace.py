@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
-from raftcoord.server.disk_pace import SYNCS_MIN, WINDOW_S, DiskPace
+from raftcoord.server.health.fsync_latency import SYNCS_MIN, WINDOW_S, DiskPace
 
 
 def test_only_the_newest_syncs_count() -> None:

@@ -8,7 +8,7 @@ from itertools import islice
 
 import pytest
 
-from raftcoord.protocol.due_times import Cron, Every
+from raftcoord.protocol.cron import Cron, Every
 
 
 def due(text: str, after: str, zone: str = "Europe/Zurich", count: int = 3) -> list[str]:

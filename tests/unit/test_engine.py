@@ -14,7 +14,8 @@ from jumping_time import until
 from pysyncobj import syncobj
 from world import Fate
 
-from raftcoord.raft import applier, core
+from raftcoord.raft import applier
+from raftcoord.raft import pysyncobj_adapter as core
 from raftcoord.raft.interface import NotLeaderError
 from raftcoord.storage.errors import FatalError
 

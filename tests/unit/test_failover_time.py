@@ -8,10 +8,10 @@ import pytest
 from little_scenarios import a_world, after_run, scenario
 from profiles import examples
 
-from raftcoord.server.expiry_clock import STAMP_EVERY_S
-from raftcoord.testing.simulation.judged_host import JudgedHost
-from raftcoord.testing.simulation.judged_world import JudgedWorld
-from raftcoord.testing.simulation.scenario import ClientPlan, Scenario, Settings, Step
+from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
+from raftcoord.testing.simulation.checked_host import JudgedHost
+from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario, Settings, Step
 
 TIMEOUT_S = 3.0
 SEEDS = examples(8)

@@ -25,7 +25,7 @@ from raftcoord.cli.app import run as run_command
 from raftcoord.console.commands import ANYWHERE
 from raftcoord.console.health import problems_of
 from raftcoord.runtime import Runtime
-from raftcoord.server.config import ServerConfig
+from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.replica import ReplicaServer
 
 SECRET = "a secret of the replicas"

@@ -1,4 +1,4 @@
-"""What a follower makes of what it is told; the numbers are those of the invariants of `following.py`."""
+"""What a follower makes of what it is told; the numbers are those of the invariants of `raft/follower.py`."""
 
 from __future__ import annotations
 

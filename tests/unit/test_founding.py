@@ -17,14 +17,14 @@ from msgspec.structs import replace
 from test_member_changes import add, votes
 from world import Fate
 
+from raftcoord.backup.offline_reader import surviving_folder
 from raftcoord.backup.restore import found_cluster
-from raftcoord.backup.survivor import surviving_folder
-from raftcoord.members.members import OBJECTIONS_S
+from raftcoord.members.admission import OBJECTIONS_S
 from raftcoord.members.membership import expecting, removing
 from raftcoord.runtime import Runtime
+from raftcoord.storage.data_directory import DataFolder, DataFolderError
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.identity import DataFolder, DataFolderError
-from raftcoord.storage.snapshot_store import SnapshotStore
+from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 
 PATH = "/data"

@@ -23,8 +23,8 @@ from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import sessions
-from raftcoord.protocol.grants import ALL_RIGHTS, Lack, Rights, area_of, check_grant, needed_by, path_of
 from raftcoord.protocol.operation import Key, Name, Needs, Operation, WriteOperation
+from raftcoord.protocol.permissions import ALL_RIGHTS, Lack, Rights, area_of, check_grant, needed_by, path_of
 from raftcoord.protocol.values import pack_name
 
 A, B = pack_name("a/1"), pack_name("b/2")

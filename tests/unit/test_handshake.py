@@ -9,17 +9,17 @@ import pytest
 from msgspec.structs import replace
 from ours import SeededRng
 
-from raftcoord.members.contacts import REPLICAS_MAX, Contacts
-from raftcoord.members.members import Members
+from raftcoord.members.address_book import REPLICAS_MAX, Contacts
+from raftcoord.members.admission import Members
 from raftcoord.members.membership import founding
-from raftcoord.members.profile import NAMES_MAX, PEER_VERSION
+from raftcoord.members.peer_hello import NAMES_MAX, PEER_VERSION
 from raftcoord.peers.handshake import NONCE_BYTES, Handshake, Profile, Refused, parse_profile
 from raftcoord.protocol.frames import FrameError
 from raftcoord.runtime import MonotonicClock
 from raftcoord.runtime.tls import NO_FILES, Certificate
+from raftcoord.storage.boot_history import Lives
+from raftcoord.storage.data_directory import DataFolder
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.identity import DataFolder
-from raftcoord.storage.lives import Lives
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 NAMES = ["a", "b", "c"]

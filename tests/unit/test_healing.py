@@ -13,16 +13,16 @@ from jumping_time import let_pass, until
 from msgspec.structs import replace
 from test_lost_folders import settled
 
-from raftcoord.backup.survivor import read_folder
-from raftcoord.members import own_folder
+from raftcoord.backup.offline_reader import read_folder
+from raftcoord.members import eligibility_actions as own_folder
 from raftcoord.members.membership import expecting, removing
 from raftcoord.peers import messages as m
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.journal import JournalDamaged
-from raftcoord.storage.reserve import is_out_of_room
-from raftcoord.storage.segment import HEADER_BYTES
-from raftcoord.storage.snapshot_store import SnapshotDamaged
-from raftcoord.testing.simulation.bit_rot import JOURNAL, _journal_places, find_rot
+from raftcoord.storage.journal.journal import JournalDamaged
+from raftcoord.storage.journal.segment import HEADER_BYTES
+from raftcoord.storage.snapshot.store import SnapshotDamaged
+from raftcoord.storage.space_reserve import is_out_of_room
+from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, _journal_places, find_rot
 
 PROMISE = "/data/promise"
 

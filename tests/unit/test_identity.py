@@ -13,10 +13,10 @@ import pytest
 from ours import SeededRng
 from profiles import examples
 
+from raftcoord.storage.data_directory import DataFolder, DataFolderError
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.identity import DataFolder, DataFolderError
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.small_files import read_fields, write_fields
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.metadata_file import read_fields, write_fields
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 
 PATH = "/var/lib/replica"

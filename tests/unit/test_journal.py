@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcoord.storage.journal import COMMAND_BYTES_MAX, Journal, JournalDamaged, JournalFailed
-from raftcoord.storage.segment import create_segment, segment_name, segment_number, written_end
+from raftcoord.storage.journal.journal import COMMAND_BYTES_MAX, Journal, JournalDamaged, JournalFailed
+from raftcoord.storage.journal.segment import create_segment, segment_name, segment_number, written_end
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 
 FOLDER = "/data/journal"
@@ -113,7 +113,7 @@ def test_a_batch_larger_than_a_segment_gets_one_of_its_size(before: int) -> None
 
 
 def test_more_than_a_batch_can_hold_is_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.storage.journal.BATCH_BYTES_MAX", 2500)
+    monkeypatch.setattr("raftcoord.storage.journal.journal.BATCH_BYTES_MAX", 2500)
     disk = new_disk()
     journal = open_journal(disk)
     add(journal, 1, 30, size=1000, sync=False)

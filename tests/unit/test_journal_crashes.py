@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import pytest
 from profiles import examples
 
-from raftcoord.storage.journal import STUB_COMMAND, Journal
+from raftcoord.storage.journal.journal import STUB_COMMAND, Journal
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 
 FOLDER = "/data/journal"

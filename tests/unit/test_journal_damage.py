@@ -16,7 +16,7 @@ from profiles import examples
 from test_journal import FOLDER, new_disk, open_journal
 
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.journal import Journal, JournalDamaged, JournalFailed
+from raftcoord.storage.journal.journal import Journal, JournalDamaged, JournalFailed
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 HEADER_BYTES = 4096

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from profiles import examples
 from test_journal import FOLDER, new_disk
 
-from raftcoord.storage.batches import LAYOUTS, STAMPED, Reached
 from raftcoord.storage.errors import Remains
-from raftcoord.storage.journal import Journal, JournalDamaged
-from raftcoord.storage.segment import HEADER_BYTES, create_segment
-from raftcoord.storage.setting_aside import find_reached
+from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED, Reached
+from raftcoord.storage.journal.journal import Journal, JournalDamaged
+from raftcoord.storage.journal.segment import HEADER_BYTES, create_segment
+from raftcoord.storage.repair import find_reached
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 PATH = f"{FOLDER}/{1:020d}.log"

@@ -29,11 +29,11 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.variable import operations as variable
-from raftcoord.protocol import proofs
+from raftcoord.protocol import authentication as proofs
+from raftcoord.protocol.authentication import ReplicaSide
 from raftcoord.protocol.authorization import RevokeRights
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.grants import Rights, needed_by
-from raftcoord.protocol.proofs import ReplicaSide
+from raftcoord.protocol.permissions import Rights, needed_by
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
 

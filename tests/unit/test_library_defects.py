@@ -58,8 +58,8 @@ import raftcoord
 from raftcoord.members.membership import Membership, removing
 from raftcoord.raft.replication import Replication
 from raftcoord.runtime import RealDisk
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.reserve import Reserves
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.space_reserve import Reserves
 
 
 def values(count: int, size_bytes: int = 60) -> list[bytes]:

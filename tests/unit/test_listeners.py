@@ -14,7 +14,7 @@ from server_harness import free_address, make_config, serving
 
 from raftcoord.runtime import LoopNetwork
 from raftcoord.runtime.network import bind_any_port
-from raftcoord.server.config import ConfigError
+from raftcoord.server.config.settings import ConfigError
 
 pytestmark = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 

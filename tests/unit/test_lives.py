@@ -13,9 +13,9 @@ from engine_cluster import Cluster, Member, cluster
 from jumping_time import let_pass, until
 from ours import SeededRng
 
-from raftcoord.members.profile import pack_profile, parse_profile
-from raftcoord.storage.identity import DataFolder, DataFolderError
-from raftcoord.storage.lives import REPLICAS_MAX, STARTS_MAX, Lives
+from raftcoord.members.peer_hello import pack_profile, parse_profile
+from raftcoord.storage.boot_history import REPLICAS_MAX, STARTS_MAX, Lives
+from raftcoord.storage.data_directory import DataFolder, DataFolderError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 

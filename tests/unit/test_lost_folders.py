@@ -20,10 +20,10 @@ from raftcoord.members.membership import Contact, Membership, founding, replacin
 from raftcoord.members.membership import Member as MemberOf
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.member_changes import HEALED_MAX, MemberChanges
+from raftcoord.storage.data_directory import BeginsAgain, DataFolder, DataFolderError
 from raftcoord.storage.errors import FolderDamaged
-from raftcoord.storage.giving_up import forget_given_up, give_up, move_given_up
-from raftcoord.storage.identity import BeginsAgain, DataFolder, DataFolderError
-from raftcoord.testing.simulation.bit_rot import _journal_places
+from raftcoord.storage.rejoin import forget_given_up, give_up, move_given_up
+from raftcoord.testing.simulation.faults.bit_rot import _journal_places
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 

@@ -1,6 +1,6 @@
 """Texts in the machine's answers are part of the replicated state: sessions store their answers.
 
-The rule (`raftcoord/protocol/releases.py`): a text never changes. If one release words it differently, the
+The rule (`raftcoord/protocol/versions.py`): a text never changes. If one release words it differently, the
 states of its replicas differ from the others during a rolling upgrade, and replicas stop. Better words belong
 into the client, which knows the code; another text in the machine needs a new version of the cluster.
 """

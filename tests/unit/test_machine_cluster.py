@@ -12,7 +12,7 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import BeginCluster, BeginComparison, EndComparison, RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.releases import THIS_RELEASE, Release
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 
 NEXT = Release("7.0.0", (*THIS_RELEASE.brought, "7.0.0"))
 TOO_OLD = rf"version {NEXT.newest}, .* up to {THIS_RELEASE.newest}: install raftcoord 7\.0\.0 or newer"

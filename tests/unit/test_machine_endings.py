@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from machine_harness import Client, Harness, by_leader, snapshot
 
-from raftcoord.machine import endings
+from raftcoord.machine import session_cleanup as endings
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.semaphore import operations as semaphore

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from machine_harness import Client, Harness, by_leader
 
-from raftcoord.machine import run as runs_module
+from raftcoord.machine import sorted_list as runs_module
 from raftcoord.machine import table
 from raftcoord.machine.outcome import BEHIND
-from raftcoord.machine.run import Run
+from raftcoord.machine.sorted_list import Run
 from raftcoord.machine.table import Table
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.lock import operations as lock

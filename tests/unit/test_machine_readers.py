@@ -1,4 +1,4 @@
-"""Who may only read does not fill the store, whatever his calls leave there; see `machine/readers.py`."""
+"""Who may only read does not fill the store, whatever his calls leave there; see `machine/reader_quota.py`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ import pytest
 from machine_harness import Client, Harness, by_leader
 from random_operations import LOGGED, any_operation, weighted
 
-from raftcoord.machine import context, readers
-from raftcoord.machine.readers import Readers
+from raftcoord.machine import context
+from raftcoord.machine import reader_quota as readers
+from raftcoord.machine.reader_quota import Readers
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.authorization import (
@@ -22,8 +23,8 @@ from raftcoord.protocol.authorization import (
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fullness import SetStoreLimit
-from raftcoord.protocol.grants import Rights
 from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.permissions import Rights
 from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm
 from raftcoord.protocol.tokens import SEAL_BYTES
 

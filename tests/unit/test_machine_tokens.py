@@ -27,8 +27,8 @@ from raftcoord.protocol.authorization import (
 )
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.grants import GRANTS_MAX, Rights
 from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.permissions import GRANTS_MAX, Rights
 from raftcoord.protocol.sessions import Confirm, OpenSession
 from raftcoord.protocol.tokens import SEAL_BYTES, SECRET_BEARER
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from test_member_changes import add, join, votes
 
 from raftcoord.members.membership import removing, replacing
-from raftcoord.storage.identity import DataFolderError
+from raftcoord.storage.data_directory import DataFolderError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 

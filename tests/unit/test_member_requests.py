@@ -19,9 +19,9 @@ from raftcoord.aio import Client
 from raftcoord.cli.app import run as run_command
 from raftcoord.protocol.errors import Code, NotConnected, RequestImpossible
 from raftcoord.runtime import Runtime
-from raftcoord.server.forming import tell_what_is_missing, while_it_runs
+from raftcoord.server.ops.status import unready_reason
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.server.status import unready_reason
+from raftcoord.server.startup_log import tell_what_is_missing, while_it_runs
 
 FAST = {"heartbeat_ms": 50, "election_timeout_ms": 300}
 

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
-from raftcoord.members.members_in_force import MembersInForce, members_command
 from raftcoord.members.membership import Membership, founding
+from raftcoord.members.membership_log import MembersInForce, members_command
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.journal_log import MEMBERS
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import MEMBERS
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 FOUNDERS = founding({"a": "1", "b": "2", "c": "3"})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from machine_harness import Harness, by_leader
 
-from raftcoord.machine.moments import NOTES_MAX, Moments
+from raftcoord.machine.revision_times import NOTES_MAX, Moments
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Entry, List
 from raftcoord.objects.variable import operations as variable

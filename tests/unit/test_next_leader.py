@@ -8,7 +8,7 @@ from jumping_time import jumping_loop, until
 from server_harness import RawClient, leader_and_followers, leader_of, session_options
 
 from raftcoord.protocol.errors import Code
-from raftcoord.server.attaching import HELD_S
+from raftcoord.server.api.handshake import HELD_S
 from raftcoord.server.replica import ReplicaServer
 
 

@@ -10,11 +10,11 @@ from jumping_time import let_pass, until
 from loopback import free_addresses
 from msgspec.structs import replace
 
+from raftcoord.backup.offline_reader import surviving_folder
 from raftcoord.backup.restore import found_cluster
-from raftcoord.backup.survivor import surviving_folder
 from raftcoord.members.membership import Membership, expecting
 from raftcoord.runtime import Runtime
-from raftcoord.storage.identity import Excluded
+from raftcoord.storage.data_directory import Excluded
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 PATH = "/data"

@@ -15,8 +15,8 @@ from server_harness import free_address, make_config
 
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.runtime import Runtime
-from raftcoord.server import open_files
-from raftcoord.server.open_files import (
+from raftcoord.server.host import fd_limit as open_files
+from raftcoord.server.host.fd_limit import (
     OPS_FILES,
     OWN_FILES,
     PEER_FILES,

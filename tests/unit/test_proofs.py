@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from raftcoord.protocol.authentication import ClientSide, Credential, NotProven, ReplicaSide
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.protocol.proofs import ClientSide, Credential, NotProven, ReplicaSide
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 CERTIFICATE, ANOTHER = b"c" * 32, b"a" * 32

@@ -10,7 +10,7 @@ from client_peer import Peer, answer, connected, lose_session, nothing, ok, scri
 from machine_harness import Harness, by_leader
 
 from raftcoord import aio
-from raftcoord.machine.endings import RELEASED_PER_BATCH_MAX
+from raftcoord.machine.session_cleanup import RELEASED_PER_BATCH_MAX
 from raftcoord.objects.queue import groups
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.queue.operations import Claim, ClaimMany, Put, PutLabelled, PutTimed, Size

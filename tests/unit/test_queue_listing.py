@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from machine_harness import Client, Harness, by_leader
 
-from raftcoord.machine import run
+from raftcoord.machine import sorted_list as run
 from raftcoord.objects.queue.items import value_of
 from raftcoord.objects.queue.operations import (
     PAGE_ITEMS_MAX,

@@ -16,16 +16,16 @@ from machine_harness import by_leader, entry, snapshot
 from raftcoord.backup.backup_file import BackupError
 from raftcoord.backup.recover import compared, recover
 from raftcoord.machine import Machine
-from raftcoord.members.members_in_force import members_command
 from raftcoord.members.membership import Member, Membership
+from raftcoord.members.membership_log import members_command
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.runtime import ReadOnlyDisk, Runtime
+from raftcoord.storage.data_directory import DataFolder
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.giving_up import give_up
-from raftcoord.storage.identity import DataFolder
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.journal_log import COMMAND
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import COMMAND
+from raftcoord.storage.rejoin import give_up
 
 NOW_MS = 1_790_000_000_000
 

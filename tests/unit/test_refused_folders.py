@@ -9,7 +9,7 @@ from engine_cluster import Member, SlowValues, cluster
 from jumping_time import until
 
 from raftcoord.storage.errors import FatalError
-from raftcoord.testing.simulation.bit_rot import JOURNAL
+from raftcoord.testing.simulation.faults.bit_rot import JOURNAL
 
 SNAPSHOTS = "/data/snapshots"
 

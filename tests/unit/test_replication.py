@@ -11,7 +11,7 @@ from world import Message, World, body_of, kind_of
 from raftcoord.peers import messages as m
 from raftcoord.raft.replication import CHUNKS_IN_FLIGHT, WINDOW, SnapshotSender
 from raftcoord.raft.reports import RawReports
-from raftcoord.storage.snapshot_transfer import SnapshotMeta, SnapshotReader
+from raftcoord.storage.snapshot.transfer import SnapshotMeta, SnapshotReader
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 

@@ -13,9 +13,9 @@ import pytest
 from jumping_time import LoopClock, let_pass
 
 from raftcoord.runtime import RealDisk
-from raftcoord.storage import reserve
+from raftcoord.storage import space_reserve as reserve
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.reserve import Reserve, ReservedDisk, Reserves, is_out_of_room, wait_for_room
+from raftcoord.storage.space_reserve import Reserve, ReservedDisk, Reserves, is_out_of_room, wait_for_room
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 SEGMENT_BYTES = 8000

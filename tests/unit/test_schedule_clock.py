@@ -26,8 +26,8 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import unpack_value
-from raftcoord.server.report import Report
-from raftcoord.server.schedule_clock import LOOK_EVERY_S, Agenda, ScheduleClock
+from raftcoord.server.health.reports import Report
+from raftcoord.server.leader.scheduler import LOOK_EVERY_S, Agenda, ScheduleClock
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"
 BEGIN_S = 1_790_000_000

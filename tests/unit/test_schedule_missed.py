@@ -10,7 +10,7 @@ from client_peer import Answers, Peer, Request, answer, connected, ok, scripted
 
 from raftcoord import aio
 from raftcoord.objects.queue.operations import Put
-from raftcoord.objects.schedule import released_handle
+from raftcoord.objects.schedule import compat_handle as released_handle
 from raftcoord.objects.store.operations import Commit, TimeOfDay
 from raftcoord.objects.variable.operations import Get, Set
 from raftcoord.protocol.errors import Code

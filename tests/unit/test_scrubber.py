@@ -18,10 +18,10 @@ from raftcoord.peers.messages import SNAPSHOT_REFUSED
 from raftcoord.raft import scrubber
 from raftcoord.raft.scrubber import RENEW_AGAIN_S
 from raftcoord.runtime import RealDisk
-from raftcoord.storage.batches import Reached
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.segment import CHECKED_BYTES, check_segment, segment_name
-from raftcoord.testing.simulation.bit_rot import Rot, find_rot
+from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.segment import CHECKED_BYTES, check_segment, segment_name
+from raftcoord.testing.simulation.faults.bit_rot import Rot, find_rot
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 EVERY_S = 1.0

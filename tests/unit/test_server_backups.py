@@ -16,9 +16,9 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import ReadOnlyDisk
-from raftcoord.server.backups import BACKUPS_MAX, IDLE_S, PIECE_BYTES, RETURNS_WITHIN_S, YIELDS_AFTER_S
+from raftcoord.server.admin.backup import BACKUPS_MAX, IDLE_S, PIECE_BYTES, RETURNS_WITHIN_S, YIELDS_AFTER_S
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.storage.snapshot_file import read_chunks
+from raftcoord.storage.snapshot.file_format import read_chunks
 
 KEY = b"k" * 16
 

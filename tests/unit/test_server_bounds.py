@@ -17,14 +17,15 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import FRAME_BYTES_MAX, MAGIC, PROTOCOL_VERSION, encode_frame
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
-from raftcoord.server import connection as connection_module
-from raftcoord.server import connections as connections_module
-from raftcoord.server import control, deferred_work
-from raftcoord.server.config import Limits
-from raftcoord.server.connection import HELLO_TIMEOUT_S, OBSERVER_SILENCE_S, Connection
-from raftcoord.server.connections import Connections
+from raftcoord.server.api import control
+from raftcoord.server.api import read_barrier as deferred_work
+from raftcoord.server.config.settings import Limits
+from raftcoord.server.host.fd_limit import Shares
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.open_files import Shares
+from raftcoord.server.net import connection as connection_module
+from raftcoord.server.net import connection_table as connections_module
+from raftcoord.server.net.connection import HELLO_TIMEOUT_S, OBSERVER_SILENCE_S, Connection
+from raftcoord.server.net.connection_table import Connections
 from raftcoord.server.replica import ReplicaServer
 
 OTHER = pack_name("another name")

@@ -20,13 +20,13 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fullness import Fullness
-from raftcoord.protocol.releases import THIS_RELEASE, Release
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import PeerStatus
 from raftcoord.runtime import Runtime
-from raftcoord.server.beginning import Beginning
-from raftcoord.server.capacity import fullness_of
+from raftcoord.server.health.reports import Report
+from raftcoord.server.leader.bootstrap import Beginning
+from raftcoord.server.leader.quota import fullness_of
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.server.report import Report
 
 LIMIT_BYTES = 30_000
 VALUE = b"v" * 1000

@@ -21,16 +21,16 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation
-from raftcoord.protocol.releases import THIS_RELEASE, Release
+from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import EngineStatus, PeerStatus
 from raftcoord.raft.reports import RawReports
 from raftcoord.runtime import Runtime
-from raftcoord.server.beginning import Beginning
-from raftcoord.server.quarantine import record_that_it_differs, refuse_if_differed
+from raftcoord.server.health.quarantine import record_that_it_differs, refuse_if_differed
+from raftcoord.server.health.reports import Report
+from raftcoord.server.leader.bootstrap import Beginning
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.server.report import Report
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.reserve import Reserve
+from raftcoord.storage.space_reserve import Reserve
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 FIRST = Release("0.1.0", THIS_RELEASE.brought[:1])

@@ -14,9 +14,9 @@ from world import SimClock
 from raftcoord.machine import machine
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
-from raftcoord.server.batcher import Batch, Batcher
-from raftcoord.server.expiry_clock import RETRY_S, STAMP_EVERY_S, ExpiryClock
+from raftcoord.server.leader.object_expiry import RETRY_S, STAMP_EVERY_S, ExpiryClock
 from raftcoord.server.metrics import Metrics
+from raftcoord.server.proposals.batcher import Batch, Batcher
 from raftcoord.server.replica import ReplicaServer
 
 SEED = 20_240_601

@@ -12,7 +12,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.raft.interface import Happened
-from raftcoord.server.attaching import Phase
+from raftcoord.server.api.handshake import Phase
 from raftcoord.server.replica import ReplicaServer
 
 HELLO = [MAGIC, PROTOCOL_VERSION]

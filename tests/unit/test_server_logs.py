@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcoord.runtime.failures import describe, is_out_of_memory
+from raftcoord.runtime.redaction import describe, is_out_of_memory
 from raftcoord.server.logs import configure_logging
 from raftcoord.storage.errors import FatalError
 

@@ -15,7 +15,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.server import gateway
-from raftcoord.server.ops_metrics import make_registry
+from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
 
 

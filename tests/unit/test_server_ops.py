@@ -20,9 +20,10 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import EngineStatus, Happened, Role
 from raftcoord.runtime.histogram import Histogram
 from raftcoord.runtime.tls import client_context
-from raftcoord.server import ops_http, ops_metrics
+from raftcoord.server.ops import http_server as ops_http
+from raftcoord.server.ops import prometheus as ops_metrics
+from raftcoord.server.ops.status import is_ready, unready_reason
 from raftcoord.server.replica import ListenError, ReplicaServer
-from raftcoord.server.status import is_ready, unready_reason
 from raftcoord.storage.errors import FatalError
 
 

@@ -17,7 +17,7 @@ from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import Happened
-from raftcoord.server.connection import HELLO_TIMEOUT_S
+from raftcoord.server.net.connection import HELLO_TIMEOUT_S
 from raftcoord.server.replica import ReplicaServer
 
 LOCK = pack_name("a lock")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from jumping_time import LoopClock, jumping_loop, let_pass
 
-from raftcoord.server.shared_timer import REVISIT_S, SharedTimer
+from raftcoord.server.timer_heap import REVISIT_S, SharedTimer
 
 
 @dataclass(slots=True)

@@ -10,12 +10,12 @@ import pytest
 from jumping_time import until
 from server_harness import RawClient, serving, session_options
 
-from raftcoord.protocol import proofs
+from raftcoord.protocol import authentication as proofs
+from raftcoord.protocol.authentication import PROVE, ClientSide, Credential
 from raftcoord.protocol.authorization import AddToken
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.protocol.grants import Rights
-from raftcoord.protocol.proofs import PROVE, ClientSide, Credential
+from raftcoord.protocol.permissions import Rights
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import SECRET_BEARER, Sealer
 from raftcoord.runtime.tls import seen_by

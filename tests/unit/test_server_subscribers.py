@@ -11,7 +11,8 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import FOLLOW_HOLD_S, tag_of
 from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import Happened
-from raftcoord.server import connection, reads
+from raftcoord.server.api import reads
+from raftcoord.server.net import connection
 from raftcoord.server.replica import ReplicaServer
 
 READ = tag_of(topic.Read)

@@ -28,24 +28,26 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.store.operations import Find, List
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.authentication import NONCE_BYTES, PROVE
 from raftcoord.protocol.authorization import Access
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, encode_frame
-from raftcoord.protocol.grants import Rights
-from raftcoord.protocol.proofs import NONCE_BYTES, PROVE
+from raftcoord.protocol.permissions import Rights
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import SECRET_BEARER
 from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import Happened
 from raftcoord.runtime import Runtime
-from raftcoord.server import connection, reads, session_clock
-from raftcoord.server.attaching import HelloHandler
-from raftcoord.server.batcher import Batch, Batcher
-from raftcoord.server.config import ServerConfig
-from raftcoord.server.connection import Connection
-from raftcoord.server.connections import PLACES_OF_TOKEN
-from raftcoord.server.judge import Judge
+from raftcoord.server.api import reads
+from raftcoord.server.api.handshake import HelloHandler
+from raftcoord.server.auth.authorizer import Judge
+from raftcoord.server.config.settings import ServerConfig
+from raftcoord.server.leader import session_expiry as session_clock
 from raftcoord.server.metrics import Metrics
+from raftcoord.server.net import connection
+from raftcoord.server.net.connection import Connection
+from raftcoord.server.net.connection_table import PLACES_OF_TOKEN
+from raftcoord.server.proposals.batcher import Batch, Batcher
 from raftcoord.server.replica import ReplicaServer
 
 SECRET = "a secret of replicas"

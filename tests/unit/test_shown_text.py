@@ -16,7 +16,7 @@ from raftcoord.client.logs import get_logger
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.errors import EXCEPTION_BY_CODE, Code, exception_for
-from raftcoord.protocol.shown_text import visible, without_tokens
+from raftcoord.protocol.sanitize import visible, without_tokens
 from raftcoord.protocol.tokens import Token, check_token_name
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -14,14 +14,14 @@ from profiles import examples
 from snapshot_helpers import FOLDER, SEED, SLICES, new_disk, open_store, small, write
 
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.snapshot_store import (
+from raftcoord.storage.snapshot.store import (
     SnapshotDamaged,
     SnapshotFailed,
     SnapshotMeta,
     SnapshotReceiver,
     SnapshotStore,
 )
-from raftcoord.storage.snapshot_transfer import SNAPSHOT_BYTES_MAX
+from raftcoord.storage.snapshot.transfer import SNAPSHOT_BYTES_MAX
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 
 _T = TypeVar("_T")

@@ -10,8 +10,8 @@ import pytest
 from snapshot_helpers import FOLDER, SEED, new_disk, open_store, small, write
 
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.snapshot_file import HEADER_BYTES
-from raftcoord.storage.snapshot_store import SnapshotDamaged
+from raftcoord.storage.snapshot.file_format import HEADER_BYTES
+from raftcoord.storage.snapshot.store import SnapshotDamaged
 from raftcoord.testing.world.faulty_disk import FaultyDisk, FaultyFile
 
 

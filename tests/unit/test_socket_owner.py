@@ -15,8 +15,8 @@ from server_harness import LoopClock, RawClient, make_config
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import Runtime, socket_owner
 from raftcoord.runtime.socket_owner import GONE, owner_of
-from raftcoord.server import judge
-from raftcoord.server.judge import OF_ANOTHER_USER, users_of_this_process
+from raftcoord.server.auth import authorizer as judge
+from raftcoord.server.auth.authorizer import OF_ANOTHER_USER, users_of_this_process
 from raftcoord.server.replica import ReplicaServer
 
 OTHER = 4321

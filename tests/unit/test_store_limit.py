@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from raftcoord.server import store_limit
-from raftcoord.server.memory_limit import group_limits, machine_memory_bytes, memory_bytes
-from raftcoord.server.report import Report
-from raftcoord.server.store_limit import STORE_BYTES_MIN, fitting_store_bytes, limit_in_force
+from raftcoord.server.health.reports import Report
+from raftcoord.server.host import store_limit
+from raftcoord.server.host.memory_limit import group_limits, machine_memory_bytes, memory_bytes
+from raftcoord.server.host.store_limit import STORE_BYTES_MIN, fitting_store_bytes, limit_in_force
 
 V2 = "30 23 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate"
 V1 = "36 32 0:33 / /sys/fs/cgroup/memory rw shared:9 - cgroup cgroup rw,memory"

@@ -29,7 +29,7 @@ from raftcoord.runtime.tls import (
     certificate_of,
     client_context,
 )
-from raftcoord.server import connections
+from raftcoord.server.net import connection_table as connections
 
 
 class Echo(asyncio.Protocol):

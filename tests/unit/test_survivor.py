@@ -15,15 +15,15 @@ from collections.abc import Iterator
 import pytest
 from profiles import examples
 
+from raftcoord.backup.offline_reader import Survivor, SurvivorError, surviving_folder
 from raftcoord.backup.restore import found_cluster
-from raftcoord.backup.survivor import Survivor, SurvivorError, surviving_folder
-from raftcoord.members.members_in_force import members_command
 from raftcoord.members.membership import founding
+from raftcoord.members.membership_log import members_command
 from raftcoord.runtime import Runtime
-from raftcoord.storage.identity import DataFolder
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.journal_log import COMMAND
-from raftcoord.storage.snapshot_store import SnapshotStore
+from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import COMMAND
+from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 PATH = "/data"

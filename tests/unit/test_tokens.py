@@ -12,7 +12,7 @@ import pytest
 from raftcoord.machine.tokens import Key
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import SECRET_BEARER, Sealer, Token, check_token_name
-from raftcoord.server.token_keys import TokenKeys
+from raftcoord.server.auth.keyring import TokenKeys
 
 SECRET = bytes(range(32))
 TOKEN = Token("web_1.front-end", SECRET)

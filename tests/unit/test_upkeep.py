@@ -16,12 +16,12 @@ from prometheus_client import generate_latest
 from server_harness import RawClient, serving
 
 from raftcoord.protocol.errors import Code
-from raftcoord.runtime.certificate_ends import ends_of
+from raftcoord.runtime.certificate_expiry import ends_of
 from raftcoord.runtime.tls import FileEnd
-from raftcoord.server import upkeep
-from raftcoord.server.ops_metrics import make_registry
+from raftcoord.server.health import operator_warnings as upkeep
+from raftcoord.server.health.operator_warnings import DAY_S, Upkeep, log_warnings
+from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.server.upkeep import DAY_S, Upkeep, log_warnings
 
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
 

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle, checked_count
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
-from raftcoord.objects.limit import released_handle
+from raftcoord.objects.limit import compat_handle as released_handle
 from raftcoord.objects.limit.operations import Take, Until
 from raftcoord.objects.variable.operations import LIMIT_MAX
 from raftcoord.protocol.errors import CallTimeout, Code, NoAnswer

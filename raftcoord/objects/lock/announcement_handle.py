@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from raftcoord.client.background import PAUSE_LAST_S, REFUSED_FOR_NOW, Refusals
 from raftcoord.client.handle import Handle
-from raftcoord.client.leases import Hold
+from raftcoord.client.holdings import Hold
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.schedule.operations import Look
 from raftcoord.objects.store.operations import Commit, Entry, Find, Holds, Is, entry_of

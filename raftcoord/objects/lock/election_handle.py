@@ -9,10 +9,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from raftcoord.client.acceptance import undo_unless_accepted
 from raftcoord.client.client import Client
+from raftcoord.client.holdings import Hold, hold_of
 from raftcoord.client.lease_handle import acquires
-from raftcoord.client.leases import Hold, hold_of
+from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking
 from raftcoord.objects.lock.announcement_handle import UNTIL_THE_SESSION_ENDS_S, Announcement
 from raftcoord.objects.lock.handle import Lock

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
-from raftcoord.client.acceptance import undo_unless_accepted
 from raftcoord.client.client import Client
 from raftcoord.client.client_info import ClientInfo, client_infos
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import checked_count
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import Block, Guard, LeaseBlock, LeaseHandle, acquires
-from raftcoord.client.leases import Hold
 from raftcoord.client.ownership import Owner, current_owner, for_its_caller, is_running
+from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.objects.lock.operations import NAMES_MAX, Acquire, Release, Status, Waiters
 from raftcoord.objects.store.operations import Entry, Find

@@ -12,13 +12,13 @@ from collections.abc import Callable, Generator, Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Generic, NamedTuple, NoReturn
 
-from raftcoord.client.acceptance import undo_unless_accepted
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.client import Client
 from raftcoord.client.handle import Errors, Handle, LateTexts, checked_count
+from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.lease_handle import Guard, LeaseHandle
-from raftcoord.client.leases import Hold, Holdings
 from raftcoord.client.logs import get_logger
+from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_delay_ms
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.operations import (

@@ -19,7 +19,7 @@ from typing import TypeAlias
 
 from msgspec import Struct, field
 
-from raftcoord.machine.run import Run
+from raftcoord.machine.sorted_list import Run
 from raftcoord.objects.queue.items import Item, Placed, Unplaced, priority_of
 
 Spot: TypeAlias = tuple[int, int]  # position, number

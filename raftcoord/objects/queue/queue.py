@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from raftcoord.machine.run import Run
 from raftcoord.machine.sizes import PLACE_BYTES
+from raftcoord.machine.sorted_list import Run
 from raftcoord.machine.waiting import Waiter, Waiters, all_of, encode_waiters
 from raftcoord.objects.queue.items import (
     Claim,

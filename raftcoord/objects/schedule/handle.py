@@ -17,7 +17,7 @@ from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed, timed
 from raftcoord.objects.queue.options_handle import check_count
-from raftcoord.objects.schedule import released_handle
+from raftcoord.objects.schedule import compat_handle as released_handle
 from raftcoord.objects.schedule.operations import (
     EVERY,
     MISSED,
@@ -31,9 +31,9 @@ from raftcoord.objects.schedule.operations import (
     item_of,
 )
 from raftcoord.objects.store.names_handle import name_within
-from raftcoord.protocol import due_times
+from raftcoord.protocol import cron as due_times
 from raftcoord.protocol.errors import Code, Indeterminate, UnsupportedVersion
-from raftcoord.protocol.grants import path_of
+from raftcoord.protocol.permissions import path_of
 from raftcoord.protocol.values import NAME_BYTES_MAX, Name, pack_name, pack_value
 
 _NO_PLAN: Final = (

@@ -9,8 +9,8 @@ from typing import Any, ClassVar, NamedTuple
 
 from raftcoord.client.client import Client
 from raftcoord.client.handle import Errors, checked_count
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseBlock, acquires
-from raftcoord.client.leases import Hold
 from raftcoord.client.ownership import for_its_caller
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status

@@ -15,7 +15,7 @@ import heapq
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from raftcoord.machine.run import Run
+from raftcoord.machine.sorted_list import Run
 from raftcoord.protocol.values import NAME_BYTES_MAX
 
 _FIXED_EXTENSIONS: Final = {1: 0xD4, 2: 0xD5, 4: 0xD6, 8: 0xD7, 16: 0xD8}

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftcoord.client.client import Client
 from raftcoord.client.client_info import ClientInfo
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.looking import look
+from raftcoord.client.stale_reads import look
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, List, Page
 from raftcoord.protocol.errors import Code, exception_for

@@ -12,8 +12,8 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.objects.variable.operations import Condition as Expected
-from raftcoord.protocol.grants import area_of
 from raftcoord.protocol.operation import Counter, Key, Name, Needs, ReadOperation, Stores, WriteOperation
+from raftcoord.protocol.permissions import area_of
 from raftcoord.protocol.values import NAME_BYTES_MAX
 
 PAGE_NAMES_MAX: Final = 1000

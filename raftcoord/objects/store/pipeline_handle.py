@@ -1,4 +1,4 @@
-"""Pipelines for asyncio: writes that do not wait for their answers. `backlog_handle.py` sends them."""
+"""Pipelines for asyncio: writes that do not wait for their answers. `pipeline_sender_handle.py` sends them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.options_handle import ItemOptions, putting
-from raftcoord.objects.store.backlog_handle import Backlog, Write
+from raftcoord.objects.store.pipeline_sender_handle import Backlog, Write
 from raftcoord.objects.store.transaction_handle import check_part
 from raftcoord.objects.topic.handle import Pub
 from raftcoord.objects.topic.operations import Publish

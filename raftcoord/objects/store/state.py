@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
-from raftcoord.machine.moments import Moments
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
 from raftcoord.machine.outcome import BEHIND, OK, UPGRADE_NEEDED, Result
+from raftcoord.machine.revision_times import Moments
 from raftcoord.machine.session import Session
 from raftcoord.machine.snapshot import Stored
 from raftcoord.machine.waiting import Waiter

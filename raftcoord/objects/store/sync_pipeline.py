@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.options_handle import ItemOptions
-from raftcoord.objects.store.backlog_handle import Backlog, Write
 from raftcoord.objects.store.pipeline_handle import end_block, write_of_add, write_of_publish, write_of_put
+from raftcoord.objects.store.pipeline_sender_handle import Backlog, Write
 from raftcoord.objects.store.sync_transaction import aio_of
 from raftcoord.objects.variable.handle import checked_number, setting
 from raftcoord.objects.variable.operations import Delete

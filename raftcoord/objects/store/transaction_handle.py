@@ -21,9 +21,9 @@ from raftcoord.client.callbacks import check_function
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Handle
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseHandle
-from raftcoord.client.leases import Hold
-from raftcoord.client.session_state import ClientSession
+from raftcoord.client.session.state import ClientSession
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import D, T
 from raftcoord.objects.event import operations as event

@@ -14,13 +14,13 @@ from collections.abc import Callable, Generator, Iterable
 from types import UnionType
 from typing import Any, ClassVar, Final, NamedTuple
 
-from raftcoord.client.acceptance import undo_unless_accepted
 from raftcoord.client.background import UnderWay
 from raftcoord.client.callbacks import callback
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Errors, LateTexts, checked_count
 from raftcoord.client.logs import get_logger
+from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T

@@ -15,13 +15,13 @@ import asyncio
 import re
 from typing import Any, ClassVar, Final, NamedTuple
 
-from raftcoord.client.acceptance import undo_unless_accepted
 from raftcoord.client.background import OfProcess, Refusals, UnderWay
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import Handle
 from raftcoord.client.logs import get_logger
-from raftcoord.client.session_state import ClientSession
+from raftcoord.client.session.grant_handoff import undo_unless_accepted
+from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.store.names_handle import Names, name_within

@@ -12,14 +12,14 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from raftcoord.testing.accidents.calls import watch_calls
-from raftcoord.testing.accidents.judges import Replica
+from raftcoord.testing.accidents.checked_replica import Replica
 from raftcoord.testing.accidents.program import ProgramHost
+from raftcoord.testing.accidents.report import Story
 from raftcoord.testing.accidents.run import Accidents
 from raftcoord.testing.accidents.shared_clients import share_clients
-from raftcoord.testing.accidents.story import Story
 from raftcoord.testing.accidents.worker import REPLICAS, Outcome, Task
-from raftcoord.testing.simulation.raft_checks import RaftChecks
-from raftcoord.testing.world import ordinary
+from raftcoord.testing.raft_checks.safety import RaftChecks
+from raftcoord.testing.world import stdlib_patches as ordinary
 from raftcoord.testing.world.hosts import ReplicaHost, server_config
 from raftcoord.testing.world.programs import with_programs
 from raftcoord.testing.world.violation import Violation

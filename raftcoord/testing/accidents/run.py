@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
+from raftcoord.testing.accidents.injector import Striking
 from raftcoord.testing.accidents.plan import KINDS, Accident, draw
 from raftcoord.testing.accidents.program import ProgramHost
-from raftcoord.testing.accidents.story import Story
-from raftcoord.testing.accidents.striking import Striking
+from raftcoord.testing.accidents.report import Story
 from raftcoord.testing.accidents.table import Table
 from raftcoord.testing.world.hosts import ReplicaHost
 from raftcoord.testing.world.process import Process

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 import pytest
 
-from raftcoord.testing.accidents.story import Line, shortened
+from raftcoord.testing.accidents.report import Line, shortened
 from raftcoord.testing.accidents.worker import NO_ANSWER, NOT_BEGUN, Beginning, Outcome, Task
 from raftcoord.version import __version__
 

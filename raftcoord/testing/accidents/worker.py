@@ -17,7 +17,7 @@ from typing import IO, Any, Final, NoReturn
 
 import msgspec
 
-from raftcoord.testing.world import ordinary
+from raftcoord.testing.world import stdlib_patches as ordinary
 
 REAL_S_MAX: Final = 120.0  # for one run: code that never waits would take for ever
 REPLICAS: Final = ("r1", "r2", "r3")  # the names of their hosts

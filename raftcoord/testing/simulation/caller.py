@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from typing import Any, Final, Protocol, TypeAlias
 
-from raftcoord.client.exchange import CANCEL_GRACE_S
+from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
 from raftcoord.protocol.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -26,7 +26,7 @@ from raftcoord.protocol.errors import (
 )
 from raftcoord.testing.simulation.objects import Objects
 from raftcoord.testing.simulation.records import Outcome, Record
-from raftcoord.testing.simulation.scenario import ClientPlan, Step
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Step
 from raftcoord.testing.world.process import SimClock
 from raftcoord.testing.world.programs import use_threads_of
 from raftcoord.testing.world.violation import Violation

@@ -7,25 +7,25 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final
 
 from raftcoord import aio
-from raftcoord.client.calls import UNANSWERED, Call, State
 from raftcoord.client.core import Core
-from raftcoord.client.exchange import Exchange
 from raftcoord.client.follower_reads import LOOK_LIMIT_S, FollowerReads
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import Guard
-from raftcoord.client.leases import Hold
-from raftcoord.client.link import ClientLink
+from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.session.call import UNANSWERED, Call, State
+from raftcoord.client.session.dispatcher import Exchange
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.runtime import Runtime
 from raftcoord.sync.client import clients_in_use
 from raftcoord.testing.simulation.caller import Caller
+from raftcoord.testing.simulation.checks.oracle import Oracle
+from raftcoord.testing.simulation.faults.tokens import token_of
 from raftcoord.testing.simulation.kinds import CALLS
 from raftcoord.testing.simulation.objects import Belief, Objects
-from raftcoord.testing.simulation.oracle import Oracle
 from raftcoord.testing.simulation.records import Outcome, Record
-from raftcoord.testing.simulation.scenario import ClientPlan
-from raftcoord.testing.simulation.token_faults import token_of
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan
 from raftcoord.testing.world.disk import HostDisk, ProcessDisk
 from raftcoord.testing.world.hosts import SimRng
 from raftcoord.testing.world.network import HostNetwork, SimNetwork
@@ -35,7 +35,7 @@ from raftcoord.testing.world.scheduler import Event, Scheduler, stream
 from raftcoord.testing.world.violation import Violation
 
 RESTART_S: Final = 0.2
-PATIENCE_S: Final = 5.0  # more than it takes to see that a call should have been answered (`overdue.py`)
+PATIENCE_S: Final = 5.0  # more than it takes to see that a call should have been answered (`testing/simulation/checks/liveness.py`)
 REST_POLL_S: Final = 0.02
 REST_POLLS_MAX: Final = 100
 REST_POLLS_HEALED_MAX: Final = 500  # without faults

@@ -18,10 +18,10 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from raftcoord.cli.exits import EXPECTED_ERRORS, Exit, report
 from raftcoord.testing.simulation.batch import load_patch, run_batch
-from raftcoord.testing.simulation.generate import generate
-from raftcoord.testing.simulation.promises import PROMISES
+from raftcoord.testing.simulation.checks.invariants import PROMISES
 from raftcoord.testing.simulation.same_as import commit_of, compare
-from raftcoord.testing.simulation.scenario import Scenario, decode, encode
+from raftcoord.testing.simulation.scenarios.generate import generate
+from raftcoord.testing.simulation.scenarios.scenario import Scenario, decode, encode
 from raftcoord.testing.simulation.shrink import Shrinker
 from raftcoord.testing.simulation.simulation import Result, simulate
 from raftcoord.testing.simulation.trace import Trace

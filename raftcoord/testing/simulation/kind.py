@@ -8,8 +8,8 @@ from typing import Final, TypeAlias
 
 from raftcoord.protocol.errors import Rejected
 from raftcoord.testing.simulation.caller import Work
-from raftcoord.testing.simulation.holds import Grant
-from raftcoord.testing.simulation.model import Model, ObjectKind
+from raftcoord.testing.simulation.checks.mutual_exclusion import Grant
+from raftcoord.testing.simulation.model.store import Model, ObjectKind
 from raftcoord.testing.simulation.records import History, Record
 
 HOLDS_MS: Final = (0, 5, 30, 150, 800, 2000)

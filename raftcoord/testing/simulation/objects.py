@@ -7,8 +7,8 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import Any, NamedTuple, TypeVar
 
 from raftcoord import aio
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseHandle
-from raftcoord.client.leases import Hold
 from raftcoord.testing.world.programs import Program, Synchronous
 
 _H = TypeVar("_H", bound=LeaseHandle)

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raftcoord.testing.simulation.scenario import ClientPlan, Scenario
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario
 from raftcoord.testing.simulation.simulation import Result, simulate
 
 RUNS_MAX: Final = 400

@@ -13,15 +13,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from raftcoord.testing.simulation.generate import generate
-from raftcoord.testing.simulation.judged_world import JudgedWorld
+from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.faults.disaster_recovery import Recovery
+from raftcoord.testing.simulation.faults.nemesis import ALL_MOMENTS, FAULTS
 from raftcoord.testing.simulation.kinds import CALLS
 from raftcoord.testing.simulation.kinds.recipes import with_time_of_hosts
-from raftcoord.testing.simulation.nemesis import ALL_MOMENTS, FAULTS
-from raftcoord.testing.simulation.recoveries import Recovery
-from raftcoord.testing.simulation.scenario import Scenario
-from raftcoord.testing.simulation.system import with_http, with_systems
-from raftcoord.testing.simulation.tuning import REPLICA_LIMITS, TUNABLE, tuned
+from raftcoord.testing.simulation.os_patches import with_http, with_systems
+from raftcoord.testing.simulation.scenarios.generate import generate
+from raftcoord.testing.simulation.scenarios.knobs import REPLICA_LIMITS, TUNABLE, tuned
+from raftcoord.testing.simulation.scenarios.scenario import Scenario
 from raftcoord.testing.world.disk import GIVING_UP_MOMENTS
 from raftcoord.testing.world.programs import with_programs
 from raftcoord.testing.world.violation import Violation
@@ -42,7 +42,7 @@ class Result:
     entries: int
     terms: int
     happened: dict[str, int] = field(default_factory=dict)
-    corners: dict[str, int] = field(default_factory=dict)  # see `corners.py`
+    corners: dict[str, int] = field(default_factory=dict)  # see `testing/raft_checks/coverage_marks.py`
 
     @property
     def speed(self) -> float:

@@ -19,7 +19,7 @@ from raftcoord.testing.simulation.kind import Call, Theme
 from raftcoord.testing.simulation.kinds import CALLS, THEMES
 from raftcoord.testing.simulation.kinds.topic import CATCH_UP_MAX
 from raftcoord.testing.simulation.kinds.variable import MORTAL, VARIABLES
-from raftcoord.testing.simulation.scenario import ClientPlan, Settings, Step
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Settings, Step
 from raftcoord.testing.world.scheduler import stream
 
 THEME_SHARE: Final = 0.35  # of all seeds have a theme that is not basic

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import EngineConfig, NotLeaderError
 from raftcoord.runtime import Runtime
-from raftcoord.server.config import ServerConfig
+from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.server.runner import run_replica
 from raftcoord.storage.errors import FatalError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Violation(Exception):
-    """Something that must always hold does not. `invariant` is its name in `promises.py`."""
+    """Something that must always hold does not. `invariant` is its name in `testing/simulation/checks/invariants.py`."""
 
     def __init__(self, invariant: str, text: str) -> None:
         super().__init__(f"{invariant}: {text}")

@@ -10,7 +10,7 @@ from raftcoord.machine.machine import Machine
 from raftcoord.objects.topic.state import Topic, Topics
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import NotLeaderError
-from raftcoord.server import backups
+from raftcoord.server.admin import backup as backups
 from raftcoord.storage.errors import FatalError
 
 

@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 
 from broken.registry import patched, variant
-from raftcoord.client import calls
-from raftcoord.client.exchange import Exchange
-from raftcoord.client.heartbeat import Heartbeat
-from raftcoord.client.leases import Holdings
-from raftcoord.client.outbox import Outbox
-from raftcoord.client.session_state import ClientSession, SessionState
+from raftcoord.client.holdings import Holdings
+from raftcoord.client.session import call as calls
+from raftcoord.client.session.dispatcher import Exchange
+from raftcoord.client.session.keepalive import Heartbeat
+from raftcoord.client.session.send_queue import Outbox
+from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.objects.queue.operations import Claim, Get
 from raftcoord.protocol.errors import CallTimeout
 

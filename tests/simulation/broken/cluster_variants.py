@@ -11,10 +11,10 @@ from raftcoord.machine.cluster import Cluster
 from raftcoord.machine.machine import Machine
 from raftcoord.machine.snapshot import SnapshotEnded
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.releases import Release
-from raftcoord.server import upgrades
-from raftcoord.storage import journal
-from raftcoord.testing.simulation.releases import Mark
+from raftcoord.protocol.versions import Release
+from raftcoord.server.admin import upgrade as upgrades
+from raftcoord.storage.journal import journal
+from raftcoord.testing.simulation.faults.mixed_versions import Mark
 
 
 @variant

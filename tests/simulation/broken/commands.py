@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from broken.registry import patched, variant
-from raftcoord.admin import finder, observer
+from raftcoord.admin import discovery as finder
+from raftcoord.admin import observer
 from raftcoord.cli import app
 from raftcoord.cli.exits import Exit
 

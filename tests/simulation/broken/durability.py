@@ -8,12 +8,14 @@ from typing import Any
 
 from broken.registry import Unsynced, patched, variant
 from raftcoord.raft.compaction import Compaction
-from raftcoord.raft.core import RaftCore
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import Happened, Role
-from raftcoord.storage import batches, journal, journal_files
-from raftcoord.storage.journal_log import meta_record
-from raftcoord.storage.segment import Segment, StoredSegment, create_segment
+from raftcoord.raft.pysyncobj_adapter import RaftCore
+from raftcoord.storage.journal import batch_format as batches
+from raftcoord.storage.journal import files as journal_files
+from raftcoord.storage.journal import journal
+from raftcoord.storage.journal.memory_log import meta_record
+from raftcoord.storage.journal.segment import Segment, StoredSegment, create_segment
 
 
 @variant

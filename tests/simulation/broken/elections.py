@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.raft.core import RaftCore
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.interface import Role
 from raftcoord.raft.leadership import Leadership
+from raftcoord.raft.pysyncobj_adapter import RaftCore
 
 
 @variant

@@ -7,8 +7,8 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.peers.handshake import Handshake
-from raftcoord.protocol import proofs
-from raftcoord.protocol.proofs import ClientSide
+from raftcoord.protocol import authentication as proofs
+from raftcoord.protocol.authentication import ClientSide
 
 
 @variant

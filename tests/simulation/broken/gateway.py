@@ -9,12 +9,12 @@ from broken.registry import patched, variant
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.read_index import FollowerRounds, LeaderRounds, Rounds
 from raftcoord.raft.replication import Replication
-from raftcoord.server.attaching import HelloHandler
-from raftcoord.server.batcher import Batcher
-from raftcoord.server.connection import Connection
-from raftcoord.server.control import Control
+from raftcoord.server.api.control import Control
+from raftcoord.server.api.handshake import HelloHandler
+from raftcoord.server.leader.session_expiry import SessionClock
+from raftcoord.server.net.connection import Connection
+from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.server.session_clock import SessionClock
 
 # Time to live.
 

@@ -9,10 +9,14 @@ from broken.registry import patched, variant
 from raftcoord.peers import messages as m
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.replication import Replication
-from raftcoord.storage import bad_sectors, giving_up, identity, journal_recovery, setting_aside
-from raftcoord.storage.promise import Promise
-from raftcoord.storage.segment import StoredSegment
-from raftcoord.testing.simulation.probe import WatchedMachine
+from raftcoord.storage import bad_sectors
+from raftcoord.storage import data_directory as identity
+from raftcoord.storage import rejoin as giving_up
+from raftcoord.storage import repair as setting_aside
+from raftcoord.storage.journal import recovery as journal_recovery
+from raftcoord.storage.journal.segment import StoredSegment
+from raftcoord.storage.vote_floor import Promise
+from raftcoord.testing.raft_checks.probe import WatchedMachine
 
 
 @variant

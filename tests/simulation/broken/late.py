@@ -10,11 +10,11 @@ from msgspec.structs import astuple
 from broken.registry import patched, variant
 from raftcoord.client.core import Core
 from raftcoord.client.lease_handle import Guard
-from raftcoord.client.session_state import SessionState
+from raftcoord.client.session.state import SessionState
 from raftcoord.machine.outcome import BEHIND
 from raftcoord.peers import transport
-from raftcoord.server.expiry_clock import ExpiryClock
-from raftcoord.server.reads import Subscribers
+from raftcoord.server.api.reads import Subscribers
+from raftcoord.server.leader.object_expiry import ExpiryClock
 
 # In clients.
 

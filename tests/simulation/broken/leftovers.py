@@ -6,19 +6,19 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.client.calls import Call
 from raftcoord.client.core import Core
-from raftcoord.client.heartbeat import Heartbeat
-from raftcoord.client.session_state import SessionState
+from raftcoord.client.session.call import Call
+from raftcoord.client.session.keepalive import Heartbeat
+from raftcoord.client.session.state import SessionState
 from raftcoord.machine.machine import Machine
 from raftcoord.raft.compaction import Compaction
-from raftcoord.raft.following import Follower
+from raftcoord.raft.follower import Follower
 from raftcoord.raft.replication import Replication, SnapshotSender
-from raftcoord.server.batcher import Batcher
-from raftcoord.server.deferred_work import DeferredWork
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.snapshot_store import SnapshotStore
-from raftcoord.storage.snapshot_transfer import SnapshotReceiver
+from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.proposals.batcher import Batcher
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.snapshot.store import SnapshotStore
+from raftcoord.storage.snapshot.transfer import SnapshotReceiver
 
 # In replicas.
 

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.machine import endings as endings_module
+from raftcoord.machine import session_cleanup as endings_module
 from raftcoord.machine.context import Context
-from raftcoord.machine.endings import Endings
 from raftcoord.machine.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import CANCELLED, OK, Applied, Result
 from raftcoord.machine.session import Session
+from raftcoord.machine.session_cleanup import Endings
 from raftcoord.objects.queue.items import unplaced
 from raftcoord.objects.queue.operations import Get
 from raftcoord.objects.queue.state import Queues

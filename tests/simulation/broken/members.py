@@ -11,19 +11,19 @@ from typing import Any
 
 from broken.registry import Unsynced, patched, variant
 from raftcoord.members import membership
-from raftcoord.members.members import Members
-from raftcoord.members.members_in_force import MembersInForce
+from raftcoord.members.admission import Members
 from raftcoord.members.membership import Membership
+from raftcoord.members.membership_log import MembersInForce
+from raftcoord.peers.boot_id_relay import Witnesses
 from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.transport import PeerTransport
-from raftcoord.peers.witnesses import Witnesses
+from raftcoord.raft.configuration import Participation
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.leadership import Leadership
-from raftcoord.raft.participation import Participation
 from raftcoord.raft.replication import Replication
-from raftcoord.storage.identity import DataFolder
-from raftcoord.storage.lives import Lives
-from raftcoord.storage.snapshot_store import SnapshotStore
+from raftcoord.storage.boot_history import Lives
+from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.snapshot.store import SnapshotStore
 
 
 @variant

@@ -15,7 +15,7 @@ from raftcoord.machine.context import Context
 from raftcoord.machine.deadlines import Deadlines
 from raftcoord.machine.object_kind import View
 from raftcoord.machine.outcome import OK, Result
-from raftcoord.machine.run import Run
+from raftcoord.machine.sorted_list import Run
 from raftcoord.objects.barrier.state import Barriers
 from raftcoord.objects.event.operations import Set
 from raftcoord.objects.event.state import Events

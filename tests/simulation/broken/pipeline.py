@@ -7,7 +7,7 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.raft.engine import RaftEngine
-from raftcoord.server.batcher import Batcher
+from raftcoord.server.proposals.batcher import Batcher
 
 
 @variant

@@ -7,7 +7,7 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.client.core import Core
-from raftcoord.client.looking import Looked
+from raftcoord.client.stale_reads import Looked
 from raftcoord.objects.store import names_handle
 from raftcoord.objects.store.names_handle import Names
 from raftcoord.objects.store.watch_handle import Watch

@@ -7,10 +7,11 @@ from typing import Any
 
 from broken.cautious import cautious_leader
 from broken.registry import patched, variant
-from raftcoord.raft import applier, following, replication
+from raftcoord.raft import applier, replication
+from raftcoord.raft import follower as following
 from raftcoord.raft.applier import Applier
 from raftcoord.raft.engine import RaftEngine
-from raftcoord.raft.following import Follower, take_append
+from raftcoord.raft.follower import Follower, take_append
 from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.replication import Replication
 

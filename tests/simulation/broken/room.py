@@ -13,10 +13,10 @@ from raftcoord.protocol.fullness import Fullness
 from raftcoord.protocol.requests import Unreadable
 from raftcoord.raft.compaction import Compaction
 from raftcoord.server import runner
-from raftcoord.server.capacity import Capacity
-from raftcoord.server.requests import Requests
-from raftcoord.server.status import Observation
-from raftcoord.storage.reserve import Reserves
+from raftcoord.server.api.dispatch import Requests
+from raftcoord.server.leader.quota import Capacity
+from raftcoord.server.ops.status import Observation
+from raftcoord.storage.space_reserve import Reserves
 
 
 @variant

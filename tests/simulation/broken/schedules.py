@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from broken.registry import patched, variant
-from raftcoord.objects.schedule import released_handle
+from raftcoord.objects.schedule import compat_handle as released_handle
 from raftcoord.objects.schedule.state import Schedules
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.state import Variables

@@ -14,12 +14,12 @@ from raftcoord.machine.waiting import Waiters, encode_waiters
 from raftcoord.objects.queue import queue
 from raftcoord.objects.variable import state as variable
 from raftcoord.raft.compaction import Compaction
-from raftcoord.raft.following import Follower
+from raftcoord.raft.follower import Follower
 from raftcoord.raft.interface import Role
-from raftcoord.storage import snapshot_store
-from raftcoord.storage.journal import Journal
-from raftcoord.storage.snapshot_store import SnapshotStore
-from raftcoord.storage.snapshot_transfer import SnapshotMeta, SnapshotReceiver
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.snapshot import store as snapshot_store
+from raftcoord.storage.snapshot.store import SnapshotStore
+from raftcoord.storage.snapshot.transfer import SnapshotMeta, SnapshotReceiver
 
 # On the disk.
 

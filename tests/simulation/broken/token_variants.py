@@ -9,8 +9,8 @@ from broken.registry import patched, variant
 from raftcoord.machine.deadlines import Deadlines
 from raftcoord.machine.tokens import Tokens
 from raftcoord.protocol.tokens import NO_BEARER
-from raftcoord.server.attaching import HelloHandler
-from raftcoord.server.batcher import Batcher
+from raftcoord.server.api.handshake import HelloHandler
+from raftcoord.server.proposals.batcher import Batcher
 
 
 @variant

@@ -5,7 +5,7 @@ is for `objects/queue/`. A large kind has its model in a file of its own. `event
 `recipes.py`, `services.py`, `commands.py` and `dask_objects.py` have what clients make of several operations.
 
 Each file has three parts, and a `KIND` (see `kind.py`) that combines them:
-  1. The model: a subclass of `ObjectKind` in `model.py`. Its methods `do_…` and `read_…` are named after the
+  1. The model: a subclass of `ObjectKind` in `testing/simulation/model/store.py`. Its methods `do_…` and `read_…` are named after the
      operations. They take an operation and return its answer, or None if the call has to wait. `state` is
      what reads may see. The model shares no code with the state in `objects/`.
   2. The calls: coroutines that make and record a call of a handle. A `Theme` lists them.
@@ -25,15 +25,15 @@ from raftcoord.testing.simulation.kinds import (
     blocks,
     commands,
     dask_objects,
-    guests,
-    looking,
     outages,
     recipes,
     schedule,
     services,
-    together,
 )
-from raftcoord.testing.simulation.model import ObjectKind
+from raftcoord.testing.simulation.kinds import multi_change as together
+from raftcoord.testing.simulation.kinds import read_only_clients as guests
+from raftcoord.testing.simulation.kinds import stale_reads as looking
+from raftcoord.testing.simulation.model.store import ObjectKind
 
 _FOLDERS: Final = tuple(dict.fromkeys(state.__module__.split(".")[2] for state in STATES))
 

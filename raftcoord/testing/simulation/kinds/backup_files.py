@@ -15,9 +15,9 @@ from raftcoord import aio
 from raftcoord.admin.admin import Admin
 from raftcoord.testing.simulation.caller import Caller
 from raftcoord.testing.simulation.kind import Call
+from raftcoord.testing.simulation.os_patches import run_command
 from raftcoord.testing.simulation.records import took
-from raftcoord.testing.simulation.scenario import Step
-from raftcoord.testing.simulation.system import run_command
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.programs import call_on_thread
 
 

@@ -11,13 +11,13 @@ from raftcoord.objects.barrier.handle import BarrierBroken
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import Cancel
-from raftcoord.testing.simulation import limits
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.model import Answer, Model, ObjectKind, Wait
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model.store import Answer, Model, ObjectKind, Wait
 from raftcoord.testing.simulation.objects import number_in
 from raftcoord.testing.simulation.records import History, Outcome, Record, by_name, took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 # The model.

@@ -17,7 +17,7 @@ from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.kinds.store import ACCOUNTS
 from raftcoord.testing.simulation.objects import number_in
 from raftcoord.testing.simulation.records import Outcome, Record
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.programs import call_on_thread
 
 

@@ -26,9 +26,9 @@ from raftcoord.console.viewer import Viewer
 from raftcoord.protocol.errors import NotConnected, OutcomeUnknown
 from raftcoord.testing.simulation.caller import Caller
 from raftcoord.testing.simulation.kind import Call
+from raftcoord.testing.simulation.os_patches import NOWHERE, Ended, get_over_http, run_command
 from raftcoord.testing.simulation.records import took
-from raftcoord.testing.simulation.scenario import OPS_PORT, Step
-from raftcoord.testing.simulation.system import NOWHERE, Ended, get_over_http, run_command
+from raftcoord.testing.simulation.scenarios.scenario import OPS_PORT, Step
 from raftcoord.testing.world.programs import call_on_thread
 
 STATUS: Final = "status --json"

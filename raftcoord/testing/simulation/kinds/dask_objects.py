@@ -20,7 +20,7 @@ from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.objects import number_in
 from raftcoord.testing.simulation.records import Outcome, Record, took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.programs import call_on_thread
 
 _HAS_DASK: Final = find_spec("distributed") is not None

@@ -13,9 +13,9 @@ from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.model import Answer, Model, ObjectKind
+from raftcoord.testing.simulation.model.store import Answer, Model, ObjectKind
 from raftcoord.testing.simulation.records import History, Outcome, Record, by_name, operation_of
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.
 

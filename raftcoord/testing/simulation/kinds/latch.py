@@ -12,9 +12,9 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.model import Answer, Model, ObjectKind
+from raftcoord.testing.simulation.model.store import Answer, Model, ObjectKind
 from raftcoord.testing.simulation.objects import number_in
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.
 

@@ -11,18 +11,18 @@ from typing import Any, Final
 
 from raftcoord import aio
 from raftcoord.client.deadline import Deadline
+from raftcoord.objects.limit import compat_handle as released_handle
 from raftcoord.objects.limit import operations as ops
-from raftcoord.objects.limit import released_handle
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
-from raftcoord.testing.simulation import limits
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.variable import Variables
-from raftcoord.testing.simulation.model import ANYTHING, Answer, Model, ObjectKind, Wait
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model.store import ANYTHING, Answer, Model, ObjectKind, Wait
 from raftcoord.testing.simulation.records import History, Record, took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 # The model.

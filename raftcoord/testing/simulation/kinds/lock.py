@@ -16,9 +16,8 @@ from raftcoord.protocol.errors import Code, NotHolder, RaftcoordError
 from raftcoord.protocol.operation import Operation
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
-from raftcoord.testing.simulation import limits
 from raftcoord.testing.simulation.caller import Caller, seconds
-from raftcoord.testing.simulation.holds import (
+from raftcoord.testing.simulation.checks.mutual_exclusion import (
     Grant,
     Share,
     ask,
@@ -29,9 +28,10 @@ from raftcoord.testing.simulation.holds import (
     note_grant,
 )
 from raftcoord.testing.simulation.kind import HOLDS_MS, Call, Kind, Theme
-from raftcoord.testing.simulation.model import NOT_HOLDER, Answer, Hold, Model, Number, ObjectKind, Wait
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model.store import NOT_HOLDER, Answer, Hold, Model, Number, ObjectKind, Wait
 from raftcoord.testing.simulation.records import History, Outcome, Record, operation_of, took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model: a request is granted once nothing that conflicts holds its locks or waits before it.
 
@@ -288,7 +288,7 @@ _THEMES: Final = (
     ),
 )
 
-# What callers saw; see also `holds.py`.
+# What callers saw; see also `testing/simulation/checks/mutual_exclusion.py`.
 
 _ALL: Final = 1_000_000  # shares of a lock: a reader has one of them, any other holder all
 
@@ -317,7 +317,7 @@ def check_locks(records: list[Record]) -> Iterator[History]:
     """Yield the history of every lock, which must be linearizable.
 
     Locks that have readers are left out: any of them may be gone early, in so many orders that a search does
-    not come to an end. `holds.py` judges them.
+    not come to an end. `testing/simulation/checks/mutual_exclusion.py` judges them.
     """
     own = [record for record in records if record.kind in (*_GRANTS, "release")]
     for name in sorted({name for record in own for name in record.name.split("+")}):

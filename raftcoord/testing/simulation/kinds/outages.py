@@ -1,6 +1,6 @@
 """Programs that wait for one lock while they hold another, and lose their session meanwhile.
 
-The scenario `outages` in `directed.py` has them; no other seed does.
+The scenario `outages` in `testing/simulation/scenarios/directed.py` has them; no other seed does.
 
 Invariants of what is checked:
   1. Whoever has lost the first lock does not get the second one in its place.
@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from raftcoord import aio
 from raftcoord.testing.simulation.caller import Caller, seconds
-from raftcoord.testing.simulation.holds import check_end, give_back, note_grant
+from raftcoord.testing.simulation.checks.mutual_exclusion import check_end, give_back, note_grant
 from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.records import took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 
 
 def _is_held(lock: aio.Lock) -> bool:

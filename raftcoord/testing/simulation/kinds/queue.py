@@ -29,14 +29,14 @@ from raftcoord.protocol.errors import QueueClosed, Rejected, ValueTooLarge
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.testing import linearizability as search
 from raftcoord.testing.queue_model import Drain, Put, PutMany, QueueModel, Size, Take, TakeBatch
-from raftcoord.testing.simulation import limits
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import HOLDS_MS, Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.queue_model import Queues
-from raftcoord.testing.simulation.model import Model
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model.store import Model
 from raftcoord.testing.simulation.objects import number_in
 from raftcoord.testing.simulation.records import History, Outcome, Record, operation_of, took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 DEAD_LETTERS: Final = "dead"

@@ -15,8 +15,8 @@ from raftcoord.objects.queue import operations as ops
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fullness import Fullness
 from raftcoord.protocol.operation import ANSWER_BYTES_MAX, Operation
-from raftcoord.testing.simulation import limits
-from raftcoord.testing.simulation.model import (
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model.store import (
     ANYTHING,
     CANCELLED,
     NOT_HOLDER,

@@ -1,6 +1,6 @@
 """Elections, which clients make of several operations. Whoever leads reads its own value as the leader's.
 
-`directed.py` has scenarios with them; no other seed does.
+`testing/simulation/scenarios/directed.py` has scenarios with them; no other seed does.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from typing import Any, Final
 from unittest import mock
 
 from raftcoord import aio
+from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import acquires
-from raftcoord.client.leases import Hold
 from raftcoord.client.timeouts import Timeout
-from raftcoord.objects.schedule import released_handle
+from raftcoord.objects.schedule import compat_handle as released_handle
 from raftcoord.objects.store.operations import Commit, Holds
 from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.protocol.errors import SessionLost
 from raftcoord.protocol.values import pack_value
 from raftcoord.server import gateway
 from raftcoord.testing.simulation.caller import Caller, seconds
-from raftcoord.testing.simulation.holds import hold, note_grant
+from raftcoord.testing.simulation.checks.mutual_exclusion import hold, note_grant
 from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.records import took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.process import ProcessLoop
 
 IN_USE: Final = "in use"  # an election whose variable has another use

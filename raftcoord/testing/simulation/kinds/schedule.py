@@ -14,20 +14,20 @@ from typing import Any, Final
 
 from raftcoord import aio
 from raftcoord.objects.queue.operations import PutLabelled
+from raftcoord.objects.schedule import compat_handle as released_handle
 from raftcoord.objects.schedule import operations as ops
-from raftcoord.objects.schedule import released_handle
 from raftcoord.protocol.errors import Code, WrongType
 from raftcoord.protocol.fullness import Fullness
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_name, unpack_value
-from raftcoord.testing.simulation import limits
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.queue_model import Queues
 from raftcoord.testing.simulation.kinds.variable import Variables
-from raftcoord.testing.simulation.model import ANYTHING, Answer, Model, ObjectKind, Wait
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model.store import ANYTHING, Answer, Model, ObjectKind, Wait
 from raftcoord.testing.simulation.records import History, Record
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 # The model.

@@ -16,11 +16,11 @@ from raftcoord.objects.semaphore.handle import SemaphoreClosed
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.testing.simulation.caller import Caller, seconds
-from raftcoord.testing.simulation.holds import Grant, Share, ask, hold
+from raftcoord.testing.simulation.checks.mutual_exclusion import Grant, Share, ask, hold
 from raftcoord.testing.simulation.kind import HOLDS_MS, Call, Kind, Theme
-from raftcoord.testing.simulation.model import NOT_HOLDER, Answer, Hold, Model, Number, ObjectKind
+from raftcoord.testing.simulation.model.store import NOT_HOLDER, Answer, Hold, Model, Number, ObjectKind
 from raftcoord.testing.simulation.objects import number_in
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.
 

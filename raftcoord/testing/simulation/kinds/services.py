@@ -1,6 +1,6 @@
 """Services: programs that offer one, crash or leave, and others that look for them.
 
-The scenario `recipes` in `directed.py` has them; no other seed does.
+The scenario `recipes` in `testing/simulation/scenarios/directed.py` has them; no other seed does.
 
 Invariants of what is checked:
   1. An object, new or kept, lists each program that offers the service all the time, and none that has left
@@ -20,9 +20,9 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.testing.simulation.caller import PATIENCE_MS_MIN, Caller
 from raftcoord.testing.simulation.kind import Call, Kind
 from raftcoord.testing.simulation.kinds.variable import Variables
-from raftcoord.testing.simulation.model import Model
+from raftcoord.testing.simulation.model.store import Model
 from raftcoord.testing.simulation.records import History, Record, took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 FOLLOWS_S: Final = 12.0  # longer than all faults, and than a client needs to find another replica

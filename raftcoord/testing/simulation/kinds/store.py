@@ -19,9 +19,9 @@ from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.variable import MORTAL, VARIABLES, Variables
-from raftcoord.testing.simulation.model import ANYTHING, Answer, ObjectKind, compare
+from raftcoord.testing.simulation.model.store import ANYTHING, Answer, ObjectKind, compare
 from raftcoord.testing.simulation.records import Outcome, took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 
 _KEY: Final = b""  # the place of all objects together
 _ENTRIES_MAX: Final = 300  # of a page

@@ -32,10 +32,10 @@ from raftcoord.protocol.operation import BATCH_ITEMS_MAX, Operation
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.model import Answer, Model, Number, ObjectKind, Offset
+from raftcoord.testing.simulation.model.store import Answer, Model, Number, ObjectKind, Offset
 from raftcoord.testing.simulation.objects import number_in
 from raftcoord.testing.simulation.records import History, Outcome, Record, took
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 # The model.

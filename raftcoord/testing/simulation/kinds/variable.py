@@ -15,12 +15,12 @@ from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
 from raftcoord.protocol.values import pack_value, unpack_value
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
-from raftcoord.testing.simulation import limits
 from raftcoord.testing.simulation.caller import Caller, seconds
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.model import ANYTHING, Answer, Hold, Model, Number, ObjectKind
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model.store import ANYTHING, Answer, Hold, Model, Number, ObjectKind
 from raftcoord.testing.simulation.records import History, Outcome, Record, by_name, operation_of
-from raftcoord.testing.simulation.scenario import Step
+from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.
 

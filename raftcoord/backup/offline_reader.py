@@ -1,0 +1,202 @@
+"""Reads the data folder of a replica that does not run, as far as it is whole, and never changes it.
+
+A replica starts only with a folder in which nothing is missing. This is for the case in which there is no
+other copy: a majority of the folders is lost, or the folder was copied while its replica ran.
+
+Invariants:
+  1. What is read is a state that the replica had: a whole snapshot, and the entries behind it without a gap.
+  2. `Survivor.flaws` names everything that should be there and is not. It is empty after a crash of any kind:
+     the last write may be torn then, and was never acknowledged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+
+from raftcoord.backup.predecessor import OlderCluster
+from raftcoord.members.membership import Membership
+from raftcoord.members.membership_log import decoded
+from raftcoord.runtime import Disk, File
+from raftcoord.storage.data_directory import DIFFERS, Owner, read_owner
+from raftcoord.storage.errors import FatalError, os_error_text
+from raftcoord.storage.journal.memory_log import COMMAND, MEMBERS, NO_OP, Entry
+from raftcoord.storage.journal.salvage import JournalRuns
+from raftcoord.storage.rejoin import GIVEN_UP
+from raftcoord.storage.snapshot.store import SnapshotStore
+from raftcoord.storage.vote_floor import Promise
+
+
+class SurvivorError(FatalError):
+    """The folder cannot be read, or a replica uses it; the message says why and what to do."""
+
+
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    """The contents of a folder. `owner` is None if the identity file is damaged.
+
+    `differs` is whether its replica has stopped because its state was not that of the others.
+    """
+
+    path: str
+    owner: Owner | None
+    term: int
+    snapshots: SnapshotStore
+    entries: tuple[Entry, ...]
+    flaws: tuple[str, ...]
+    differs: bool = False
+
+    @property
+    def id(self) -> str:
+        """The id of its replica for the consensus."""
+        return "?" if self.owner is None else self.owner.id
+
+    @property
+    def _membership(self) -> Membership:
+        """The members by this log; none if those count with whom the cluster began."""
+        for command, _, _ in reversed(self.entries):
+            if command[:1] == bytes([MEMBERS]):
+                return decoded(command[1:])
+        latest = self.snapshots.latest
+        return decoded(latest.members) if latest is not None and latest.members else Membership()
+
+    @property
+    def _founders(self) -> Mapping[str, str]:
+        return {} if self.owner is None else self.owner.members or {}
+
+    @property
+    def voters(self) -> list[str]:
+        """The ids of the members that count by this log; none if that is not known."""
+        return self._membership.voters or sorted(self._founders)
+
+    @property
+    def cluster(self) -> OlderCluster:
+        """The cluster to which the folder belongs."""
+        own = [] if self.owner is None else [self.owner.identity]
+        return OlderCluster.of(self._membership, self._founders, own)
+
+    @property
+    def snapshot_index(self) -> int:
+        """The last entry that the snapshot covers; 0 without one."""
+        return 0 if self.snapshots.latest is None else self.snapshots.latest.index
+
+    @property
+    def last(self) -> tuple[int, int]:
+        """(term, index) of the last entry. Of two logs, the one in which this is larger goes further."""
+        if self.entries:
+            return self.entries[-1][2], self.entries[-1][1]
+        latest = self.snapshots.latest
+        return (0, 0) if latest is None else (latest.term, latest.index)
+
+    def payloads(self) -> Iterator[tuple[int, bytes]]:
+        """Yield index and payload of every entry that the state machine applies behind the snapshot."""
+        for command, index, _ in self.entries:
+            if command[:1] == COMMAND:
+                yield index, command[1:]
+            elif command[0] not in (NO_OP[0], MEMBERS):
+                raise SurvivorError(f"entry {index} of {self.path} is of a newer release: use that one")
+
+
+@contextmanager
+def surviving_folder(disk: Disk, path: str) -> Iterator[Survivor]:
+    """Read a folder, and keep its replica from starting while the block runs.
+
+    Raises:
+        SurvivorError: it is no such folder, or is in use, or the disk failed.
+    """
+    path = path.rstrip("/") or "/"
+    with ExitStack() as held:
+        try:
+            if not disk.exists(f"{path}/journal"):
+                raise SurvivorError(f"{path} is not the data folder of a replica: it has no folder 'journal'")
+            if disk.exists(f"{path}/lock"):
+                held.callback(_lock(disk, path).close)
+            survivor = read_folder(disk, _place_of_data(disk, path))
+        except OSError as error:
+            raise SurvivorError(f"data folder {path} cannot be read: {os_error_text(error)}") from error
+        yield survivor
+
+
+def _place_of_data(disk: Disk, path: str) -> str:
+    """Return where the data of a replica is that has given it up, and got none from others yet."""
+    given_up = f"{path}/{GIVEN_UP}"
+    if not disk.exists(f"{given_up}/identity"):
+        return path
+    with suppress(OSError, ValueError):
+        if read_owner(disk, path).members is not None:
+            return path
+    return given_up
+
+
+def _lock(disk: Disk, path: str) -> File:
+    try:
+        return disk.lock(f"{path}/lock")
+    except BlockingIOError:
+        raise SurvivorError(f"data folder {path} is in use: stop its replica first") from None
+    except OSError as error:
+        raise SurvivorError(
+            f"data folder {path} cannot be locked ({error.strerror}), and its replica could start meanwhile: "
+            "run this as the user of the replica; or stop the replica, copy the folder, and name the copy"
+        ) from error
+
+
+def read_folder(disk: Disk, path: str) -> Survivor:
+    """Read a folder whose replica cannot start meanwhile. Raises OSError."""
+    flaws: list[str] = []
+    owner: Owner | None = None
+    try:
+        owner = read_owner(disk, path)
+    except (OSError, ValueError) as error:
+        flaws.append(f"{path}/identity: {error}")
+    differs = disk.exists(f"{path}/{DIFFERS}")
+    if differs:
+        flaws.append("its state differed from that of a majority: values in it may be wrong")
+    flaws += _unkept_promise(disk, path)
+    directory = f"{path}/snapshots"
+    snapshots = SnapshotStore(disk=disk, directory=directory, latest=None)
+    if disk.exists(directory):
+        snapshots, problems = SnapshotStore.examine(disk=disk, directory=directory)
+        flaws += problems
+    runs = JournalRuns(disk, f"{path}/journal")
+    runs.read()
+    flaws += runs.flaws
+    latest = snapshots.latest
+    entries = _entries_behind(runs, (0, 0) if latest is None else (latest.index, latest.term), flaws)
+    term = max([run.term for run in runs.logs] + [0 if latest is None else latest.term])
+    return Survivor(path, owner, term, snapshots, tuple(entries), tuple(flaws), differs)
+
+
+def _unkept_promise(disk: Disk, path: str) -> list[str]:
+    """Return what a damaged replica lacks that has not caught up with the others."""
+    try:
+        promise = Promise(disk, path)
+    except FatalError as error:
+        return [str(error)]
+    if promise.reached is None:
+        return []
+    return [
+        f"its disk was damaged, and it had acknowledged entries up to {promise.reached.last_index}: "
+        f"some may be missing (what was damaged is in {path}/damaged)"
+    ]
+
+
+def _entries_behind(runs: JournalRuns, snapshot: tuple[int, int], flaws: list[str]) -> list[Entry]:
+    """Return the entries of the newest run that continues the snapshot (index, term)."""
+    index, term = snapshot
+    entries: list[Entry] = []
+    for run in reversed(runs.logs):
+        if run.first_index <= index + 1 and run.last_index > index:
+            place = index - run.first_index
+            # Else the snapshot came from a leader that had replaced these entries.
+            if place < 0 or run.entries[place][2] == term:
+                entries = run.entries[place + 1 :]
+                break
+    reached = entries[-1][1] if entries else index
+    flaws += [
+        f"entries {reached + 1} to {run.first_index - 1} are missing, so entries {run.first_index} to "
+        f"{run.last_index} cannot be used"
+        for run in runs.logs
+        if run.first_index > reached + 1
+    ]
+    return entries

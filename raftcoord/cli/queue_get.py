@@ -1,0 +1,160 @@
+"""Takes items out of a queue and prints them.
+
+Invariants:
+  1. An item leaves its queue for good only after it was printed and the reader of the output has it. If the
+     command ends before, the item returns: because of a reader that ended, a full disk, or a signal.
+  2. What returns is at the head again, in its order. That does not count as a delivery.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Sequence
+from typing import Any, Final
+
+from raftcoord import CallTimeout, Client, WrongType, aio
+from raftcoord.cli.output import announce
+from raftcoord.cli.pipe_reader import Reader
+from raftcoord.cli.values import print_value
+from raftcoord.client.session.grant_handoff import IsThere, accepted_by, set_receipt
+from raftcoord.client.typed_values import unpack_all
+from raftcoord.protocol.values import unpack_value
+
+_LOANS_FIRST: Final = 8
+_LOANS_MAX: Final = 256
+_LOANS_BYTES: Final = 8 * 1024 * 1024  # about: as large as the largest item so far would make them
+
+
+class _NotRead(Exception):
+    """The items of a loan return to their queue."""
+
+
+class _Loan:
+    """Items that one call has taken, and that return unless `keep` is called. Belongs to an event loop."""
+
+    def __init__(self, queue: aio.Queue[Any], timeout: float | None, count: int) -> None:
+        loop = asyncio.get_running_loop()
+        self.blobs: asyncio.Future[list[bytes]] = loop.create_future()
+        self._was_read: asyncio.Future[bool] = loop.create_future()
+        self._call = loop.create_task(self._take(queue, timeout, count))
+
+    async def _take(self, queue: aio.Queue[Any], timeout: float | None, count: int) -> None:
+        set_receipt(None)  # the thread that begins the call does not wait for its end
+        with accepted_by(self._accept):
+            await queue.get(timeout, count)
+
+    async def _accept(self, blobs: list[bytes], is_there: IsThere) -> None:
+        self.blobs.set_result(blobs)
+        if not await self._was_read:
+            raise _NotRead
+
+    async def begin(self) -> _Loan:
+        """Return when the items are there. Raises what `Queue.get` does if they do not come."""
+        try:
+            await asyncio.wait((self._call, self.blobs), return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            self._call.cancel()
+            raise
+        if not self.blobs.done():
+            await self._call
+        return self
+
+    def keep(self) -> None:
+        """Take the items for good; from any thread."""
+        self._was_read.get_loop().call_soon_threadsafe(self._was_read.set_result, True)
+
+    def give_back(self) -> None:
+        """Return the items, unless they are kept."""
+        if not self._was_read.done():
+            self._was_read.set_result(False)
+
+    async def end(self) -> None:
+        """Wait until the items are kept or given back. Raises SessionLost if they have returned before."""
+        with contextlib.suppress(_NotRead, WrongType):  # `_Printer` has told the latter
+            await self._call
+
+
+async def _lend(queue: aio.Queue[Any], timeout: float | None, count: int) -> _Loan:
+    return await _Loan(queue, timeout, count).begin()
+
+
+async def _lend_each(queue: aio.Queue[Any], count: int) -> list[_Loan]:
+    """Take up to `count` items that are there, each as a loan of its own."""
+    begun = asyncio.gather(*(_lend(queue, 0, 1) for _ in range(count)), return_exceptions=True)
+    try:
+        answers = await asyncio.shield(begun)
+    except asyncio.CancelledError:
+        await _settle([answer for answer in await begun if isinstance(answer, _Loan)])
+        raise
+    loans = [answer for answer in answers if isinstance(answer, _Loan)]
+    for answer in answers:
+        if isinstance(answer, BaseException) and not isinstance(answer, CallTimeout):
+            await _settle(loans)
+            raise answer
+    return loans
+
+
+async def _settle(loans: Sequence[_Loan]) -> None:
+    """Give back what is not kept. Raises SessionLost if something returned that was read."""
+    for loan in reversed(loans):  # the newest first: each one goes to the head
+        loan.give_back()
+    await asyncio.gather(*(loan.end() for loan in loans))
+
+
+def print_items(client: Client, name: str, count: int, timeout: float | None, *, raw: bool) -> None:
+    """Take so many items, all or none, and print them. If they are not read to the end, all return.
+
+    Raises:
+        CallTimeout: there were too few.
+    """
+    printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
+    printer.hand_over([client.run(printer.reader.attend(_lend(queue, timeout, count)))])
+
+
+def print_all_items(client: Client, name: str, *, raw: bool) -> None:
+    """Take as many items as there are, and print them. Those that are not read return."""
+    printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
+    left, at_a_time, largest = client.run(queue.qsize()), _LOANS_FIRST, 1
+    while left > 0:
+        loans = client.run(_lend_each(queue, min(left, at_a_time)))
+        if not loans:
+            client.run(queue.qsize())  # raises if nothing came because the cluster does not answer
+            return
+        left -= len(loans)
+        largest = max(largest, *(len(blob) for loan in loans for blob in loan.blobs.result()))
+        at_a_time = max(1, min(_LOANS_MAX, _LOANS_BYTES // largest))
+        printer.hand_over(loans)
+
+
+class _Printer:
+    """Prints the items of loans for the reader of standard output."""
+
+    def __init__(self, client: Client, *, raw: bool) -> None:
+        self.reader = Reader()
+        self._client = client
+        self._raw = raw
+        self._has_warned = False
+
+    def hand_over(self, loans: Sequence[_Loan]) -> None:
+        """Print the items one by one, and keep the loans that were read."""
+        try:
+            for loan in loans:
+                with self.reader.interrupted_if_unread():
+                    for item in self._items_of(loan):
+                        print_value(item, raw=self._raw)
+                        self.reader.wait_until_read()
+                    loan.keep()
+        finally:
+            self._client.run(_settle(loans))
+
+    def _items_of(self, loan: _Loan) -> list[Any]:
+        try:
+            return unpack_all(unpack_value, loan.blobs.result())
+        except WrongType as error:
+            if not self._has_warned:
+                announce(f"raftcoord: {error}. Items that cannot be read are printed packed", sys.stderr)
+            self._has_warned = True
+            items: list[Any] = error.value
+            return items

@@ -1,0 +1,141 @@
+"""Who the members are by this replica's own log.
+
+Invariants:
+  1. The newest entry about members counts as soon as it is in the log, committed or not. If a later leader
+     cuts it off, the one before it counts again.
+  2. Without such an entry behind the newest snapshot, the members in the snapshot count. Without a snapshot,
+     the members count with which the cluster began.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from raftcoord.members.membership import Membership, founding
+from raftcoord.runtime import Disk
+from raftcoord.storage.data_directory import read_owner
+from raftcoord.storage.errors import FatalError
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import MEMBERS
+from raftcoord.storage.journal.salvage import JournalRuns
+from raftcoord.storage.snapshot.store import SnapshotStore
+
+
+def members_command(membership: Membership) -> bytes:
+    """Return the command of the log entry that puts a membership in force."""
+    return bytes([MEMBERS]) + membership.encode()
+
+
+class MembersInForce:
+    """The members at each index from the newest snapshot on.
+
+    Args:
+        snapshot: the index of the newest snapshot, and its part about members; empty if it has none.
+
+    Attributes:
+        newest: the members that count now; `refresh` keeps it up to date.
+        index: that of the entry which put them in force; 0 if that is not in the log.
+    """
+
+    def __init__(self, journal: Journal, founders: Membership, snapshot: tuple[int, bytes] | None) -> None:
+        self._journal = journal
+        index, stored = snapshot or (0, b"")
+        self._base_index, self._base = index, decoded(stored) if stored else founders
+        self._is_founding = not stored
+        self._seen: tuple[int, int] | None = None
+        self.index = 0
+        self.newest = self._base
+        self.refresh()
+
+    def __repr__(self) -> str:
+        return f"<MembersInForce index={self.index} voters={self.newest.voters}>"
+
+    def at(self, index: int) -> Membership:
+        """Return the members as of an index, which must not be below the newest snapshot's."""
+        entry = self._entry_at(index)
+        return self._base if entry is None else self._decoded_entry(entry)
+
+    def stored_at(self, index: int) -> bytes:
+        """Return the members' part of a snapshot: empty while those count with whom the cluster began.
+
+        A snapshot may be older than the cluster: nobody knows yet who they are.
+        """
+        return b"" if self._is_founding and self._entry_at(index) is None else self.at(index).encode()
+
+    def _entry_at(self, index: int) -> int | None:
+        for entry, _ in reversed(self._journal.members_entries):
+            if entry <= self._base_index:
+                break
+            if entry <= index:
+                return entry
+        return None
+
+    def _decoded_entry(self, index: int) -> Membership:
+        command: bytes = self._journal[index - self._journal.first_index][0]
+        return decoded(command[1:])
+
+    def refresh(self) -> bool:
+        """Look whether the log has changed who the members are; return whether it has."""
+        entries = self._journal.members_entries
+        seen = entries[-1] if entries else None
+        if seen == self._seen:
+            return False
+        self._seen = seen
+        return self._renew()
+
+    def _renew(self) -> bool:
+        before = self.newest
+        self.index = self._entry_at(self._journal.last_index) or 0
+        self.newest = self._decoded_entry(self.index) if self.index else self._base
+        return self.newest != before
+
+    def found(self, founders: Membership) -> None:
+        """The members with which the cluster began are known now."""
+        if self._is_founding:
+            self._base = founders
+            self._renew()
+
+    def snapshot_written(self, index: int) -> None:
+        """The log may be compacted up to an index: what it says about members up to there is kept here."""
+        self._is_founding = self._is_founding and self._entry_at(index) is None
+        self._base_index, self._base = index, self.at(index)
+
+    def snapshot_installed(self, index: int, stored: bytes) -> None:
+        """A snapshot of the leader has replaced the log."""
+        if stored:
+            self._base, self._is_founding = decoded(stored), False
+        self._base_index = index
+        self._renew()
+
+
+@lru_cache(maxsize=16)
+def decoded(data: bytes) -> Membership:
+    """Raises FatalError if a later release has written these bytes."""
+    try:
+        return Membership.decode(data)
+    except ValueError as error:
+        raise FatalError(
+            f"the log has members that this release does not understand ({error}); "
+            "start the release that the other replicas run"
+        ) from None
+
+
+def newest_members(disk: Disk, path: str) -> Membership | None:
+    """Return the members by the newest entry that says who they are, also if it is behind damage.
+
+    None if that cannot be known. Raises OSError.
+    """
+    runs = JournalRuns(disk, f"{path}/journal")
+    runs.read()
+    logged = [
+        (term, index, run.entries[index - run.first_index][0][1:])
+        for run in runs.logs
+        for index, term in run.members
+    ]
+    _, index, members = max(logged, default=(0, 0, b""))
+    snapshot_index, header = SnapshotStore.newest_header(disk=disk, directory=f"{path}/snapshots")
+    if snapshot_index > index:
+        if header is None:
+            return None
+        members = header.members
+    return decoded(members) if members else founding(read_owner(disk, path).members or {})

@@ -1,0 +1,110 @@
+"""What operators can ask of a replica: requests that take a while, and need no session.
+
+A new one is a method with annotated parameters, and an entry in `requests`. The annotations are the check of
+its arguments; a parameter of the type `Asker` gets the connection. It returns a plain value, or raises:
+`NotLeaderError` sends the operator to the leader, `RequestImpossible` says why it cannot be done.
+
+Invariants:
+  1. Every request may be repeated while it is under way, or after it was carried out: the operator's
+     connection may break at any moment.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Final, TypeAlias, get_type_hints
+
+import msgspec
+
+from raftcoord.protocol.operation import Counter
+from raftcoord.protocol.sessions import ExpireSessions
+from raftcoord.raft.interface import Engine
+from raftcoord.server.admin.backup import Asker, Backups
+from raftcoord.server.admin.members import KnownName, MemberRequests
+from raftcoord.server.proposals.internal_proposer import LeaderLog
+
+Ask: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
+FREQUENT: Final = frozenset({"backup_read", "token_list", "access_notes", "refusals"})  # they change nothing
+
+
+class Operators:
+    """The requests of operators, by their names on the wire.
+
+    Args:
+        others: requests that other modules carry out.
+        guarded: such requests, for those who have proved that they are administrators, even if the cluster is
+            open to everybody.
+
+    All requests are for administrators only.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        leader_log: LeaderLog,
+        others: Mapping[str, Ask],
+        guarded: Mapping[str, Ask],
+    ) -> None:
+        self._engine, self._leader_log = engine, leader_log
+        self._backups = Backups(engine, leader_log)
+        self.requests: Mapping[str, Ask] = {
+            "transfer": self._transfer,
+            "snapshot": self._snapshot,
+            "session_end": self._end_session,
+            **MemberRequests(engine).requests,
+            **self._backups.requests,
+            **others,
+            **guarded,
+        }
+        self.guarded = frozenset(guarded)
+
+    def __repr__(self) -> str:
+        return f"<Operators {sorted(self.requests)}>"
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether nothing is kept for a later request."""
+        return self._backups.is_at_rest
+
+    async def stop(self) -> None:
+        """Close everything that is open; no request is under way."""
+        await self._backups.stop()
+
+    async def _transfer(self, target: KnownName | None) -> bool:
+        """Transfer leadership to a member, or to the most up-to-date one."""
+        return await self._engine.transfer_leadership(target)
+
+    async def _end_session(self, session: Counter) -> None:
+        """End the session of a client, and release all that it holds."""
+        await self._leader_log.apply(ExpireSessions([session]))
+
+    async def _snapshot(self) -> int:
+        """Write a snapshot of this replica; return its index."""
+        return await self._engine.snapshot()
+
+
+def checked_arguments(request: Ask, arguments: list[Any], asker: Asker) -> dict[str, Any]:
+    """Return the arguments in the types of the parameters, by name.
+
+    Raises:
+        ValueError: they do not fit; the text says which and why.
+    """
+    parameters = _parameters_of(getattr(request, "__func__", request))
+    checked: dict[str, Any] = {name: asker for name, kind in parameters if kind is Asker}
+    told = [(name, kind) for name, kind in parameters if kind is not Asker]
+    if len(arguments) != len(told):
+        raise ValueError(f"takes {len(told)} arguments, not {len(arguments)}")
+    for (name, kind), argument in zip(told, arguments, strict=True):
+        try:
+            checked[name] = msgspec.convert(argument, kind)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"{name}: {error}") from None
+    return checked
+
+
+@functools.cache
+def _parameters_of(function: Callable[..., Any]) -> list[tuple[str, Any]]:
+    hints = get_type_hints(function, include_extras=True)
+    return [(name, hints[name]) for name in inspect.signature(function).parameters if name != "self"]

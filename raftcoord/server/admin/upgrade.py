@@ -1,0 +1,73 @@
+"""Raises the cluster's version on an operator's command.
+
+Invariants:
+  1. The version rises only if every member reports that its release knows it. So no member has to stop,
+     unless an operator installs an older release again after that.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftcoord.machine import Machine
+from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.errors import RequestImpossible
+from raftcoord.raft.interface import Engine
+from raftcoord.server.health.reports import Report, Reports
+from raftcoord.server.proposals.internal_proposer import LeaderLog
+
+AGAIN: Final = "then repeat `raftcoord upgrade`"
+logger = logging.getLogger(__name__)
+
+
+class Upgrades:
+    """The request "upgrade"."""
+
+    def __init__(self, *, engine: Engine, machine: Machine, leader_log: LeaderLog, reports: Reports) -> None:
+        self._engine, self._machine = engine, machine
+        self._leader_log, self._reports = leader_log, reports
+
+    def __repr__(self) -> str:
+        return f"<Upgrades version={self._machine.version}>"
+
+    async def upgrade(self, check: bool) -> dict[str, Any]:
+        """Raise the version to the newest one that all members know; `check` only says what would happen.
+
+        Raises:
+            NotLeaderError: this replica does not lead.
+            RequestImpossible: a member holds the version back; the text says which and why.
+        """
+        await self._reports.arrive()
+        before = self._machine.version
+        after = next_version(before, self._engine.status().members(), self._reports.all())
+        if after > before and not check:
+            release = self._machine.release.brought[after - 1]
+            _, after = await self._leader_log.apply(RaiseVersion(after, release))
+            logger.info("version_raised from=%d to=%d", before, after)
+        return {"before": before, "after": after}
+
+
+def next_version(version: int, members: Mapping[str, str], reports: Mapping[str, Report]) -> int:
+    """Return the newest version that all members know, which may be the present one.
+
+    Raises:
+        RequestImpossible: a member holds the version back.
+    """
+    silent = sorted(members[one] for one in members if one not in reports or not reports[one].release)
+    if silent:
+        raise RequestImpossible(
+            f"the version stays {version}: {', '.join(silent)} did not report to the leader, which does not "
+            f"know what release runs there; start it, {AGAIN}"
+        )
+    known = {one: reports[one].version for one in members}
+    possible, newest = min(known.values()), max(known.values())
+    if possible > version or newest <= version:
+        return max(possible, version)
+    old = sorted(one for one in members if known[one] < newest)
+    releases = ", ".join(f"{members[one]} runs raftcoord {reports[one].release}" for one in old)
+    raise RequestImpossible(
+        f"the version stays {version}: {releases}, which does not know version {newest}; "
+        f"install the new release there, {AGAIN}"
+    )

@@ -1,0 +1,155 @@
+"""Checks requests on an open connection, and sends them to the log, to `reads.py`, or to `control.py`.
+
+Invariants:
+  1. Every command in the log is an operation that clients may request, under the session of its connection.
+     No client can name another session.
+  2. A request that is refused here was not applied and leaves no trace in the log.
+  3. Every operation is judged before it is read or logged (`server/auth/authorizer.py`).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from raftcoord.machine import Machine
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import SEQUENCE_MAX, Needs, Operation, name_of
+from raftcoord.protocol.permissions import needed_by
+from raftcoord.protocol.requests import (
+    ReceivedRequest,
+    Unreadable,
+    refusal_of,
+    request_decoder,
+)
+from raftcoord.server.api.control import Control
+from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.api.reads import Reads
+from raftcoord.server.auth.authorizer import Judge
+from raftcoord.server.metrics import Metrics
+from raftcoord.server.net.connection import (
+    TOO_MANY_REQUESTS,
+    TOO_MUCH_WORK,
+    Connection,
+    ConnectionState,
+    ProtocolViolation,
+)
+from raftcoord.server.proposals.batcher import Batcher, OnResult
+
+
+class Requests:
+    """Handles the requests of connections whose hello was accepted."""
+
+    def __init__(
+        self,
+        *,
+        batcher: Batcher,
+        barrier: DeferredWork,
+        control: Control,
+        machine: Machine,
+        metrics: Metrics,
+        judge: Judge,
+        reads: Reads,
+    ) -> None:
+        self._batcher = batcher
+        self._barrier = barrier
+        self._control = control
+        self._machine = machine
+        self._metrics = metrics
+        self._judge = judge
+        self._reads = reads
+        self._read = partial(reads.at_leader, self._log)
+        self.decode = request_decoder(machine.requests)
+
+    def __repr__(self) -> str:
+        return f"<Requests {self._batcher!r} {self._barrier!r}>"
+
+    def handle(self, connection: Connection, message: Any) -> None:
+        """Handle a decoded message of a connection with a session."""
+        if type(message) is not ReceivedRequest:
+            self._handle_other(connection, message)
+            return
+        sequence = message.sequence
+        if not connection.accept(sequence):
+            connection.send((sequence, Code.BUSY, TOO_MANY_REQUESTS))
+        elif self._judge.is_needed and self._judge.lack_for(connection.bearer, message.operation) is not None:
+            if not self._barrier.add(self._refuse, connection, message):  # others may know of more grants
+                connection.answer(sequence, Code.BUSY, TOO_MUCH_WORK)
+        elif message.operation.is_read:
+            self._read_later(connection, message)
+        else:
+            self._log(connection, message)
+
+    def _read_later(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+        if not self._barrier.add(self._read, connection, request, is_read=True):
+            connection.answer(request.sequence, Code.BUSY, TOO_MUCH_WORK)
+
+    def _refuse(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+        """Refuse what the token of the client does not permit; behind a barrier only."""
+        if connection.state is not ConnectionState.SESSION:
+            return
+        lack = self._judge.lack_for(connection.bearer, request.operation)
+        if lack is None:
+            begin = self._read_later if request.operation.is_read else self._log
+            begin(connection, request)
+            return
+        operation: type[Operation[Any]] = type(request.operation)
+        self._judge.audit.refused(connection.bearer, connection.peer, name_of(operation), lack.option)
+        self._metrics.operations[operation, int(Code.DENIED)] += 1
+        connection.answer(request.sequence, Code.DENIED, lack.text(connection.bearer))
+
+    def _log(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+        answer: OnResult = connection.answer
+        if self._judge.audit.all_writes and _changes_objects(request.operation):
+            answer = self._noting(connection, request.operation)
+        packed = connection.session, request.packed
+        if not self._batcher.submit(answer, request, packed, bearer=connection.bearer):
+            connection.answer(request.sequence, Code.BUSY, TOO_MUCH_WORK)
+
+    def _noting(self, connection: Connection, operation: Operation[Any]) -> OnResult:
+        """Return what answers a change, and puts it into the audit log."""
+
+        def answer(sequence: int, code: int, payload: Any) -> None:
+            bearer, peer, session = connection.bearer, connection.peer, connection.session
+            self._judge.audit.wrote(bearer, peer, session, operation, code)
+            connection.answer(sequence, code, payload)
+
+        return answer
+
+    def _handle_other(self, connection: Connection, message: Any) -> None:
+        """Handle a connection-level request, or answer why a request did not decode."""
+        if type(message) is Unreadable:
+            connection.answer(message.number, *message.refusal)
+            return
+        sequence = _number_of(message)
+        if sequence <= 0:
+            self._control.handle(connection, message)
+            return
+        if sequence > SEQUENCE_MAX:
+            raise ProtocolViolation("request", "a sequence is over its bound")
+        refusal = refusal_of(message[2], self._machine.requests) if len(message) == 3 else None
+        connection.answer(sequence, *refusal or (Code.MALFORMED, "a request is [sequence, acked, operation]"))
+
+    def handle_observer(self, connection: Connection, message: Any) -> None:
+        """Handle a message of a connection without a session: only reads and connection-level requests."""
+        if type(message) is ReceivedRequest:
+            self._reads.at_follower(connection, message)
+            return
+        if type(message) is Unreadable:
+            connection.answer(message.number, *message.refusal)
+            return
+        sequence = _number_of(message)
+        if sequence > 0:
+            connection.answer(sequence, Code.MALFORMED, "an observer has no session")
+        else:
+            self._control.handle(connection, message)
+
+
+def _changes_objects(operation: Operation[Any]) -> bool:
+    return any(needed.needs is Needs.WRITE for needed in needed_by(operation))
+
+
+def _number_of(message: Any) -> int:
+    if type(message) is not list or len(message) < 2 or type(message[0]) is not int:
+        raise ProtocolViolation("request", "a request is an array that starts with its number")
+    return message[0]

@@ -1,0 +1,413 @@
+"""The first messages of a connection: proofs, observers, new sessions, and attaching to a session.
+
+Invariants:
+  1. A session is attached only on a ready leader, and only behind the log (a new session) or a read barrier
+     (an old one): a deposed leader never answers that a session is alive.
+  2. A session has one connection; a new connection replaces the old one.
+  3. A client must know the nonce of a session to attach to it. The id is not enough: ids start again in a new
+     cluster, and a client of the old cluster at the same address would get the session of another client.
+  4. A client that names its cluster is served by that one only.
+  5. A client that asks for a proof gets nothing else before it has given its own (`protocol/authentication.py`).
+  6. That a token is unknown, only the leader says, behind a read barrier: other replicas may lag.
+  7. A session belongs to the token that opened it. Its nonce alone, which is in every backup, opens nothing.
+  8. Whoever needs a token and has none is told so by every replica, before he learns who leads.
+  9. A replica that cannot judge a client yet tells him no names: not what it waits for, only that it does.
+ 10. A client may say hello again on a connection that stands by. It is judged anew each time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from raftcoord.protocol.authentication import KEYS_MAX, PROVE, ReplicaSide
+from raftcoord.protocol.authentication import NONCE_BYTES as PROOF_NONCE_BYTES
+from raftcoord.protocol.authorization import OpenTokenSession
+from raftcoord.protocol.errors import STANDS_BY, Code
+from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
+from raftcoord.protocol.operation import SEQUENCE_MAX
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, NONCE_BYTES, OpenSession
+from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER, is_bearer
+from raftcoord.runtime import Rng
+from raftcoord.server.api.dispatch import Requests
+from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.auth.authorizer import ADMINISTRATION, KNOWS_NOTHING, TOKEN_NEEDED, Judge
+from raftcoord.server.config.settings import SECRET_BYTES_MIN, Limits
+from raftcoord.server.leader.session_expiry import SessionClock, SessionEntry
+from raftcoord.server.net.connection import (
+    TOO_MUCH_WORK,
+    Connection,
+    ConnectionState,
+    ProtocolViolation,
+    shown,
+)
+from raftcoord.server.proposals.batcher import Batcher
+
+logger = logging.getLogger(__name__)
+
+HELD_S: Final = 0.1  # how long a hello waits for a leader
+_TTL_MS_SANE_MAX: Final = 2**40
+
+
+class Phase(Enum):
+    """Whether a replica starts, runs or stops."""
+
+    STARTING = "starting"
+    RUNNING = "running"
+    STOPPING = "stopping"
+
+
+class SessionOptions(msgspec.Struct, frozen=True):
+    """The options in a hello of kind "session"."""
+
+    session: int
+    nonce: bytes
+    ttl_ms: int
+    name: str
+
+
+class HelloHandler:
+    """Decides about new connections.
+
+    Args:
+        rejected: called with (connection, reason, text) when a client has broken the protocol.
+        has_place: returns whether a connection over the limit gets in.
+        leader_hint: returns the client address of the leader; None if that is unknown.
+        expects_leader: returns whether an election goes on, and probably ends soon.
+        replicas: returns the client addresses of all replicas.
+        cluster: returns the identity of the cluster; see `Machine.identity`.
+        version: returns its version.
+        secrets: of the replicas. Who proves one of them has `SECRET_BEARER`.
+        keys_of: returns the secrets of a token, by its name: several while it is rotated, none if it is
+            unknown.
+    """
+
+    def __init__(
+        self,
+        *,
+        server_name: str,
+        limits: Limits,
+        batcher: Batcher,
+        barrier: DeferredWork,
+        session_clock: SessionClock,
+        requests: Requests,
+        rejected: Callable[[Connection, str, str], None],
+        has_place: Callable[[Connection], bool],
+        leader_hint: Callable[[], str | None],
+        expects_leader: Callable[[], bool],
+        replicas: Callable[[], tuple[str, ...]],
+        cluster: Callable[[], str | None],
+        version: Callable[[], int],
+        rng: Rng,
+        secrets: tuple[bytes, ...],
+        keys_of: Callable[[str], tuple[bytes, ...]],
+        judge: Judge,
+    ) -> None:
+        self.phase = Phase.STARTING
+        self._server_name = server_name
+        self._limits = limits
+        self._batcher = batcher
+        self._barrier = barrier
+        self._session_clock = session_clock
+        self._requests = requests
+        self._rejected = rejected
+        self._has_place = has_place
+        self._leader_hint, self._expects_leader = leader_hint, expects_leader
+        self._replicas = replicas
+        self._cluster = cluster
+        self._version = version
+        self._rng = rng
+        self._secrets = secrets
+        self._keys_of = keys_of
+        self._judge = judge
+        self._has_warned = False
+        self._held: list[tuple[Connection, Any]] = []  # hellos that wait for the end of an election
+        self._held_timer: asyncio.TimerHandle | None = None
+
+    def __repr__(self) -> str:
+        return f"<HelloHandler of {self._server_name!r} {self.phase.value}>"
+
+    def handle(self, connection: Connection, message: Any) -> None:
+        """Handle the first message of a connection, or the one after a proof."""
+        if type(message) is not list or len(message) < 2 or message[0] != MAGIC:
+            self._rejected(connection, "hello", "the first message is not a hello")
+            refuse(connection, Code.MALFORMED, "the first message is not a hello")
+        elif type(message[1]) is not int or message[1] != PROTOCOL_VERSION:
+            self._rejected(connection, "version", f"version {shown(message[1])}")
+            refuse(
+                connection,
+                Code.UNSUPPORTED_VERSION,
+                f"this replica speaks protocol version {PROTOCOL_VERSION}: use a client of its release",
+            )
+        elif self.phase is Phase.STOPPING:
+            refuse(connection, Code.SHUTTING_DOWN, "this replica is shutting down")
+        elif self._is_of_another_cluster(message):
+            self._warn_of_another_cluster()
+            refuse(
+                connection,
+                Code.OTHER_CLUSTER,
+                "this replica belongs to another cluster than before: if that is right, restart your program",
+            )
+        elif len(message) == 4 and message[2] == PROVE and type(message[3]) is dict:
+            self._prove(connection, message[3])
+        elif not self._is_proven(connection, message[-1]):
+            name = "" if connection.proving is None else connection.proving.name
+            self._rejected(connection, "proof", f"token {name}")
+            self._judge.audit.refused(name, connection.peer, "connect", "the secret of this token")
+            refuse(
+                connection, Code.UNAUTHENTICATED, "the proof is wrong: this client does not know the token"
+            )
+        elif (
+            connection.is_surplus
+            and not self._judge.refuses(connection.bearer)
+            and not (self._is_administrator(connection) or self._has_place(connection))
+        ):
+            refuse(connection, Code.LIMIT, f"this replica serves {self._limits.connections_max} connections")
+        else:
+            self._handle_kind(connection, message)
+
+    def _is_administrator(self, connection: Connection) -> bool:
+        return self._judge.rights_of(connection.bearer).permits(ADMINISTRATION)
+
+    def _is_of_another_cluster(self, hello: list[Any]) -> bool:
+        """Whether the client knows its cluster, and this is not it."""
+        options, own = hello[-1], self._cluster()
+        wanted = options.get("cluster") if type(options) is dict else None
+        return bool(wanted) and own is not None and wanted != own
+
+    def _warn_of_another_cluster(self) -> None:
+        """Tell the operator once: perhaps all replicas have lost their folders, and have begun anew."""
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "client_of_another_cluster text=%r", "clients know another cluster at this address"
+            )
+
+    def _prove(self, connection: Connection, options: dict[Any, Any]) -> None:
+        """Prove that this replica knows a token, and ask the client for the same."""
+        name, nonce = options.get("token"), options.get("nonce")
+        if type(name) is not str or not is_bearer(name) or connection.proving is not None:
+            raise ProtocolViolation("proof", "the question for a proof is malformed")
+        if type(nonce) is not bytes or len(nonce) != PROOF_NONCE_BYTES:
+            raise ProtocolViolation("proof", f"the nonce is not {PROOF_NONCE_BYTES} bytes")
+        certificate = connection.certificate
+        if not certificate:
+            refuse(connection, Code.UNAUTHENTICATED, "a token is proved over TLS only")
+            return
+        keys = (self._secrets if name == SECRET_BEARER else self._keys_of(name))[:KEYS_MAX]
+        if keys:
+            own_nonce = self._rng.token(PROOF_NONCE_BYTES)
+            connection.proving = ReplicaSide(name, keys, nonce, own_nonce, certificate)
+            answer = connection.proving.answer(leads=self._batcher.is_leading)
+            connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), answer))
+        elif name == SECRET_BEARER:
+            refuse(connection, Code.UNAUTHENTICATED, f"no `secret` of {SECRET_BYTES_MIN} bytes is set here")
+        elif self._batcher.is_leading and self._barrier.add(self._refuse_unknown, connection, name):
+            connection.state = ConnectionState.ATTACHING
+            connection.handler = _handle_early_message
+        else:
+            self._refuse_for_now(connection, f"does not know the token {name!r} yet")
+
+    def _refuse_for_now(self, connection: Connection, why: str) -> None:
+        """This replica cannot judge the client. Whoever that is, he learns no names: only that none leads."""
+        waits = "" if self._leader_hint() else "waits for a leader, and "
+        refuse(connection, Code.BUSY, f"this replica {waits}{why}")
+
+    def _refuse_unknown(self, connection: Connection, name: str) -> None:
+        """The leader knows no such token; behind a barrier only."""
+        if connection.state is ConnectionState.ATTACHING:
+            self._judge.audit.refused(name, connection.peer, "connect", "a token of this cluster")
+            refuse(connection, Code.UNAUTHENTICATED, f"the cluster has no token {name!r}")
+
+    def _is_proven(self, connection: Connection, options: Any) -> bool:
+        """Whether the client has proved what it wanted to; if that was nothing, it is nobody."""
+        proving = connection.proving
+        if proving is None:
+            return True
+        if type(options) is not dict or not proving.is_proven(options.get("proof")):
+            return False
+        connection.bearer = proving.name
+        return True
+
+    def _handle_kind(self, connection: Connection, message: list[Any]) -> None:
+        kind = message[2] if len(message) == 4 else None
+        if self._judge.is_ignorant(connection.bearer):
+            self._refuse_for_now(connection, KNOWS_NOTHING)
+            return
+        connection.who = _who(connection, message[-1])
+        refusal = self._judge.refusal_of(connection.bearer, connection.who)
+        refusal = refusal or self._judge.refusal_of_user(connection)
+        if refusal is not None:
+            refuse(connection, Code.UNAUTHENTICATED, refusal)
+            return
+        if kind == "observer" and self.phase is Phase.STARTING:
+            refuse(connection, Code.BUSY, "this replica is starting")
+            return
+        if kind == "observer" and type(message[3]) is dict:
+            connection.become(ConnectionState.OBSERVER, self._requests.handle_observer, self._requests.decode)
+            self._welcome(connection)
+            return
+        if kind == "standby" and type(message[3]) is dict:
+            if connection.is_surplus:
+                refuse(connection, Code.LIMIT, "others need the places of connections that stand by")
+                return
+            connection.stand_by(self.handle)
+            self._welcome(connection)
+            return
+        options = _parse_options(message[3]) if kind == "session" else "the kind is session or observer"
+        if isinstance(options, str):
+            self._rejected(connection, "hello", options)
+            refuse(connection, Code.MALFORMED, options)
+        elif not self._batcher.is_leading:
+            if message[3].get("stays") is True and not connection.is_surplus:
+                connection.may_stand_by(self.handle)
+            self._answer_without_leading(connection, message)
+        elif connection.bearer != NO_BEARER and self._version() < OpenTokenSession.since:
+            text = f"tokens need version {OpenTokenSession.since} of the cluster: run `raftcoord upgrade`"
+            refuse(connection, Code.UPGRADE_NEEDED, text)
+        elif self._cluster() is None and message[3].get("cluster"):  # it may be another one
+            refuse(connection, Code.BUSY, "this cluster is just beginning")
+        elif not (options.session or self._session_clock.has_room_for(connection.bearer)):
+            text = f"the token {connection.bearer!r} has too many sessions: end some, or let them expire"
+            refuse(connection, Code.LIMIT, text)
+        else:
+            connection.state = ConnectionState.ATTACHING
+            connection.handler = _handle_early_message
+            begin = self._begin_attach if options.session else self._begin_open
+            if not begin(connection, options):
+                refuse(connection, Code.BUSY, TOO_MUCH_WORK)
+
+    def _answer_without_leading(self, connection: Connection, message: Any) -> None:
+        """Name the leader. If there will be one soon, wait for it: else all clients ask again and again."""
+        if not self._expects_leader():
+            refuse(connection, Code.NOT_LEADER, self._leader_hint())
+            return
+        connection.state = ConnectionState.ATTACHING
+        connection.handler = _handle_early_message
+        self._held.append((connection, message))
+        if self._held_timer is None:
+            self._held_timer = asyncio.get_running_loop().call_later(HELD_S, self.answer_held)
+
+    def look(self) -> None:
+        """Answer those who wait for a leader if there is one; one of the chores."""
+        if self._held and not self._expects_leader():
+            self.answer_held()
+
+    def answer_held(self) -> None:
+        """Answer those who wait for a leader, whether there is one or not."""
+        held, self._held = self._held, []
+        if self._held_timer is not None:
+            self._held_timer.cancel()
+            self._held_timer = None
+        for connection, message in held:
+            if connection.state is not ConnectionState.ATTACHING:
+                continue
+            if self._batcher.is_leading:
+                self._handle_kind(connection, message)
+            else:
+                refuse(connection, Code.NOT_LEADER, self._leader_hint())
+
+    def _begin_open(self, connection: Connection, options: SessionOptions) -> bool:
+        limits = self._limits
+        wanted_ms = options.ttl_ms or limits.session_ttl_ms_default
+        ttl_ms = min(max(wanted_ms, limits.session_ttl_ms_min), limits.session_ttl_ms_max)
+        operation: OpenSession | OpenTokenSession = OpenSession(options.nonce, ttl_ms, options.name)
+        if connection.bearer != NO_BEARER:
+            operation = OpenTokenSession(options.nonce, ttl_ms, options.name, connection.bearer)
+        command: Command[Any] = Command(0, 0, 0, operation)
+        return self._batcher.submit(partial(self._opened, connection, options.nonce), command)
+
+    def _opened(self, connection: Connection, nonce: bytes, sequence: int, code: int, payload: Any) -> None:
+        """The log has an answer to `OpenSession`: an identifier, or that there are too many."""
+        if code == Code.OK:
+            # If the client has gone, its session expires unless the client reconnects with the nonce.
+            self._attach(connection, (payload, nonce))
+        elif connection.state is ConnectionState.ATTACHING and code == Code.UNAUTHENTICATED:
+            refuse(connection, Code.UNAUTHENTICATED, "a token is needed, or this one was removed just now")
+        elif connection.state is ConnectionState.ATTACHING:
+            refuse(connection, Code.LIMIT, str(payload or "the store has too many sessions"))
+
+    def _begin_attach(self, connection: Connection, options: SessionOptions) -> bool:
+        entry = self._entry_of(connection, options.session, options.nonce)
+        if entry is not None:
+            entry.renewed_at = connection.heard_at  # the barrier may take long, and its client is there
+        return self._barrier.add(self._attach, connection, (options.session, options.nonce))
+
+    def _attach(self, connection: Connection, session_and_nonce: tuple[int, bytes]) -> None:
+        """Accept a client of a live session; behind the log or a barrier only."""
+        if connection.state is not ConnectionState.ATTACHING:
+            return
+        if self._judge.refuses(connection.bearer):  # the log has closed the cluster meanwhile
+            refuse(connection, Code.UNAUTHENTICATED, TOKEN_NEEDED)
+            return
+        entry = self._entry_of(connection, *session_and_nonce)
+        if entry is None:
+            refuse(connection, Code.SESSION_LOST, f"session {session_and_nonce[0]} has ended")
+            return
+        self._session_clock.attach(entry, connection)
+        connection.become(ConnectionState.SESSION, self._requests.handle, self._requests.decode)
+        self._welcome(connection)
+
+    def _entry_of(self, connection: Connection, session: int, nonce: bytes) -> SessionEntry | None:
+        """Return the session that a client asks for, if it is alive and its own."""
+        entry = self._session_clock.alive(session)
+        is_own = entry is not None and entry.nonce == nonce and entry.token == connection.bearer
+        return entry if is_own else None
+
+    def _welcome(self, connection: Connection) -> None:
+        connection.told_replicas, connection.told_version = self._replicas(), self._version()
+        payload = {
+            "session": connection.session,
+            "ttl_ms": connection.ttl_ms,
+            "server": self._server_name,
+            "frame_bytes_max": self._limits.frame_bytes_max,
+            "replicas": list(connection.told_replicas),
+            "cluster": self._cluster() or "",
+            "version": connection.told_version,
+        }
+        connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), payload))
+
+
+def _who(connection: Connection, options: Any) -> str:
+    """Return where a client is, and what it calls itself, for the audit log."""
+    name = options.get("name") if type(options) is dict else None
+    host = connection.peer.rpartition(":")[0]
+    return f"{name:.{CLIENT_NAME_BYTES_MAX}} at {host}" if type(name) is str and name else host
+
+
+def refuse(connection: Connection, code: Code, payload: Any) -> None:
+    """Answer a hello with a refusal, and close unless the client stands by."""
+    connection.send((MAGIC, PROTOCOL_VERSION, int(code), payload))
+    if code in STANDS_BY and (handler := connection.stands_by_for) is not None:
+        connection.stand_by(handler)
+    else:
+        connection.close()
+
+
+def _handle_early_message(connection: Connection, message: Any) -> None:
+    """Refuse a message that comes before the answer to the hello."""
+    raise ProtocolViolation("early", "a request came before the hello was answered")
+
+
+def _parse_options(options: Any) -> SessionOptions | str:
+    """Return the options, or a text that says what is wrong with them."""
+    if type(options) is not dict:
+        return "the options are not a map"
+    session, nonce = options.get("session", 0), options.get("nonce")
+    ttl_ms, name = options.get("ttl_ms", 0), options.get("name", "")
+    if type(session) is not int or not 0 <= session <= SEQUENCE_MAX:
+        return "session is not a session id"
+    if type(nonce) is not bytes or len(nonce) != NONCE_BYTES:
+        return f"nonce is not {NONCE_BYTES} bytes"
+    if type(ttl_ms) is not int or not 0 <= ttl_ms <= _TTL_MS_SANE_MAX:
+        return "ttl_ms is not a time"
+    if type(name) is not str or len(name.encode("utf-8", "replace")) > CLIENT_NAME_BYTES_MAX:
+        return f"name is not a text of at most {CLIENT_NAME_BYTES_MAX} bytes"
+    return SessionOptions(session, nonce, ttl_ms, name)

@@ -1,0 +1,110 @@
+"""Proposes the time when objects are due to expire; on the ready leader only.
+
+Objects that are due (a variable's time to live, the age of a topic's messages) expire at the beginning of the
+next batch. If no commands arrive, this module proposes an empty batch. `session_expiry.py` does the same for
+sessions, whose deadlines are not in the log.
+
+Invariants:
+  1. Nothing is proposed while the machine has no deadline.
+  2. While it has one, the log gets a batch with the time at least every `STAMP_EVERY_S`. A new leader
+     continues from the last such time, so every time to live becomes longer by the time since then.
+  3. A second batch is proposed for the same deadline only after `RETRY_S`, or if the first one was applied
+     and did not expire all objects that were due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raftcoord.server.proposals.batcher import Batcher
+
+RETRY_S: Final = 1.0
+_RETRY_MS: Final = int(RETRY_S * 1000)
+STAMP_EVERY_S: Final = 5.0
+_DELAY_S_MIN: Final = 0.001  # a timer may fire a little early, and must not fire again at once
+
+
+class ExpiryClock:
+    """One timer for the machine's next deadline.
+
+    Args:
+        next_deadline_ms: returns that deadline in cluster time; None if there is none.
+        machine_now_ms: returns the time of the last batch that was applied.
+    """
+
+    __slots__ = ("_batcher", "_deadline_ms", "_leading", "_machine_now_ms", "_next_deadline_ms", "_timer")
+
+    def __init__(
+        self,
+        *,
+        batcher: Batcher,
+        next_deadline_ms: Callable[[], int | None],
+        machine_now_ms: Callable[[], int],
+    ) -> None:
+        self._batcher = batcher
+        self._next_deadline_ms = next_deadline_ms
+        self._machine_now_ms = machine_now_ms
+        self._leading = False
+        self._deadline_ms: int | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __repr__(self) -> str:
+        return f"<ExpiryClock leading={self._leading} deadline_ms={self._deadline_ms}>"
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether nothing is overdue, and the timer runs for the machine's next deadline or not at all."""
+        deadline_ms = self._next_deadline_ms() if self._leading else None
+        if deadline_ms is None:
+            return self._deadline_ms is None and self._timer is None
+        is_armed = self._deadline_ms == deadline_ms and self._timer is not None
+        return is_armed and deadline_ms > self._batcher.now_ms()
+
+    def lead(self) -> None:
+        """Start with the deadlines that the machine has."""
+        self._leading = True
+        self.look()
+
+    def stop_leading(self) -> None:
+        """Stop the timer: another replica leads."""
+        self._leading = False
+        self._set(None)
+
+    def look(self) -> None:
+        """Set the timer again if the next deadline has changed; called when a batch was applied."""
+        if self._leading:
+            deadline_ms = self._next_deadline_ms()
+            if deadline_ms != self._deadline_ms:
+                self._set(deadline_ms)
+            elif deadline_ms is not None and deadline_ms <= self._machine_now_ms():
+                self._batcher.submit_time()
+
+    def _set(self, deadline_ms: int | None) -> None:
+        self._deadline_ms = deadline_ms
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if deadline_ms is not None:
+            self._wait(self._left_ms(deadline_ms))
+
+    def _wait(self, delay_ms: int) -> None:
+        delay_s = min(max(delay_ms / 1000, _DELAY_S_MIN), STAMP_EVERY_S)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+
+    def _left_ms(self, deadline_ms: int) -> int:
+        """Return the time until the next proposal; 0 or less if it is due."""
+        stale_ms = self._machine_now_ms() + int(STAMP_EVERY_S * 1000)
+        return min(deadline_ms, stale_ms) - self._batcher.now_ms()
+
+    def _on_timer(self) -> None:
+        deadline_ms = self._deadline_ms
+        assert deadline_ms is not None
+        left_ms = self._left_ms(deadline_ms)
+        if left_ms > 0:
+            self._wait(left_ms)
+            return
+        self._batcher.submit_time()
+        until_due_ms = deadline_ms - self._batcher.now_ms()
+        self._wait(min(until_due_ms, _RETRY_MS) if until_due_ms > 0 else _RETRY_MS)

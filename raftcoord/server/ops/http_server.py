@@ -1,0 +1,246 @@
+"""HTTP for operators on a port of its own: /healthz, /readyz and /metrics.
+
+Optional: without prometheus_client, a replica runs without it and logs a warning. It only reads.
+
+This is as much of HTTP as probes and Prometheus need: one GET or HEAD on a connection, and its answer.
+
+Invariants:
+  1. These need no token, and show no names of objects, except for the queues that the settings name.
+  2. A token that came in plain text over a network is refused, also where none is needed: somebody may have
+     read it.
+  3. At most `REQUESTS_MAX` connections are served at a time. Beyond that, the address with most of them loses
+     the oldest one. So a flood does not keep out the probes of others.
+  4. A request must arrive within `REQUEST_S`, and its answer be read within the same time.
+  5. The metrics are made at most once in `METRICS_KEPT_S`, however many ask for them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple, TypeAlias, cast
+
+from raftcoord.protocol.addresses import is_loopback, parse_address
+from raftcoord.protocol.fullness import Fullness
+from raftcoord.runtime import Network
+from raftcoord.runtime.listener import Bounds
+from raftcoord.runtime.load_shedding import host_of, of_busiest_host
+from raftcoord.runtime.tls import Certificate, certificate_of
+from raftcoord.server.ops.status import Observation, unready_reason
+
+logger = logging.getLogger(__name__)
+
+REQUESTS_MAX: Final = 64
+REQUEST_S: Final = 5.0
+REQUEST_BYTES_MAX: Final = 16 * 1024
+METRICS_KEPT_S: Final = 1.0
+# Whatever else the replica does goes on between a few answers. A probe passes a full queue within a second.
+BOUNDS: Final = Bounds(waiting_max=32, accepted_of_turn=2, patience_s=0.0, rest_s=0.001)
+_REFUSALS: Final = {
+    Fullness.FULL: "the store is full and refuses new data; reads, deletes and releases work",
+    Fullness.OVERFULL: "the store is more than full and refuses new data, locks, leases, waits and events; "
+    "reads, deletes and releases work",
+}
+_WAS_READ: Final = "a token came in plain text, so others may have read it: rotate it, and use https"
+_END_OF_HEAD: Final = b"\r\n\r\n"
+_REASONS: Final = {
+    200: "OK",
+    400: "Bad Request",
+    404: "Not Found",
+    405: "Method Not Allowed",
+    431: "Request Header Fields Too Large",
+    503: "Service Unavailable",
+}
+
+
+class Answer(NamedTuple):
+    """What a request gets."""
+
+    status: int
+    body: bytes
+    content_type: str = "text/plain; charset=utf-8"
+
+
+Page: TypeAlias = Callable[[], Answer]
+
+
+class OpsServer:
+    """Answers HTTP requests.
+
+    Args:
+        pages: what to answer, by path.
+    """
+
+    def __init__(self, pages: Mapping[str, Page]) -> None:
+        self._pages = pages
+        self._open: dict[_Exchange, None] = {}  # the oldest one first
+        self._listener: asyncio.AbstractServer | None = None
+
+    def __repr__(self) -> str:
+        return f"<OpsServer open={len(self._open)} {self._listener!r}>"
+
+    async def start(self, network: Network, address: str, certificate: Certificate) -> None:
+        """Listen. Raises OSError if that fails."""
+        host, port = parse_address(address)
+        self._listener = await network.listen(lambda: _Exchange(self), host, port, certificate, BOUNDS)
+
+    async def stop(self) -> None:
+        """Close the listener and its connections."""
+        if self._listener is not None:
+            self._listener.close()
+        for exchange in list(self._open):
+            exchange.abort()
+
+    def opened(self, exchange: _Exchange) -> None:
+        """A connection is made: see invariant 3."""
+        self._open[exchange] = None
+        if len(self._open) > REQUESTS_MAX:
+            of_busiest_host(self._open)[0].abort()
+
+    def closed(self, exchange: _Exchange) -> None:
+        """A connection has ended."""
+        self._open.pop(exchange, None)
+
+    def answer(self, head: bytes, *, is_private: bool) -> Answer:
+        """Answer a request.
+
+        Args:
+            head: its first line and its headers.
+            is_private: whether nobody on the way could read it.
+        """
+        first, *headers = head.split(b"\r\n")
+        method, _, rest = first.partition(b" ")
+        target, _, version = rest.partition(b" ")
+        if not version.startswith(b"HTTP/1."):
+            return Answer(400, b"this is no HTTP request")
+        if not is_private and any(each.lower().startswith(b"authorization:") for each in headers):
+            return _json(400, {"reason": _WAS_READ})
+        page = self._pages.get(target.partition(b"?")[0].decode("latin-1"))
+        if page is None:
+            return Answer(404, f"there is only {', '.join(self._pages)}".encode())
+        return page() if method in (b"GET", b"HEAD") else Answer(405, b"use GET")
+
+
+class _Exchange(asyncio.Protocol):
+    """One connection: a request, its answer, and the end."""
+
+    def __init__(self, server: OpsServer) -> None:
+        self._server = server
+        self._transport: asyncio.Transport | None = None
+        self._received = bytearray()
+        self._is_answered = False
+        self._timer: asyncio.TimerHandle | None = None
+        self.host = ""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self.host = host_of(transport)
+        self._limit_time()
+        self._server.opened(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_answered:
+            return
+        self._received += data
+        head, end, _ = self._received.partition(_END_OF_HEAD)
+        if end:
+            is_private = bool(certificate_of(self._transport)) or is_loopback(self.host)
+            self._answer(self._server.answer(bytes(head), is_private=is_private))
+        elif len(self._received) > REQUEST_BYTES_MAX:
+            self._answer(Answer(431, b"the request is too long"))
+
+    def _answer(self, answer: Answer) -> None:
+        assert self._transport is not None
+        self._is_answered = True
+        self._limit_time()
+        allow = "Allow: GET, HEAD\r\n" if answer.status == 405 else ""
+        head = (
+            f"HTTP/1.1 {answer.status} {_REASONS[answer.status]}\r\n{allow}"
+            f"Content-Type: {answer.content_type}\r\n"
+            f"Content-Length: {len(answer.body)}\r\nConnection: close\r\n\r\n"
+        )
+        self._transport.write(head.encode() + (b"" if self._received.startswith(b"HEAD ") else answer.body))
+        self._transport.close()
+
+    def _limit_time(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(REQUEST_S, self.abort)
+
+    def abort(self) -> None:
+        """Cut the client off."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._transport = None
+        self._server.closed(self)
+
+
+async def start_ops(
+    observe: Callable[[], Observation],
+    data_dir: str,
+    network: Network,
+    address: str,
+    certificate: Certificate,
+) -> OpsServer | None:
+    """Listen for HTTP and HTTPS; return None if a package that it needs is not installed.
+
+    Raises:
+        OSError: listening on the address failed.
+    """
+    try:
+        from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+
+        from raftcoord.server.ops.prometheus import make_registry
+    except ImportError as error:
+        logger.warning("ops_http_off missing=%s: install the extra ops of raftcoord", error.name)
+        return None
+    registry = make_registry(observe, data_dir)
+
+    def healthz() -> Answer:
+        seen = observe()
+        error = None if seen.is_waiting else seen.failure  # to end the process would not help
+        body: dict[str, Any] = {"healthy": error is None}
+        if error is not None:
+            body["reason"] = str(error)
+        return _json(200 if error is None else 503, body)
+
+    def readyz() -> Answer:
+        seen = observe()
+        reason = str(seen.failure) if seen.failure else unready_reason(seen.engine)
+        body: dict[str, Any] = {"ready": reason is None}
+        if reason is not None:
+            body["reason"] = reason
+        # Still 200: if a balancer took the replicas out, nobody could read or delete either.
+        if refusal := _REFUSALS.get(seen.fill.fullness):
+            body["warning"] = refusal
+        return _json(200 if reason is None else 503, body)
+
+    def metrics() -> Answer:
+        return Answer(200, generate_latest(registry), CONTENT_TYPE_LATEST)
+
+    server = OpsServer({"/healthz": healthz, "/readyz": readyz, "/metrics": _kept(metrics)})
+    await server.start(network, address, certificate)
+    return server
+
+
+def _kept(page: Page) -> Page:
+    """Make a page at most once in `METRICS_KEPT_S`."""
+    kept: list[tuple[float, Answer]] = []
+
+    def answer() -> Answer:
+        now = asyncio.get_running_loop().time()
+        if not kept or now - kept[0][0] >= METRICS_KEPT_S:
+            kept[:] = [(now, page())]
+        return kept[0][1]
+
+    return answer
+
+
+def _json(status: int, body: dict[str, Any]) -> Answer:
+    return Answer(status, json.dumps(body).encode(), "application/json; charset=utf-8")

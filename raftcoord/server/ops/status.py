@@ -1,0 +1,154 @@
+"""The state of one replica at one moment, for the status request and for metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from raftcoord.raft.interface import EngineStatus, Role
+from raftcoord.server.health.operator_warnings import Upkeep
+from raftcoord.server.leader.quota import Fill
+from raftcoord.server.leader.scheduler import Lateness
+from raftcoord.server.metrics import Metrics
+from raftcoord.server.ops.queue_metrics import SeenQueue
+from raftcoord.storage.space_reserve import is_out_of_room
+from raftcoord.version import __version__
+
+
+class Observation(msgspec.Struct, frozen=True, kw_only=True):
+    """The observable state of one replica.
+
+    `counts` counts the objects of its machine, which takes a while. `failure` is the error that stopped it.
+    `cluster_version_max` is the newest version that its release knows. `backup_ago_s` says on a leader how
+    old the newest good backup is. `refusals` counts what no token permitted. `access` is that of `Judge`,
+    and `observed_for_s` that of `Gateway`. `secret_flaw` says why strangers could guess the secret.
+    `schedules_missed` counts their due times without an item, and `lateness` says on a leader what they lack
+    now. `ends_with_owner` says whether a program runs the replica, such as `raftcoord up`.
+    `upkeep` has what an operator should look after.
+    """
+
+    engine: EngineStatus
+    cluster_version: int
+    cluster_version_max: int
+    counts: Callable[[], dict[str, int]]
+    fill: Fill
+    connections: int
+    uptime_s: float
+    metrics: Metrics
+    failure: BaseException | None
+    queues: Callable[[], list[SeenQueue]] = list
+    backup_ago_s: float | None = None
+    refusals: int = 0
+    schedules_missed: int = 0
+    lateness: Lateness | None = None
+    access: str = "open"
+    observed_for_s: float | None = None
+    secret_flaw: str = ""
+    ends_with_owner: bool = False
+    upkeep: Upkeep = Upkeep()
+
+    @property
+    def disk_has_room(self) -> bool:
+        """Whether the disk has room for what the replica writes next."""
+        return self.fill.disk_has_room and not self.is_waiting
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the replica has stopped only until its disk has room again."""
+        return is_out_of_room(self.failure)
+
+
+def status_map(seen: Observation) -> dict[str, Any]:
+    """Return the answer to a status request in plain msgpack values. Indexes count log entries."""
+    engine_status, objects = seen.engine, seen.counts()
+    sessions = objects.pop("sessions")
+    waiters = objects.pop("waiters")
+    fill = seen.fill
+    return {
+        "name": engine_status.name,
+        "id": engine_status.id,
+        "peer_address": engine_status.address,
+        "standing": engine_status.standing,
+        "identity": engine_status.identity,
+        "founders": dict(engine_status.founders),
+        "version": __version__,
+        "cluster_version": seen.cluster_version,
+        "cluster_version_max": seen.cluster_version_max,
+        "role": engine_status.role.value,
+        "term": engine_status.term,
+        "leader": engine_status.leader,
+        "leader_address": engine_status.leader_client_address,
+        "ready": is_ready(engine_status),
+        "formed": engine_status.formed,
+        "first_index": engine_status.first_index,
+        "last_index": engine_status.last_index,
+        "commit_index": engine_status.commit_index,
+        "applied_index": engine_status.applied_index,
+        "snapshot_index": engine_status.snapshot_index,
+        "log_bytes": engine_status.log_bytes,
+        "peers": [
+            {
+                "name": peer.name,
+                "id": peer.id,
+                "standing": peer.standing,
+                "client_address": peer.client_address,
+                "problem": peer.problem,
+                "address": peer.address,
+                "connected": peer.connected,
+                "match_index": peer.match_index,
+            }
+            for peer in engine_status.peers
+        ],
+        "expected": [list(each) for each in engine_status.expected],
+        "missing": [] if seen.failure else list(engine_status.missing),  # it has closed its connections
+        "sessions": sessions,
+        "objects": objects,
+        "waiters": waiters,
+        "store_bytes": fill.store_bytes,
+        "store_bytes_max": fill.store_bytes_max,
+        "store_limit_of": list(fill.limit_of),
+        "store_outgrown": dict(fill.outgrown),
+        "fullness": fill.fullness.name.lower(),
+        "disk_has_room": seen.disk_has_room,
+        "disk_checked_ago_s": engine_status.disk_checked_ago_s,
+        "problem": None if seen.failure is None else str(seen.failure),
+        **_safety(seen),
+        "ends_with_owner": seen.ends_with_owner,
+        "connections": seen.connections,
+        "uptime_s": seen.uptime_s,
+        "counters": {**engine_status.counters, **seen.metrics.as_counters()},
+    }
+
+
+def _safety(seen: Observation) -> dict[str, Any]:
+    """Say who gets in, and what an operator should look after."""
+    return {
+        "warnings": list(seen.upkeep.warnings().values()),
+        "access": seen.access,
+        "observed_for_s": seen.observed_for_s,
+        "secret_flaw": seen.secret_flaw,
+    }
+
+
+def is_ready(engine_status: EngineStatus) -> bool:
+    """Whether a leader serves clients, or another replica is up to date."""
+    return unready_reason(engine_status) is None
+
+
+def unready_reason(engine_status: EngineStatus) -> str | None:
+    """Return why a replica is not ready, or None if it is.
+
+    A leader is ready if it serves clients. Another replica is if it hears a leader, and lacks none of the
+    entries that this leader had committed a second ago.
+    """
+    if engine_status.role is Role.LEADER:
+        return None if engine_status.ready else "this replica leads, but does not serve yet"
+    if engine_status.missing or not engine_status.formed:
+        return f"waiting for {'; '.join(engine_status.missing) or 'other members'}"
+    if engine_status.leader is None:
+        return "no leader is known"
+    if engine_status.behind:
+        return f"it lacks {engine_status.behind} entries or more that its leader has"
+    return None

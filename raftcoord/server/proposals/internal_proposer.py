@@ -1,0 +1,59 @@
+"""Operations that the leader logs for itself, and whose results it waits for.
+
+Invariants:
+  1. Every wait ends: with the result from the log, or with `NotLeaderError` when leadership is lost. Then the
+     operation may still take effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from raftcoord.machine.outcome import Result
+from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.requests import Command
+from raftcoord.raft.interface import NotLeaderError
+from raftcoord.server.proposals.batcher import Batcher
+
+
+class LeaderLog:
+    """The leader's own way into the log."""
+
+    def __init__(self, batcher: Batcher) -> None:
+        self._batcher = batcher
+        self._waits: dict[asyncio.Future[Result], None] = {}
+
+    def __repr__(self) -> str:
+        return f"<LeaderLog waits={len(self._waits)}>"
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether no operation is under way."""
+        return not self._waits
+
+    async def apply(self, operation: LeaderOperation[Any]) -> Result:
+        """Log an operation; return its code and payload once it is applied.
+
+        Raises:
+            NotLeaderError: this replica does not lead, or has lost the leadership meanwhile.
+        """
+        wait: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+
+        def resolve(sequence: int, code: int, payload: Any) -> None:
+            if not wait.done():
+                wait.set_result((code, payload))
+
+        if not self._batcher.submit(resolve, Command(0, 0, 0, operation), bounded=False):
+            raise NotLeaderError("this replica does not lead")
+        self._waits[wait] = None
+        try:
+            return await wait
+        finally:
+            del self._waits[wait]
+
+    def stop_leading(self) -> None:
+        """No more results will come."""
+        for wait in self._waits:
+            if not wait.done():
+                wait.set_exception(NotLeaderError("this replica has lost the leadership"))

@@ -1,0 +1,165 @@
+"""The journal's files as one endless sequence of batches.
+
+This module does not know what the records mean, or when a file can be removed.
+
+Invariants:
+  1. Batches are numbered without a gap, and so are files.
+  2. The first batch of a file begins with the record that the caller passes for that purpose.
+  3. Files are removed oldest first, each durably before the next, so that a power failure leaves no gap.
+  4. New files have the format that `format` says. An active one of another format, or one that was given up,
+     is left as soon as there is a next one.
+
+Threads: `prepare` and `remove_retired` may run in another thread, all else on the event loop. The lock is
+held while a file is made. A roll-over meanwhile waits for that file, and uses it. After a roll-over that came
+first, `prepare` has nothing to do.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Iterable
+
+from raftcoord.runtime import Disk
+from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.segment import Segment, create_segment, segment_bytes_for, segment_name
+
+
+class JournalFiles:
+    """The active file, a blank next one, and the full ones before. Every method raises OSError."""
+
+    def __init__(
+        self,
+        *,
+        disk: Disk,
+        directory: str,
+        segment_bytes: int,
+        salt: bytes,
+        active: Segment,
+        spare: Segment | None,
+        closed: Iterable[int],
+        next_batch: int,
+    ) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._segment_bytes = segment_bytes
+        self._salt = salt
+        self._active = active
+        self._spare = spare
+        self._full = deque(closed)
+        self._next_batch = next_batch
+        self.format = active.format
+        self._given_up = -1  # the number of an active file that is damaged
+        self._retired: deque[str] = deque()
+        self._is_closed = False
+        self._lock = threading.Lock()
+
+    def __repr__(self) -> str:
+        return (
+            f"<JournalFiles active={self._active!r} spare={self._spare!r} full={len(self._full)} "
+            f"retired={len(self._retired)} next_batch={self._next_batch}>"
+        )
+
+    @property
+    def active_path(self) -> str:
+        return self._active.path
+
+    @property
+    def last_batch(self) -> int:
+        """The number of the last batch; 0 before the first."""
+        return self._next_batch - 1
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether the next file is there when it should be, and no file that may go."""
+        return not (self.needs_spare or self._retired)
+
+    def append(self, body: bytes, opening: bytes, reached: Reached) -> int:
+        """Write and sync one batch. If it needs a new file, that begins with `opening`.
+
+        Returns the number of the file.
+        """
+        active, spare = self._active, self._spare
+        may_leave = spare is not None and spare.format == self.format and self._should_leave
+        if active.is_empty or may_leave or len(body) > active.room_bytes:
+            body = opening + body
+            if not (active.is_empty and len(body) <= active.room_bytes):
+                active = self._roll_over(len(body))
+        active.append(body, self._next_batch, reached)
+        self._next_batch += 1
+        return active.number
+
+    def _roll_over(self, body_bytes: int) -> Segment:
+        with self._lock:
+            old, spare = self._active, self._spare
+            if not old.is_empty and spare is not None and body_bytes <= spare.room_bytes:
+                fresh, self._spare = spare, None
+            else:
+                number = old.number if old.is_empty else old.number + 1
+                if spare is not None and spare.number == number:  # it is too small: replace its file
+                    spare.close()
+                    self._spare = None
+                size_bytes = max(self._segment_bytes, segment_bytes_for(body_bytes, self.format))
+                fresh = self._create(number, size_bytes)
+            if fresh.number != old.number:
+                self._full.append(old.number)
+            self._active = fresh
+            old.close()
+        return fresh
+
+    def _create(self, number: int, size_bytes: int) -> Segment:
+        return create_segment(
+            disk=self._disk,
+            directory=self._directory,
+            number=number,
+            size_bytes=size_bytes,
+            salt=self._salt,
+            format_=self.format,
+        )
+
+    @property
+    def needs_spare(self) -> bool:
+        """Whether there is no next file, and the active one is more than half full, or of another format."""
+        if self._spare is not None:
+            return self._spare.format != self.format
+        return self._active.is_half_full or self._should_leave
+
+    @property
+    def _should_leave(self) -> bool:
+        return self._active.format != self.format or self._active.number == self._given_up
+
+    def give_up(self) -> None:
+        """Leave the active file as soon as there is a next one."""
+        self._given_up = self._active.number
+
+    def places(self) -> list[tuple[int, int | None]]:
+        """Return the number of each file with batches, and where they end in the active one."""
+        return [*((number, None) for number in self._full), (self._active.number, self._active.offset)]
+
+    def prepare(self) -> None:
+        """Make the next file if it is needed. May run in a thread."""
+        with self._lock:
+            if self.needs_spare and not self._is_closed:
+                old, self._spare = self._spare, None
+                if old is not None:
+                    old.close()
+                self._spare = self._create(self._active.number + 1, self._segment_bytes)
+
+    def retire_before(self, number: int | None) -> None:
+        """Mark the full files before file `number` as removable; all of them if None."""
+        while self._full and (number is None or self._full[0] < number):
+            self._retired.append(f"{self._directory}/{segment_name(self._full.popleft())}")
+
+    def remove_retired(self) -> None:
+        """Remove the files that `retire_before` marked. May run in a thread."""
+        while self._retired:
+            self._disk.remove(self._retired[0])
+            self._disk.sync_directory(self._directory)
+            self._retired.popleft()
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            self._active.close()
+            if self._spare is not None:
+                self._spare.close()

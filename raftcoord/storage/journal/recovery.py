@@ -1,0 +1,259 @@
+"""Reads the journal after a stop of any kind, and distinguishes a torn tail from damage.
+
+Batches are numbered without a gap through all files. If batch b is the last of an unbroken run from the
+start, then batch b+1 follows, and:
+
+Invariants:
+  1. Batch b+2 is written only after b+1 was synced. So if the head of another batch verifies, then b+1 was
+     durable, perhaps acknowledged, and is now lost. That is damage, and no file is changed. The same is true
+     if b+1 arrived as a whole (`batch_format.py`), and does not verify.
+  2. Otherwise b+1 was never acknowledged. Its remains are removed, durably, before the next append, so that
+     no later recovery can take them for data.
+  3. All files except the last one in use contain whole batches and zeros. A file that is missing between two
+     others, or a file whose header does not verify, is damage.
+  4. The first batch of every file states term and vote, so that removing older files never loses them.
+  5. If that batch then begins the log anew, damage in older files does not matter: they were about to go.
+  6. If a mark names a later batch than the last one (`synced_mark.py`), that is lost. That is damage, too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Sequence
+from itertools import pairwise
+
+import msgspec
+
+from raftcoord.runtime import Disk
+from raftcoord.storage.errors import JournalDamaged, NewerFormat, Remains, damaged, failed, newer_format
+from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.memory_log import META, HeldLog, begins_anew
+from raftcoord.storage.journal.segment import (
+    HEADER_BYTES,
+    TEMPORARY_SUFFIX,
+    Segment,
+    StoredSegment,
+    segment_name,
+    segment_number,
+)
+from raftcoord.storage.journal.synced_mark import Synced
+
+logger = logging.getLogger(__name__)
+
+
+class Recovered(msgspec.Struct, frozen=True):
+    """The recovered log. `closed` are the numbers of the files before the active one, in order."""
+
+    log: HeldLog
+    active: Segment
+    spare: Segment | None
+    closed: tuple[int, ...]
+    next_batch: int
+
+
+def recover(disk: Disk, directory: str, synced: Synced | None = None) -> Recovered | None:
+    """Read and verify all files, and cut a torn tail. Return None if there is no file.
+
+    Args:
+        synced: the mark, if there is one.
+
+    Raises:
+        JournalDamaged: durable data is damaged or missing; the files are unchanged.
+        JournalFailed: the disk failed.
+        FatalError: a newer release has written them.
+    """
+    try:
+        numbers = _segment_numbers(disk, directory)
+        if not numbers:
+            return None
+        try:
+            return _recover(disk, directory, (), numbers, synced)
+        except JournalDamaged as error:
+            first = _place_of_new_log(disk, directory, numbers)
+            if error.left is None or not first or error.left.number >= numbers[first]:
+                raise
+            logger.warning("journal_was_written_anew error=%s", error)
+        return _recover(disk, directory, numbers[:first], numbers[first:], synced)
+    except OSError as error:
+        raise failed("recovering from", directory, error) from error
+
+
+def _recover(
+    disk: Disk, directory: str, needless: Sequence[int], numbers: Sequence[int], synced: Synced | None
+) -> Recovered:
+    """Read these files; see `recover`. The needless ones can be removed."""
+    walk = _Walk(disk, directory, needless)
+    try:
+        for number in numbers:
+            walk.take(_read(disk, directory, number, walk.held))
+        walk.refuse_lost_end(synced)
+        return walk.finish()
+    except JournalDamaged as error:
+        error.left = error.left or walk.left
+        walk.close()
+        raise
+    except BaseException:
+        walk.close()
+        raise
+
+
+def _place_of_new_log(disk: Disk, directory: str, numbers: Sequence[int]) -> int:
+    """Return which of these files is the last one that begins with the whole log; 0 if none does."""
+    for place in range(len(numbers) - 1, 0, -1):
+        with (
+            contextlib.suppress(JournalDamaged),
+            contextlib.closing(_read(disk, directory, numbers[place])) as stored,
+        ):
+            batch = stored.batch_at(HEADER_BYTES)
+            if batch is not None and begins_anew(batch.body):
+                return place
+    return 0
+
+
+def _segment_numbers(disk: Disk, directory: str) -> list[int]:
+    # If the process was killed between rename and sync, a name is visible but not durable. Without this sync,
+    # acknowledged batches in that file would be lost with it at the next power failure.
+    disk.sync_directory(directory)
+    names = disk.list_directory(directory)
+    for name in names:
+        if name.endswith(TEMPORARY_SUFFIX):
+            disk.remove(f"{directory}/{name}")
+    numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
+    for before, number in pairwise(numbers):
+        if number != before + 1:
+            left = Remains(before + 1, HEADER_BYTES, None)
+            raise damaged(f"{directory}/{segment_name(before + 1)}", "the file is missing", left=left)
+    return numbers
+
+
+def _read(disk: Disk, directory: str, number: int, held: Reached | None = None) -> StoredSegment:
+    try:
+        return StoredSegment(disk=disk, directory=directory, number=number)
+    except NewerFormat as error:
+        raise newer_format(f"{directory}/{segment_name(number)}", error) from error
+    except ValueError as error:
+        left = Remains(number, HEADER_BYTES, held)
+        raise damaged(f"{directory}/{segment_name(number)}", str(error), left=left) from error
+
+
+class _Walk:
+    """The run of batches so far. It ends in file `_tail` at byte `_end`; its last batch starts at `_last`."""
+
+    def __init__(self, disk: Disk, directory: str, needless: Sequence[int]) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._log = HeldLog()
+        self._tail: StoredSegment | None = None
+        self._end = HEADER_BYTES
+        self._last = HEADER_BYTES
+        self._expected: int | None = None
+        self._closed = [*needless]
+        self._unused: list[StoredSegment] = []
+
+    def __repr__(self) -> str:
+        return f"<_Walk {self._tail!r} end={self._end} expected={self._expected} log={self._log!r}>"
+
+    @property
+    def left(self) -> Remains | None:
+        """The run so far, if what comes next is damaged."""
+        return None if self._tail is None else Remains(self._tail.number, self._end, self._log.reached)
+
+    @property
+    def held(self) -> Reached | None:
+        """What the replica had reached with the run."""
+        return None if self._tail is None else self._log.reached
+
+    def take(self, stored: StoredSegment) -> None:
+        """Continue with the next file."""
+        tail = self._tail
+        if tail is None:
+            self._expected = 1 if stored.number == 1 else None
+            self._run_through(stored)
+            if stored.number > 1 and self._end == HEADER_BYTES:
+                raise damaged(
+                    stored.path, "no batch verifies, though older files were removed", offset=self._end
+                )
+            return
+        first = stored.batch_at(HEADER_BYTES)
+        is_next = first is not None and first.number == self._expected and not self._unused
+        self._unused.append(stored)
+        if not is_next:
+            self._refuse_what_was_synced(stored, HEADER_BYTES)
+            return
+        if tail.written_end() > self._end:
+            raise damaged(
+                tail.path, "bytes that belong to no batch, in a file that was full", offset=self._end
+            )
+        tail.close()
+        self._closed.append(tail.number)
+        self._run_through(self._unused.pop())
+
+    def _run_through(self, stored: StoredSegment) -> None:
+        self._tail, self._end, self._last = stored, HEADER_BYTES, HEADER_BYTES
+        while (batch := stored.batch_at(self._end)) is not None:
+            if self._expected not in (None, batch.number):
+                break
+            if self._end == HEADER_BYTES and batch.body[0] != META:
+                raise damaged(stored.path, "the file does not begin with term and vote", offset=self._end)
+            try:
+                self._log.replay(batch.body, stored.number)
+            except ValueError as error:
+                raise damaged(stored.path, str(error), offset=self._end) from error
+            self._last, self._end, self._expected = self._end, batch.end, batch.number + 1
+        self._refuse_what_was_synced(stored, self._end)
+
+    def _refuse_what_was_synced(self, stored: StoredSegment, offset: int) -> None:
+        """The next batch should be at `offset` of this file: raise JournalDamaged if it was there."""
+        assert self._tail is not None
+        for at, head in stored.heads_after(offset):
+            if (at, head.number) != (offset, self._expected) or stored.batch_at(at) is not None:
+                raise damaged(
+                    self._tail.path,
+                    f"batch {self._expected} does not verify, but batch {head.number} behind it does "
+                    f"({stored.path} at byte {at}), so it had been synced",
+                    offset=self._end,
+                )
+        if stored.written_end() > offset and not stored.is_torn(offset):
+            raise damaged(
+                stored.path, f"batch {self._expected} was written whole, and does not verify", offset=offset
+            )
+
+    def refuse_lost_end(self, synced: Synced | None) -> None:
+        """Raise JournalDamaged if the journal ends before a batch that was synced."""
+        assert self._tail is not None
+        if synced is not None and synced.number >= (self._expected or 1):
+            left = Remains(self._tail.number, self._end, synced.reached, is_end_lost=True)
+            what = f"batch {synced.number} had been synced, and is lost"
+            raise damaged(self._tail.path, what, offset=self._end, left=left)
+
+    def finish(self) -> Recovered:
+        """Cut the torn tail and return the result."""
+        tail = self._tail
+        assert tail is not None
+        spare = self._reopen_next(tail.number + 1)
+        torn_bytes = tail.written_end() - self._end
+        if torn_bytes > 0:
+            logger.warning("journal_tail_cut path=%s offset=%d bytes=%d", tail.path, self._end, torn_bytes)
+        return Recovered(
+            log=self._log,
+            active=tail.reopen(offset=self._end, rewrite_from=self._last),
+            spare=spare,
+            closed=tuple(self._closed),
+            next_batch=self._expected or 1,
+        )
+
+    def close(self) -> None:
+        """Close all files; for when recovery fails."""
+        for stored in filter(None, (self._tail, *self._unused)):
+            stored.close()
+
+    def _reopen_next(self, next_number: int) -> Segment | None:
+        """Return the next file if it exists; blank it again if it begins with a torn batch."""
+        spare = None
+        for stored in self._unused:
+            if stored.number == next_number:
+                spare = stored.reopen(offset=HEADER_BYTES, rewrite_from=HEADER_BYTES)
+            else:
+                stored.close()
+        return spare

@@ -1,0 +1,76 @@
+"""Reads what is left of a journal, also of a damaged one: runs in which no batch is missing."""
+
+from __future__ import annotations
+
+from raftcoord.runtime import Disk
+from raftcoord.storage.journal.batch_format import Batch
+from raftcoord.storage.journal.memory_log import HeldLog
+from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_number
+
+
+class JournalRuns:
+    """The runs of a journal. There is one, unless the journal is damaged.
+
+    Attributes:
+        logs: what each run holds, in order.
+        flaws: what is missing or damaged between them.
+    """
+
+    def __init__(self, disk: Disk, directory: str) -> None:
+        self._disk, self._directory = disk, directory
+        self._expected: int | None = None  # the number of the next batch; None where a run begins
+        self.logs: list[HeldLog] = []
+        self.flaws: list[str] = []
+
+    def __repr__(self) -> str:
+        return f"<JournalRuns {self.logs!r} flaws={self.flaws}>"
+
+    def read(self) -> None:
+        """Read all files."""
+        names = self._disk.list_directory(self._directory)
+        numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
+        for place, number in enumerate(numbers):
+            if place and number != numbers[place - 1] + 1:
+                self._break(segment_name(numbers[place - 1] + 1), "the file is missing")
+            try:
+                stored = StoredSegment(disk=self._disk, directory=self._directory, number=number)
+            except (OSError, ValueError) as error:
+                self._break(segment_name(number), str(error))
+                continue
+            try:
+                self._read_file(stored)
+            finally:
+                stored.close()
+        if not self.logs and numbers != [1]:
+            self.flaws.append(f"{self._directory}: the entries are missing")
+
+    def _break(self, name: str, problem: str) -> None:
+        self.flaws.append(f"{self._directory}/{name}: {problem}")
+        self._expected = None
+
+    def _read_file(self, stored: StoredSegment) -> None:
+        name, at = segment_name(stored.number), HEADER_BYTES
+        while True:
+            while (batch := stored.batch_at(at)) is not None:
+                self._take(stored, batch)
+                at = batch.end
+            # What follows the last batch may be torn. But if another batch follows, then this one was synced.
+            following = next((place for place, _ in stored.heads_after(at) if stored.batch_at(place)), None)
+            if following is None and (stored.written_end() <= at or stored.is_torn(at)):
+                return
+            self._break(name, f"what was written at byte {at} does not verify")
+            if following is None:
+                return
+            at = following
+
+    def _take(self, stored: StoredSegment, batch: Batch) -> None:
+        number = batch.number
+        if number != self._expected:
+            if self._expected is not None:
+                self._break(segment_name(stored.number), f"batch {self._expected} is missing")
+            self.logs.append(HeldLog())
+        self._expected = number + 1
+        try:
+            self.logs[-1].replay(batch.body, stored.number)
+        except ValueError as error:
+            self._break(segment_name(stored.number), f"batch {number}: {error}")

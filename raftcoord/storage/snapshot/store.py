@@ -1,0 +1,394 @@
+"""Writes, reads and replaces the durable snapshots of the state machine.
+
+This module does not know the contents of the slices, or whether a snapshot may be installed.
+
+Invariants:
+  1. A file gets its final name only when all of it is on stable storage.
+  2. `latest` never goes back. Older files are removed only after the name of the newer one is durable.
+  3. If the newest snapshot is damaged, that is an error. An older one cannot replace it, because the log is
+     compacted behind the newest.
+  4. A received snapshot is installed only if all of it verifies and its header is as announced.
+
+All methods are called on the event loop; slow work runs through `Disk.run`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import re
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Final, TypeVar
+
+from raftcoord.runtime import Disk, File
+from raftcoord.storage.bad_sectors import ReadableFile, WhatIsLeft
+from raftcoord.storage.errors import ADVICE_DAMAGED, NewerFormat, newer_format
+from raftcoord.storage.snapshot.file_format import (
+    ChunkWriter,
+    SnapshotHeader,
+    mended_header,
+    read_chunks,
+    read_header,
+)
+from raftcoord.storage.snapshot.transfer import (
+    SnapshotDamaged,
+    SnapshotFailed,
+    SnapshotMeta,
+    SnapshotReader,
+    SnapshotReceiver,
+    run_to_end,
+    snapshot_failed,
+)
+
+__all__ = [
+    "SnapshotDamaged",
+    "SnapshotFailed",
+    "SnapshotMeta",
+    "SnapshotReader",
+    "SnapshotReceiver",
+    "SnapshotStore",
+]
+
+_TEMPORARY_SUFFIX: Final = ".tmp"
+_NAME: Final = re.compile(r"snapshot-([0-9]{20})-([0-9]{10,20})\.snap")
+_WRITE_BYTES: Final = 256 * 1024  # size of the slices that are written at a time
+_YIELD_BYTES: Final = 32 * 1024  # size of the slices that are produced before other tasks may run
+
+_T = TypeVar("_T")
+logger = logging.getLogger(__name__)
+
+
+class SnapshotStore:
+    """The snapshots of one replica; made by `open`."""
+
+    def __init__(self, *, disk: Disk, directory: str, latest: SnapshotMeta | None) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._latest = latest
+        self._temporary_count = 0
+
+    def __repr__(self) -> str:
+        return f"<SnapshotStore {self._directory!r} latest={self._latest!r}>"
+
+    @classmethod
+    def open(
+        cls, *, disk: Disk, directory: str, restore: Callable[[Iterable[bytes]], None] | None = None
+    ) -> SnapshotStore:
+        """Find and verify the newest snapshot; remove older and unfinished ones.
+
+        Args:
+            restore: takes the slices as they are verified, so that the file is read only once. If this method
+                raises, discard them.
+
+        Raises:
+            SnapshotDamaged: the newest snapshot does not verify.
+            SnapshotFailed: the disk failed, or `restore` raised ValueError.
+        """
+        store = cls(disk=disk, directory=directory, latest=None)
+        try:
+            # If the process was killed between rename and sync, a name is not durable yet.
+            disk.sync_directory(directory)
+            for name in disk.list_directory(directory):
+                if name.endswith(_TEMPORARY_SUFFIX):
+                    disk.remove(f"{directory}/{name}")
+            newest = max(store._stored(), default=None)
+            if newest is not None:
+                store._latest = _verified(disk, *newest, restore or _discard)
+                store._remove_older(store._latest.index)
+        except OSError as error:
+            raise snapshot_failed("opening", directory, error) from error
+        logger.info("snapshots_opened directory=%s latest=%r", directory, store._latest)
+        return store
+
+    @classmethod
+    def examine(cls, *, disk: Disk, directory: str) -> tuple[SnapshotStore, list[str]]:
+        """Find the newest whole snapshot, without changing anything; return also what newer ones lack.
+
+        This breaks invariant 3, for the only case in which there is no other replica to take the state from.
+
+        Raises:
+            OSError: the disk failed.
+        """
+        store = cls(disk=disk, directory=directory, latest=None)
+        problems: list[str] = []
+        for stored in sorted(store._stored(), reverse=True):
+            try:
+                store._latest = _verified(disk, *stored, _discard)
+                break
+            except (SnapshotDamaged, OSError) as error:
+                problems.append(f"{stored[2]}: {error.__cause__ or error}")
+        return store, problems
+
+    @classmethod
+    def newest_header(cls, *, disk: Disk, directory: str) -> tuple[int, SnapshotHeader | None]:
+        """Return index and header of the newest snapshot, which may be damaged; (0, None) without one.
+
+        The header is None also if it cannot be read.
+
+        Raises:
+            OSError: the disk failed.
+        """
+        newest = max(cls(disk=disk, directory=directory, latest=None)._stored(), default=None)
+        if newest is None:
+            return 0, None
+        with contextlib.closing(WhatIsLeft(disk.open(newest[2]))) as file:
+            return newest[0], mended_header(file)
+
+    @property
+    def latest(self) -> SnapshotMeta | None:
+        """The newest durable snapshot."""
+        return self._latest
+
+    def read(self) -> Generator[bytes]:
+        """Yield the slices of the latest snapshot, each verified.
+
+        Raises:
+            SnapshotDamaged: a part does not verify; discard all slices.
+            SnapshotFailed: the disk failed, or there is no snapshot.
+        """
+        latest = self._require_latest()
+        try:
+            with contextlib.closing(WhatIsLeft(self._disk.open(latest.path))) as file:
+                yield from _sound_chunks(file, latest.path)
+        except OSError as error:
+            raise snapshot_failed("reading", latest.path, error) from error
+
+    def open_reader(self) -> SnapshotReader:
+        """Open the latest snapshot's file. Raises SnapshotFailed, also when there is no snapshot."""
+        latest = self._require_latest()
+        try:
+            # Whoever gets a damaged one refuses it, and then there is a new one.
+            return SnapshotReader(self._disk, WhatIsLeft(self._disk.open(latest.path)), latest)
+        except OSError as error:
+            raise snapshot_failed("opening", latest.path, error) from error
+
+    async def write(
+        self, index: int, term: int, slices: Iterator[bytes], members: bytes = b"", *, anew: bool = False
+    ) -> SnapshotMeta:
+        """Write a snapshot that ends with the entry (index, term), unless the latest reaches as far.
+
+        Args:
+            anew: replace also one that reaches as far: its file is damaged.
+
+        `slices` is closed in any case. Only one `write` may be under way.
+
+        Raises:
+            SnapshotFailed: the disk failed or `slices` raised; the stored snapshot is unchanged.
+        """
+        path = self._temporary_path("write")
+        try:
+            if self._latest is not None and self._latest.index >= index + anew:
+                return self._latest
+            size_bytes = await self._write_file(path, SnapshotHeader(index, term, members), slices)
+            meta = SnapshotMeta(index, term, size_bytes, self._path(index, term), members)
+            return await self._adopt(path, meta)
+        except SnapshotFailed:
+            raise
+        except Exception as error:
+            raise snapshot_failed("writing", path, error) from error
+        finally:
+            close_slices = getattr(slices, "close", None)
+            if close_slices is not None:
+                close_slices()
+            self._remove_quietly(path)
+
+    def receive(self, *, index: int, term: int, size_bytes: int) -> SnapshotReceiver:
+        """Begin to receive a snapshot file. Raises SnapshotFailed if the disk fails."""
+        path = self._temporary_path("receive")
+        try:
+            return SnapshotReceiver(disk=self._disk, path=path, index=index, term=term, size_bytes=size_bytes)
+        except OSError as error:
+            raise snapshot_failed("receiving", path, error) from error
+
+    async def install(self, receiver: SnapshotReceiver) -> SnapshotMeta:
+        """Make a received file the latest snapshot, unless the latest reaches further.
+
+        Raises:
+            SnapshotDamaged: it is incomplete or does not verify; it is discarded.
+            SnapshotFailed: the disk failed; it is discarded.
+        """
+        try:
+            meta = await self._in_thread(lambda: self._check_received(receiver))
+            return await self._adopt(receiver.path, meta)
+        except OSError as error:
+            raise snapshot_failed("installing", receiver.path, error) from error
+        finally:
+            receiver.discard()
+
+    # Names.
+
+    def _path(self, index: int, term: int) -> str:
+        return f"{self._directory}/snapshot-{index:020d}-{term:010d}.snap"
+
+    def _temporary_path(self, purpose: str) -> str:
+        self._temporary_count += 1
+        return f"{self._directory}/{purpose}-{self._temporary_count}{_TEMPORARY_SUFFIX}"
+
+    def _stored(self) -> Iterator[tuple[int, int, str]]:
+        for name in self._disk.list_directory(self._directory):
+            match = _NAME.fullmatch(name)
+            if match is not None:
+                yield int(match[1]), int(match[2]), f"{self._directory}/{name}"
+
+    def _remove_older(self, index: int) -> None:
+        for stored_index, _term, path in self._stored():
+            if stored_index < index:
+                self._remove_quietly(path)
+
+    def _remove_quietly(self, path: str) -> None:
+        with contextlib.suppress(OSError):  # a remaining file is removed at the next start
+            if self._disk.exists(path):
+                self._disk.remove(path)
+
+    # Replacing the latest.
+
+    def _require_latest(self) -> SnapshotMeta:
+        if self._latest is None:
+            raise SnapshotFailed(f"there is no snapshot in {self._directory}")
+        return self._latest
+
+    def _reaches_as_far(self, meta: SnapshotMeta) -> bool:
+        return self._latest is None or meta.index >= self._latest.index
+
+    def _commit(self, temporary_path: str, meta: SnapshotMeta) -> None:
+        self._disk.rename(temporary_path, meta.path)
+        self._disk.sync_directory(self._directory)
+        logger.info("snapshot_stored index=%d term=%d bytes=%d", meta.index, meta.term, meta.size_bytes)
+
+    async def _adopt(self, temporary_path: str, meta: SnapshotMeta) -> SnapshotMeta:
+        """Make a complete, synced file the latest snapshot, unless there is a newer one by now."""
+        is_stored = False
+
+        def store() -> None:
+            nonlocal is_stored
+            self._commit(temporary_path, meta)
+            is_stored = True
+
+        if self._reaches_as_far(meta):
+            try:
+                await self._in_thread(store)
+            finally:
+                # Also after a cancellation: the file exists. While the thread ran, another call may have
+                # stored a newer snapshot, which stays.
+                if is_stored and self._reaches_as_far(meta):
+                    self._latest = meta
+        index = self._require_latest().index
+        await self._in_thread(lambda: self._remove_older(index))
+        return self._require_latest()
+
+    def _check_received(self, receiver: SnapshotReceiver) -> SnapshotMeta:
+        index, term, file = receiver.index, receiver.term, receiver.file
+        if file is None or not receiver.complete:
+            raise SnapshotDamaged(f"{receiver!r} is not complete")
+        file.sync()
+        header = _verify(file, receiver.path, index, term, _discard)
+        return SnapshotMeta(index, term, receiver.size_bytes, self._path(index, term), header.members)
+
+    # Writing.
+
+    async def _write_file(self, path: str, header: SnapshotHeader, slices: Iterator[bytes]) -> int:
+        """Write and sync a whole file; return its size in bytes."""
+        with contextlib.ExitStack() as opened:  # closed also if this is cancelled while the thread opens it
+            output = await self._in_thread(
+                lambda: opened.enter_context(
+                    contextlib.closing(_Output(self._disk.open(path, create=True), header))
+                )
+            )
+            batch: list[bytes] = []
+            batch_bytes = unyielded_bytes = 0
+            for data in slices:
+                if data:
+                    batch.append(data)
+                batch_bytes += len(data)
+                unyielded_bytes += len(data)
+                if batch_bytes >= _WRITE_BYTES:
+                    full, batch = batch, []
+                    batch_bytes = unyielded_bytes = 0
+                    await self._in_thread(lambda full=full: output.put(full))  # type: ignore[misc]
+                elif unyielded_bytes >= _YIELD_BYTES:
+                    unyielded_bytes = 0
+                    await asyncio.sleep(0)
+            return await self._in_thread(lambda: output.finish(batch))
+
+    async def _in_thread(self, function: Callable[[], _T]) -> _T:
+        return await run_to_end(self._disk, function)
+
+
+class _Output:
+    """A snapshot file that is being written. Raises OSError."""
+
+    __slots__ = ("_chunks", "_file", "_size_bytes")
+
+    def __init__(self, file: File, header: SnapshotHeader) -> None:
+        self._file = file
+        self._chunks = ChunkWriter()
+        self._size_bytes = 0
+        try:
+            self._write(header.encode())
+        except BaseException:
+            file.close()
+            raise
+
+    def _write(self, data: bytes) -> None:
+        self._file.pwrite(data, self._size_bytes)
+        self._size_bytes += len(data)
+
+    def put(self, slices: list[bytes]) -> None:
+        self._write(self._chunks.encode(slices))
+
+    def finish(self, slices: list[bytes]) -> int:
+        """Write the rest, sync, and return the size in bytes."""
+        self._write(self._chunks.encode(slices) + self._chunks.footer())
+        self._file.sync()
+        return self._size_bytes
+
+    def close(self) -> None:
+        self._file.close()
+
+
+def _discard(chunks: Iterable[bytes]) -> None:
+    deque(chunks, maxlen=0)
+
+
+def _verified(
+    disk: Disk, index: int, term: int, path: str, restore: Callable[[Iterable[bytes]], None]
+) -> SnapshotMeta:
+    with contextlib.closing(WhatIsLeft(disk.open(path))) as file:
+        try:
+            header = _verify(file, path, index, term, restore)
+        except SnapshotDamaged as error:
+            if isinstance(error.__cause__, NewerFormat):
+                raise newer_format(path, error.__cause__) from error
+            raise
+        return SnapshotMeta(index, term, file.size(), path, header.members)
+
+
+def _verify(
+    file: ReadableFile, path: str, index: int, term: int, restore: Callable[[Iterable[bytes]], None]
+) -> SnapshotHeader:
+    try:
+        header = read_header(file)
+        if (header.index, header.term) != (index, term):
+            found = f"index {header.index} of term {header.term}"
+            raise ValueError(f"the header says {found}, not index {index} of term {term}")
+    except ValueError as error:
+        raise _damaged(path, error) from error
+    try:
+        restore(_sound_chunks(file, path))
+    except ValueError as error:
+        raise SnapshotFailed(f"the snapshot {path} cannot be restored: {error}") from error
+    return header
+
+
+def _sound_chunks(file: ReadableFile, path: str) -> Iterator[bytes]:
+    """Yield the slices, each verified. Raises SnapshotDamaged, OSError."""
+    try:
+        yield from read_chunks(file)
+    except ValueError as error:
+        raise _damaged(path, error) from error
+
+
+def _damaged(path: str, error: ValueError) -> SnapshotDamaged:
+    return SnapshotDamaged(f"snapshot damaged: {path}: {error}; {ADVICE_DAMAGED}")

@@ -1,0 +1,77 @@
+"""Replicas that are judged while programs use them: nobody should look for their faults in a program.
+
+The checks are those of raftcoord's own simulation, as far as they need no model of the objects.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftcoord.machine import Machine
+from raftcoord.runtime import Runtime
+from raftcoord.server.replica import ReplicaServer
+from raftcoord.testing.raft_checks.coverage_marks import Corners
+from raftcoord.testing.raft_checks.probe import EngineView, watch_clients, watch_engine, watch_machine
+from raftcoord.testing.raft_checks.read_index import Confirmations
+from raftcoord.testing.raft_checks.safety import RaftChecks
+from raftcoord.testing.world.hosts import ReplicaHost
+from raftcoord.testing.world.process import Process
+from raftcoord.testing.world.violation import Violation
+
+
+class Replica(ReplicaHost):
+    """The host of a replica that has no reason to stop by itself.
+
+    Attributes:
+        checks: what all replicas have done so far; set before the first one starts.
+    """
+
+    checks: RaftChecks
+    _view: EngineView | None = None
+
+    def new_server(self, process: Process, runtime: Runtime) -> ReplicaServer:
+        """See `ReplicaHost`."""
+        self._view = None
+        server = super().new_server(process, runtime)
+        self._watched = watch_machine(server, self.name, self)
+        self._confirmations = Confirmations(self.name, len(self.config.peers))
+        watch_clients(server, self._confirmations, self._scheduler.check)
+        return server
+
+    def on_started(self, server: ReplicaServer) -> None:
+        """See `ReplicaHost`."""
+        super().on_started(server)
+        self._view = watch_engine(
+            server,
+            self._watched,
+            self.incarnation,
+            self.checks,
+            self._confirmations,
+            self._scheduler.check,
+            lambda sender, receiver, envelope: None,
+            Corners(),
+        )
+
+    def on_iteration(self) -> None:
+        """See `ReplicaHost`."""
+        view = self._view
+        if view is not None and view.has_changed() and not view.has_failed:
+            self._scheduler.check(self.checks.look_at, view)
+
+    def on_stopped(self, error: BaseException | None) -> None:
+        """See `ReplicaHost`."""
+        if error is not None:
+            self._scheduler.fail(Violation("replicas run on", f"{self.name} has stopped: {error!r}"))
+
+    # See `Observer` in `probe.py`.
+
+    def on_applied(self, name: str, index: int, payload: bytes, applied: Any, machine: Machine) -> None:
+        """An entry was applied."""
+        if self._view is not None:
+            self._scheduler.check(self.checks.applying, self._view, index)
+
+    def on_restored(self, name: str, index: int, machine: Machine) -> None:
+        """The state machine stands at a snapshot."""
+
+    def on_snapshot(self, name: str, index: int, machine: Machine) -> None:
+        """The state machine is about to be written."""

@@ -1,0 +1,48 @@
+"""Rare constellations: how often a run was in one, so that it shows whether seeds reach it at all.
+
+Nothing is checked here. A promise that is broken there shows in the checks.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from raftcoord.peers import messages as m
+
+if TYPE_CHECKING:
+    from raftcoord.testing.raft_checks.probe import EngineView
+
+CHANGED: Final = "entries applied while a snapshot was written"
+ROLLED_OVER: Final = "journal files begun while a snapshot was written"
+LATE_ANSWER: Final = "answers to an earlier leadership of the same leader"
+BY_TIME: Final = "entries of time alone, after a second of silence"
+CORNERS: Final = (CHANGED, ROLLED_OVER, LATE_ANSWER, BY_TIME)
+SILENCE_S: Final = 1.0
+
+
+class Corners:
+    """What a run has reached; `counts` has it by the names above."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        self._files: dict[str, int] = {}  # the number of each replica's newest journal file
+        self._last_entry_at = 0.0
+
+    def __repr__(self) -> str:
+        return f"<Corners {dict(self.counts)}>"
+
+    def on_applied(self, view: EngineView, commands: int, now: float) -> None:
+        """A replica applied an entry with so many commands."""
+        newest, before = view.newest_file, self._files.get(view.name, 0)
+        self._files[view.name] = newest
+        if view.is_writing_snapshot:
+            self.counts[CHANGED] += 1
+            self.counts[ROLLED_OVER] += 0 < before < newest
+        self.counts[BY_TIME] += not commands and now - self._last_entry_at > SILENCE_S
+        self._last_entry_at = now
+
+    def on_received(self, view: EngineView, envelope: m.Envelope) -> None:
+        """A message of a peer arrives at a replica."""
+        echo = envelope["echo"]
+        self.counts[LATE_ANSWER] += view.is_leader and echo is not None and echo[0] < view.term

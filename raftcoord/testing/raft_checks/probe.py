@@ -1,0 +1,501 @@
+"""Watching a replica from inside: what it adds, syncs, sends, applies and restores is told to the checks.
+
+The engine knows nothing of it: methods of its parts are wrapped right after it has recovered, before it has
+run for the first time. Only connections of clients are made as watched ones (see `read_index.py`). All private
+names of production code that the simulation reads are in this file.
+
+Invariants:
+  1. A probe changes nothing: it calls what it wraps with the same arguments and returns the same result.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, Protocol
+
+from raftcoord.machine import Machine
+from raftcoord.machine.outcome import BEHIND
+from raftcoord.machine.sizes import size_of_stored
+from raftcoord.members.membership import Membership
+from raftcoord.peers import messages as m
+from raftcoord.raft.engine import RaftEngine
+from raftcoord.raft.interface import Happened, Role, StateMachine
+from raftcoord.server.replica import ReplicaServer
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.segment import segment_name
+from raftcoord.testing.raft_checks.coverage_marks import Corners
+from raftcoord.testing.raft_checks.read_index import (
+    Confirmations,
+    WatchedConnection,
+    WatchedExpiry,
+    WatchedOrder,
+)
+from raftcoord.testing.raft_checks.safety import DurableLog, Entry, RaftChecks
+from raftcoord.testing.raft_checks.voters import MEMBERS
+from raftcoord.testing.simulation.faults.bit_rot import MARK
+from raftcoord.testing.world.violation import Violation
+
+
+class Observer(Protocol):
+    """Who is told what a state machine is given."""
+
+    def on_applied(self, name: str, index: int, payload: bytes, applied: Any, machine: Machine) -> None: ...
+
+    def on_restored(self, name: str, index: int, machine: Machine) -> None: ...
+
+    def on_snapshot(self, name: str, index: int, machine: Machine) -> None: ...
+
+
+class WatchedMachine:
+    """Stands between the engine and the state machine of one replica.
+
+    Attributes:
+        applied_index: returns the index of the last entry that the engine has applied; set before it runs.
+        snapshot_index: returns that of the newest snapshot in the store; set once the engine has recovered.
+    """
+
+    def __init__(self, name: str, inner: StateMachine, machine: Machine, observer: Observer) -> None:
+        self._name, self._inner, self._machine, self._observer = name, inner, machine, observer
+        self.applied_index: Callable[[], int]
+        self.snapshot_index: Callable[[], int] | None = None
+        self.index = 0
+
+    def __repr__(self) -> str:
+        return f"<WatchedMachine of {self._name} index={self.index}>"
+
+    @property
+    def version(self) -> int:
+        """See `StateMachine.version`."""
+        return self._inner.version
+
+    def apply_entry(self, payload: bytes) -> Any:
+        """See `StateMachine.apply_entry`."""
+        index = self.applied_index() + 1
+        applied = self._inner.apply_entry(payload)
+        self.index = index
+        self._observer.on_applied(self._name, index, payload, applied, self._machine)
+        return applied
+
+    def begin_snapshot(self) -> Iterator[bytes]:
+        """See `StateMachine.begin_snapshot`."""
+        self._observer.on_snapshot(self._name, self.index, self._machine)
+        return self._inner.begin_snapshot()
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        """See `StateMachine.restore`."""
+        self._inner.restore(chunks)
+        if self.snapshot_index is not None:
+            self.restored(self.snapshot_index())
+
+    def clear(self) -> None:
+        """See `StateMachine.clear`."""
+        self._inner.clear()
+
+    def restored(self, index: int) -> None:
+        """The machine stands at a snapshot."""
+        self.index = index
+        self._observer.on_restored(self._name, index, self._machine)
+
+
+class EngineView:
+    """A `ReplicaView` of the real engine."""
+
+    def __init__(self, engine: RaftEngine, incarnation: int) -> None:
+        self.name = engine._recovered.folder.id
+        self.incarnation = incarnation
+        self.engine = engine
+        self._core = engine._core
+        self._seen: tuple[int, int, Role, bool] | None = None
+
+    def __repr__(self) -> str:
+        return f"<EngineView {self.name}#{self.incarnation} {self._core!r}>"
+
+    def has_changed(self) -> bool:
+        """Whether term, commit index, role or readiness are not what they were when this was asked last."""
+        core = self._core
+        seen = (core.term, self.engine._journal.commit_index, core.role, self.engine.is_ready_leader)
+        if seen == self._seen:
+            return False
+        self._seen = seen
+        return True
+
+    @property
+    def is_leader(self) -> bool:
+        return self._core.role is Role.LEADER
+
+    @property
+    def has_failed(self) -> bool:
+        return self.engine._failure is not None
+
+    @property
+    def is_ready_leader(self) -> bool:
+        return self.engine.is_ready_leader
+
+    @property
+    def term(self) -> int:
+        return self._core.term
+
+    @property
+    def vote(self) -> str | None:
+        vote: str | None = self._core._SyncObj__votedForNodeId
+        return vote
+
+    @property
+    def commit_index(self) -> int:
+        return self.engine._journal.commit_index
+
+    @property
+    def applied_index(self) -> int:
+        return self.engine._journal.applied_index
+
+    @property
+    def first_index(self) -> int:
+        return self.engine._journal.first_index
+
+    @property
+    def last_index(self) -> int:
+        return self.engine._journal.last_index
+
+    @property
+    def snapshot_index(self) -> int:
+        latest = self.engine._recovered.store.latest
+        return 0 if latest is None else latest.index
+
+    @property
+    def snapshot_term(self) -> int:
+        latest = self.engine._recovered.store.latest
+        return 0 if latest is None else latest.term
+
+    @property
+    def received(self) -> tuple[int, int]:
+        """The snapshot that is coming in: its index, and how many bytes are here."""
+        receiver = self.engine._follower._receiver
+        return (0, 0) if receiver is None else (receiver.index, receiver.received_bytes)
+
+    @property
+    def is_writing_snapshot(self) -> bool:
+        return not self.engine._state_machine._machine._context.copies.is_at_rest  # type: ignore[attr-defined]
+
+    @property
+    def newest_file(self) -> int:
+        """The number of the journal's file that is written to."""
+        return self.engine._journal._files._active.number
+
+    def entry(self, index: int) -> Entry:
+        return self.engine._journal.entries[index - self.engine._journal.first_index]
+
+    def matches(self) -> dict[str, int]:
+        """Return up to which index the leader takes each peer's log for its own."""
+        return {peer: progress.match_index for peer, progress in self.engine._replication._progress.items()}
+
+    def journal_ends(self) -> dict[str, int]:
+        """Return behind which byte of each journal file that is or will be written to nothing was written."""
+        files = self.engine._journal._files
+        return {file.path: file.offset for file in (files._active, files._spare) if file is not None}
+
+
+def watch_machine(server: ReplicaServer, host: str, observer: Observer) -> WatchedMachine:
+    """Put an observer between engine and machine; before the server is started. It is told of the host."""
+    engine: Any = server._engine
+    watched = WatchedMachine(host, engine._state_machine, server._machine, observer)
+    engine._state_machine = watched
+    return watched
+
+
+def watch_clients(server: ReplicaServer, confirmations: Confirmations, check: Callable[..., None]) -> None:
+    """Have checked what clients are answered; before the server is started.
+
+    Args:
+        check: `Scheduler.check`.
+    """
+    gateway = server.gateway
+
+    def new_connection() -> WatchedConnection:
+        return WatchedConnection(gateway.connections.shared, gateway._hello.handle, confirmations, check)
+
+    sessions = gateway.session_clock
+    expiry = WatchedExpiry(sessions._batcher, sessions.entries, sessions._clock.now, confirmations, check)
+    setattr(gateway, "new_connection", new_connection)  # noqa: B010
+    setattr(sessions, "_batcher", expiry)  # noqa: B010
+    setattr(gateway._hello._requests, "_batcher", WatchedOrder(gateway.batcher, check))  # noqa: B010
+
+
+def watch_engine(
+    server: ReplicaServer,
+    watched: WatchedMachine,
+    incarnation: int,
+    checks: RaftChecks,
+    confirmations: Confirmations,
+    check: Callable[..., None],
+    on_message: Callable[[str, str, m.Envelope], None],
+    corners: Corners,
+) -> EngineView:
+    """Tell the checks what a replica recovered, and what it does from now on.
+
+    Args:
+        check: `Scheduler.check`.
+        on_message: told (sender, receiver, envelope) of every message; may raise to end the sender.
+        corners: told what arrives.
+    """
+    view = EngineView(server._engine, incarnation)
+    journal, store = view.engine._journal, view.engine._recovered.store
+    if store.latest is not None:
+        watched.restored(store.latest.index)
+    watched.snapshot_index = lambda: 0 if store.latest is None else store.latest.index
+    watched.applied_index = lambda: view.applied_index
+    was_damaged = view.engine._recovered.promise.reached is not None
+    check(
+        partial(checks.recovered, was_damaged=was_damaged),
+        *(view, journal.term, journal.vote),
+    )
+    _watch_journal(view, journal, checks, check)
+    _watch_barriers(view, confirmations, check, corners)
+    _watch_reads(view, checks, check)
+    send, count_vote = view.engine._transport.send, view._core.count_vote
+
+    def watched_send(peer: str, envelope: m.Envelope) -> None:
+        check(checks.said, view, peer, envelope)
+        if envelope["body"]["type"] == m.REMOVED:
+            check(checks.electorate.check_told, view.name, peer, view.commit_index)
+        if envelope["body"]["type"] == m.READ_INDEX_REPLY:
+            check(confirmations.on_index_told, peer, envelope)
+        confirmations.on_sent(envelope)
+        on_message(view.name, peer, envelope)
+        send(peer, envelope)
+
+    def watched_count(voter: str, vote: m.Body) -> None:
+        check(checks.takes_vote, view, voter, vote["term"])
+        count_vote(voter, vote)
+
+    setattr(view.engine._transport, "send", watched_send)  # noqa: B010
+    setattr(view._core, "count_vote", watched_count)  # noqa: B010
+    return view
+
+
+def _watch_barriers(
+    view: EngineView, confirmations: Confirmations, check: Callable[..., None], corners: Corners
+) -> None:
+    engine = view.engine
+    read_barrier, begin_turn, receive = engine.read_barrier, engine.begin_turn, engine._receive
+    asked: dict[int, tuple[object, int]] = {}  # by the identity of its token: the token, and what had left
+    confirmations.is_watching = True
+
+    def watched_barrier(token: object) -> bool:
+        asked[id(token)] = token, confirmations.sent
+        return read_barrier(token)
+
+    def watched_begin() -> Happened:
+        happened = begin_turn()
+        if happened.leadership_lost:
+            asked.clear()
+        for token in happened.reads:
+            check(confirmations.require, asked.pop(id(token))[1], "lets a read pass")
+        return happened
+
+    def watched_message(peer: str, envelope: m.Envelope) -> None:
+        confirmations.on_received(peer, envelope)
+        corners.on_received(view, envelope)
+        takes_part = view.engine._elections.takes_part
+        receive(peer, envelope)
+        if takes_part and envelope["body"]["type"] == m.PRE_VOTE:
+            check(_require_answer, view, peer)
+
+    setattr(engine, "read_barrier", watched_barrier)  # noqa: B010
+    setattr(engine, "begin_turn", watched_begin)  # noqa: B010
+    setattr(engine, "_receive", watched_message)  # noqa: B010
+
+
+def _watch_reads(view: EngineView, checks: RaftChecks, check: Callable[..., None]) -> None:
+    """Hold the state that a read may see against all that was committed when it came, by any leader."""
+    engine = view.engine
+    begin_turn = engine.begin_turn
+    committed: dict[int, tuple[object, int]] = {}  # by the identity of its token: the token, and that index
+
+    def watched(begin_read: Callable[[object], bool], token: object) -> bool:
+        committed[id(token)] = token, checks.commit_index
+        return begin_read(token)
+
+    def watched_begin() -> Happened:
+        happened = begin_turn()
+        for token, is_confirmed in (*happened.follower_reads, *((token, True) for token in happened.reads)):
+            _, index = committed.pop(id(token))
+            if is_confirmed:
+                check(checks.reads, view, index)
+        return happened
+
+    for name in ("read_barrier", "read_at_follower"):
+        setattr(engine, name, partial(watched, getattr(engine, name)))
+    setattr(engine, "begin_turn", watched_begin)  # noqa: B010
+
+
+def _require_answer(view: EngineView, peer: str) -> None:
+    """Check that a replica answers one that asks for its vote: known or not, and whether it counts or not."""
+    answers = [
+        to for to, envelope in view.engine._outbox.waiting if envelope["body"]["type"] == m.PRE_VOTE_REPLY
+    ]
+    if peer not in answers:
+        raise Violation(
+            "every replica answers", f"{view.name} does not answer {peer}, which asks for its vote"
+        )
+
+
+def _watch_journal(
+    view: EngineView, journal: Journal, checks: RaftChecks, check: Callable[..., None]
+) -> None:
+    durable: DurableLog = checks.durable[view.name]
+    names = ("add", "clear", "truncate", "reset_to", "set_term", "sync")
+    originals = {name: getattr(journal, name) for name in names}
+    is_resetting = False
+
+    def add(command: bytes, index: int, term: int) -> None:
+        before = journal[-1] if len(journal) else None
+        originals["add"](command, index, term)
+        durable.pending.append(("add", (index, term)))
+        if not is_resetting:
+            check(checks.entry_added, view.name, (command, index, term), before[2] if before else None)
+            if command[0] == MEMBERS and view.is_leader:
+                is_own_term = view.entry(view.commit_index)[2] == view.term
+                check(checks.electorate.proposed, view.name, view.commit_index, is_own_term)
+
+    def clear() -> None:
+        originals["clear"]()
+        durable.pending.append(("clear", None))
+
+    def delete_entries_from(position: int) -> None:
+        first = journal.first_index
+        if not is_resetting:
+            check(checks.removing, view, first + position)
+        originals["truncate"](position)
+        durable.pending.append(("truncate", first + position))
+
+    def reset_to(index: int, term: int) -> None:
+        nonlocal is_resetting
+        is_resetting = True
+        try:
+            originals["reset_to"](index, term)
+        finally:
+            is_resetting = False
+        checks.electorate.replaced(view.name, index)
+
+    def set_current_term(term: int, vote: str | None) -> None:
+        originals["set_term"](term, vote)
+        durable.pending.append(("vote", (term, vote)))
+
+    def sync() -> bool:
+        done: bool = originals["sync"]()
+        durable.synced()
+        durable.snapshot_index = max(durable.snapshot_index, view.snapshot_index)
+        return done
+
+    replaced = {
+        "add": add,
+        "clear": clear,
+        "truncate": delete_entries_from,
+        "reset_to": reset_to,
+        "set_term": set_current_term,
+        "sync": sync,
+    }
+    for name, function in replaced.items():
+        setattr(journal, name, function)
+
+
+def watch_return(view: EngineView, returns: Callable[[str], None]) -> None:
+    """Have `returns` told the number of its start when a replica that took part before does so again."""
+    lives, elections = view.engine._recovered.lives, view.engine._elections
+    begin = elections.begin
+
+    def watched_begin() -> None:
+        if lives._has_taken_part:
+            returns(lives.start)
+        begin()
+
+    setattr(elections, "begin", watched_begin)  # noqa: B010
+
+
+def needed_files(view: EngineView) -> set[str]:
+    """Return the journal's files from the first entry on, and the newest snapshot."""
+    journal, latest = view.engine._journal, view.engine._recovered.store.latest
+    first, last = journal._held.first_segment() or 0, journal._files._active.number
+    full = {f"{journal._directory}/{segment_name(number)}" for number in range(first, last)}
+    return {*view.journal_ends(), *full, *([] if latest is None else [latest.path])}
+
+
+def has_begun_again(server: ReplicaServer) -> bool:
+    """Whether a replica that has lost its folder takes its old place as a new member."""
+    return bool(server._engine._recovered.folder.owner.join)
+
+
+def is_needless(server: ReplicaServer, path: str) -> bool:
+    """Whether a damaged file does no harm.
+
+    Either it has only not been removed yet: the log was written anew behind it. Or it is the mark, which
+    proves nothing then.
+    """
+    return path == MARK or path in server._engine._journal._files._retired
+
+
+def members_of(server: ReplicaServer) -> tuple[str, Membership, bool]:
+    """Return the id of a replica, the members by its log, and whether it knows that they are committed."""
+    found = server._engine._recovered
+    return found.folder.id, found.in_force.newest, found.in_force.index <= found.journal.commit_index
+
+
+def counted_by(server: ReplicaServer) -> list[frozenset[str]]:
+    """Return whom a replica counts for elections, and for commits and reads; nothing before it knows any."""
+    engine = server._engine
+    if not engine._recovered.members.is_announced:
+        return []
+    own = [engine._recovered.folder.id] if engine._elections.is_voter else []
+    others = [node.id for node in engine._core.otherNodes], engine._replication._voters
+    return [frozenset([*own, *each]) for each in others]
+
+
+def requests_to_answer(server: ReplicaServer) -> list[object]:
+    """Return the requests of subscribers that wait although there is an answer."""
+    follow = server._machine.follow
+    return [
+        wait for wait in server.gateway.subscribers._waits if follow(wait.operation) not in (None, BEHIND)
+    ]
+
+
+def forgotten_deadlines(machine: Machine) -> list[object]:
+    """Return the objects that have a time to live, of which no heap knows."""
+    deadlines = machine._context.deadlines
+    known = {id(entry) for heap in (deadlines._heap, deadlines._older) for entry in heap}
+    return [place for place, (_, _, entry) in deadlines._current.items() if id(entry) not in known]
+
+
+def state_of(machine: Machine) -> list[Any]:
+    """Return everything that a machine holds, in order, without disturbing a snapshot under way.
+
+    Lines of waiters are looked at themselves: what a snapshot is made of could have them in another order.
+    What is not stored, as it follows from the rest, must be the same after a restore, too.
+    """
+    context = machine._context
+    values: list[Any] = [machine.now_ms, context.number, context.waiter_count, sorted(context.facts.items())]
+    values += [context.deadlines.all(), sorted(machine._by_nonce.items())]
+    for session in context.sessions.values():
+        values += [session.fields(), sorted(session.holds), sorted(session.waits)]
+    for kind in machine._kinds:
+        values.append([item.fields() for item in kind.stored()])
+        values.append([list(line) for item in kind.stored() for line in _lines_of(item)])
+    return values
+
+
+def size_of_store(machine: Machine) -> int:
+    """Return how many bytes a machine holds, by looking at all of it."""
+    stored = [
+        *machine._context.sessions.values(),
+        *machine.tokens.stored(),
+        *(item for kind in machine._kinds for item in kind.stored()),
+    ]
+    return sum(size_of_stored(item.fields()) for item in stored)
+
+
+def _lines_of(item: Any) -> Iterator[OrderedDict[Any, Any]]:
+    for name in type(item).__slots__:
+        value = getattr(item, name)
+        if isinstance(value, OrderedDict):
+            yield value

@@ -1,0 +1,348 @@
+"""The log as the model understands it: what every command must have answered, and what a read may have seen.
+
+Every entry is given to the model (`testing/simulation/model/store.py`) once, when the first replica applies it. From then on it is
+known what each command did, once and for all.
+
+Invariants of what is checked:
+  1. Every result and every effect of the machine is the model's.
+  2. A client's answer is the one that the log gave to its command, and that command is in the log.
+  3. Nothing is out of order in time: a command that was sent after another one was answered comes behind
+     it in the log, and a read sees no state older than what was answered before it was sent. With the log
+     as the order, the history is therefore linearizable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterator
+from typing import Any, Final
+
+from raftcoord.machine import Applied, Machine
+from raftcoord.machine.outcome import Completed
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.schedule.operations import TakeTurns
+from raftcoord.objects.store.operations import Commit
+from raftcoord.protocol.authorization import OpenTokenSession
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fullness import Fullness, SetFullness, SetStoreLimit
+from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
+from raftcoord.protocol.requests import Command, entry_decoder
+from raftcoord.protocol.sessions import CloseSession, ExpireSessions, OpenSession
+from raftcoord.testing.simulation.kinds import MODELS
+from raftcoord.testing.simulation.kinds.schedule import Schedules
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model.cluster import ClusterModel
+from raftcoord.testing.simulation.model.store import (
+    Answer,
+    Model,
+    Place,
+    Session,
+    Wait,
+    compare,
+    has_unknown_numbers,
+    place_of,
+    was_seen,
+)
+from raftcoord.testing.simulation.model.tokens import TokenModel
+from raftcoord.testing.world.violation import Violation
+
+_decode: Final = entry_decoder(
+    Machine(KINDS).requests
+    | {OpenSession, OpenTokenSession, ExpireSessions, SetFullness, SetStoreLimit, TakeTurns}
+    | ClusterModel.operations
+    | TokenModel.operations
+)
+_UNANSWERED: Final = frozenset(
+    {Code.WAITING, Code.NOT_LEADER, Code.BUSY, Code.SHUTTING_DOWN, Code.SESSION_LOST}
+)
+
+Key = tuple[int, int]  # session, sequence
+
+
+class Oracle:
+    """What the log says, entry by entry.
+
+    Args:
+        on_holders: told, after an entry that granted something or ended sessions, of all fences that are held
+            or were made void by a close, of which a holder is not told, and of what the entry did.
+        on_expired: told of every session that is ended because nothing was heard of it.
+    """
+
+    def __init__(
+        self,
+        on_holders: Callable[[set[int], str], None] = lambda *_: None,
+        on_expired: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self.model = Model(MODELS)
+        self.model.is_guest = lambda session: self._only_reads(self.tokens.owners.get(session, ""))
+        self.cluster = ClusterModel()
+        self.tokens = TokenModel()
+        self.model.owner_of, self.model.permits = self.tokens.owners.__getitem__, self.tokens.permits
+        self.index = 0  # of the last entry taken in
+        self.answered_index = 0  # no client's answer shows anything newer
+        self.finals: dict[Key, tuple[int, Any, int]] = {}  # code, payload, index
+        self._on_holders, self._on_expired = on_holders, on_expired
+        self._news: list[str] = []  # what an entry did to those who hold something
+        self._nonces: dict[bytes, int] = {}
+        self.ttls_ms: Container[int] = range(1 << 63)  # what sessions may have
+        self.last_number = 0  # that was given out: a session, a revision, a fence
+        # Of a transaction: each change serves waits, which get numbers between those of the changes.
+        self._floor: int | None = None
+        self._named: int | None = None  # the number that the machine named in the answer at hand
+        self._versions: dict[Place, list[tuple[int, Any]]] = {}
+
+    def __repr__(self) -> str:
+        return f"<Oracle index={self.index} answered={self.answered_index} finals={len(self.finals)}>"
+
+    # The log.
+
+    def take_no_op(self, index: int) -> None:
+        """An entry without commands."""
+        self.index = index
+
+    def take(self, index: int, payload: bytes, applied: Applied) -> None:
+        """Take in the next entry with what a machine made of it. Raises Violation."""
+        self.index = index
+        now_ms, commands = _decode(payload)
+        ended: list[int] = []
+        served = 0  # effects of the commands so far: the machine lists them in the order of the commands
+        if len(commands) != len(applied.results):
+            raise Violation("machine", f"{len(applied.results)} results for {len(commands)} commands")
+        self.model.version = self.cluster.version
+        self.model.sent_to_read = {
+            (one.session, one.sequence) for one in applied.completed if one.code == Code.READ_AGAIN
+        }
+        self.model.served = {(one.session, one.sequence): n for n, one in enumerate(applied.completed)}
+        self.model.advance(now_ms)
+        served = self._compare_effects(self.model.effects, applied.completed)
+        for command, result in zip(commands, applied.results, strict=True):
+            self._floor = self.last_number if isinstance(command.operation, Commit) else None
+            self._take_command(command, result, ended)
+            served += self._compare_effects(self.model.effects, applied.completed[served:])
+        self._floor = None
+        if ended != applied.ended:
+            raise Violation("machine", f"sessions {applied.ended} ended, not {ended}, at index {index}")
+        if served < len(applied.completed):
+            raise Violation("machine", f"served at index {index}: {applied.completed[served:]}")
+        if (bound := limits.passed(self.model)) is not None:
+            raise Violation("bounds", f"at index {index} the store has more than it may have: {bound}")
+        self._note_versions()
+        if ended:
+            self._news.append(f"sessions {ended} ended")
+        if self._news:
+            news, self._news = "; ".join(self._news), []
+            self._on_holders(self.model.fences(), f"at index {index} {news}")
+
+    def _take_command(
+        self, command: Command[Operation[Any]], result: tuple[int, Any], ended: list[int]
+    ) -> None:
+        session, sequence, operation = command.session, command.sequence, command.operation
+        if isinstance(operation, OpenSession | OpenTokenSession):
+            self.model.effects = []
+            self._open(operation, result)
+            return
+        if isinstance(operation, SetFullness):
+            self.model.effects = []
+            self.model.fullness = Fullness(operation.fullness)
+            return
+        if isinstance(operation, TakeTurns):
+            self.model.effects = []
+            answer = self.model.of(Schedules).take_turns(operation)
+            self._compare(answer, result, f"{operation!r:.200} at index {self.index}")
+            return
+        if isinstance(operation, SetStoreLimit):  # it concerns leaders only
+            self.model.effects = []
+            return
+        if isinstance(operation, LeaderOperation) and type(operation) in ClusterModel.operations:
+            self.model.effects = []
+            self._compare(self.cluster.apply(operation), result, f"{operation} at index {self.index}")
+            return
+        if isinstance(operation, LeaderOperation) and type(operation) in TokenModel.operations:
+            self._compare(self.tokens.apply(operation), result, f"{operation!r:.200} at index {self.index}")
+            lost = [one for one in self.model.sessions if self.tokens.owners[one] in self.tokens.lost]
+            ended += lost
+            # Nobody waits for the clients to notice it: until then, only the fences protect what they held.
+            held = [hold for kind in self.model.kinds.values() for hold in kind.held()]
+            self.model.void += [hold.fence for hold in held if hold.session in lost]
+            self.model.end(lost)
+            self._forget_nonces()
+            return
+        if isinstance(operation, ExpireSessions):
+            # `ended` may hold sessions that an earlier command of this entry closed: they did not expire.
+            expired = [one for one in dict.fromkeys(operation.sessions) if one in self.model.sessions]
+            ended += expired
+            self.model.expired.update(expired)
+            self.model.end(operation.sessions)
+            for one in expired:
+                self._on_expired(one)
+            self._forget_nonces()
+            return
+        if isinstance(operation, CloseSession) and session in self.model.sessions:
+            ended.append(session)
+        limit = (Code.LIMIT, result[1]) if result[0] == Code.LIMIT else None
+        if result[0] == Code.READ_AGAIN:
+            self.model.sent_to_read.add((session, sequence))
+        expected = self.model.apply(session, sequence, command.acked, operation, limit)
+        self._forget_nonces()
+        self._compare(expected, result, f"{command!r:.200} at index {self.index}")
+        if result[0] != Code.WAITING and session:
+            self._finish((session, sequence), operation, result)
+
+    def _finish(self, key: Key, operation: Operation[Any], result: tuple[int, Any]) -> None:
+        named, self._named = self._named, None
+        if key in self.finals and self.finals[key][:2] not in limits.NOT_STORED:
+            return
+        self.finals[key] = (result[0], result[1], self.index)
+        if named is not None and named in self.model.fences():
+            what = name_of(type(operation))
+            self._news.append(f"{what} of session {key[0]} was granted {result[1]!r:.80}")
+
+    def _open(self, operation: OpenSession | OpenTokenSession, result: tuple[int, Any]) -> None:
+        (code, session), nonce = result, operation.nonce
+        known = self._nonces.get(nonce)
+        owner = self.tokens.opened(operation, known)
+        if owner is None:
+            self._compare((Code.UNAUTHENTICATED, None), result, f"a session of another's at {self.index}")
+            return
+        is_full = self.model.counts()["sessions"] >= limits.SESSIONS_MAX or self._only_reads(owner)
+        if code == Code.LIMIT and known is None and is_full:
+            return
+        if code != Code.OK or (known is not None and known != session):
+            raise Violation("machine", f"session {known} is opened again as {result}")
+        if known is None:
+            if operation.ttl_ms not in self.ttls_ms:
+                text = f"session {session} has {operation.ttl_ms} ms, outside the bounds {self.ttls_ms}"
+                raise Violation("a session has its time", text)
+            self._new_number(session, f"session {session}")
+            self._nonces[nonce] = session
+            self.model.sessions[session] = Session(operation.client_name)
+            self.tokens.owners[session] = owner
+
+    def _only_reads(self, owner: str) -> bool:
+        return self.cluster.version > 2 and self.tokens.only_reads(owner)
+
+    def _forget_nonces(self) -> None:
+        if len(self._nonces) != len(self.model.sessions):
+            self._nonces = {
+                nonce: session for nonce, session in self._nonces.items() if session in self.model.sessions
+            }
+
+    def _compare_effects(self, effects: list[tuple[Wait, Answer]], completed: list[Completed]) -> int:
+        """Hold the first of what the machine completed against the model; return how many these are."""
+        expected: dict[tuple[str, bytes], list[tuple[Wait, Answer]]] = {}
+        waits: dict[Key, Wait] = {}
+        for wait, answer in effects:
+            expected.setdefault(wait.place, []).append((wait, answer))
+            waits[wait.session, wait.sequence] = wait
+        for session, sequence, code, payload in completed[: len(effects)]:
+            where = f"session {session} sequence {sequence} at index {self.index}"
+            served = waits.get((session, sequence))
+            line = expected.get(served.place) if served is not None else None
+            if served is None or not line:
+                raise Violation("machine", f"{where} is served, and should wait")
+            wait, answer = line.pop(0)
+            if wait is not served:
+                raise Violation("first in, first out", f"{where} is served before {wait.session}")
+            self._compare(answer, (code, payload), where)
+            self._finish((session, sequence), wait.operation, (code, payload))
+        left = [wait for line in expected.values() for wait, _ in line]
+        if left:
+            raise Violation("machine", f"not served at index {self.index}: {left}")
+        return len(effects)
+
+    def _compare(self, expected: Any, actual: Any, where: str) -> None:
+        if not compare(expected, actual, lambda number: self._new_number(number, where)):
+            raise Violation("machine", f"{where}: {actual!r:.200}, not {expected!r:.200}")
+
+    def _new_number(self, number: Any, where: str) -> None:
+        before = self.last_number if self._floor is None else self._floor
+        if type(number) is not int or number <= before:
+            raise Violation("fences grow", f"{where}: {number} after {before}")
+        self.last_number, self._named = max(self.last_number, number), number
+
+    def check_holds_nothing(self, session: int) -> None:
+        """The client of a session has released and confirmed all that it ever got."""
+        held = self.model.held_by(session)
+        if held:
+            raise Violation("idle clients hold nothing", f"session {session} is done and holds {held}")
+
+    # What could be read when.
+
+    def _note_versions(self) -> None:
+        versions, now = self._versions, {place: self.model.state(place) for place in self.model.places()}
+        for place in {**versions, **now}:
+            state = now.get(place)
+            history = versions.setdefault(place, [])
+            if (history[-1][1] if history else None) != state:
+                history.append((self.index, state))
+
+    def final_reads(self) -> Iterator[Operation[Any]]:
+        """Yield what replicas must answer as the model does when a run is over, about all that ever was."""
+        for place in self._versions:
+            yield from self.model.final_reads(place)
+
+    def _seen_by_read(self, operation: Operation[Any], answer: tuple[int, Any], oldest: int) -> int | None:
+        """Return the index since which the state was as a read saw it, or None when it never was."""
+        history: list[tuple[int, Any]] = [(0, None), *self._versions.get(place_of(operation), [])]
+        until = self.index
+        position, fitting = len(history) - 1, []
+        while until >= oldest:
+            since, state = history[position]
+            expected = self.model.read_in(state, operation)
+            if was_seen(expected, answer, learns=False):
+                fitting.append((since, expected))
+            until, position = since - 1, position - 1
+        # A list without values fits every state of a variable whose revision is not known yet.
+        if len(fitting) > 1 and any(has_unknown_numbers(expected) for _, expected in fitting):
+            return fitting[-1][0]
+        return next((since for since, expected in fitting if was_seen(expected, answer)), None)
+
+    # Clients.
+
+    def check_answer(
+        self, key: Key, operation: Operation[Any], code: int, payload: Any, sent_index: int
+    ) -> None:
+        """Hold an answer that a client waits for against the log.
+
+        Args:
+            sent_index: `answered_index` when the request was first sent.
+
+        Raises:
+            Violation: the log says otherwise.
+        """
+        # What a release has brought is refused before the log until the version has risen.
+        is_too_new = code == Code.UPGRADE_NEEDED and operation.since > 1
+        if code in _UNANSWERED or is_too_new:
+            return
+        where = f"{name_of(type(operation))} session {key[0]} sequence {key[1]}"
+        if code == Code.STALE:
+            raise Violation("once", f"{where} is awaited, and was taken for a late duplicate")
+        answer = (code, payload)
+        final = self.finals.get(key)
+        if final is not None and _same(final[:2], answer):
+            if final[2] <= sent_index:
+                raise Violation("real time", f"{where} took effect at {final[2]}, sent after {sent_index}")
+            self.answered_index = max(self.answered_index, final[2])
+        elif operation.is_read:
+            since = self._seen_by_read(operation, (code, _listed(payload)), sent_index)
+            if since is None:
+                raise Violation(
+                    "linearizable reads",
+                    f"{where} saw {answer!r:.200}, which was not so since index {sent_index}",
+                )
+            self.answered_index = max(self.answered_index, since)
+        elif final is None:
+            raise Violation(
+                "acknowledged, so committed", f"{where} got {answer!r:.200}; nothing is in the log"
+            )
+        else:
+            raise Violation("once", f"{where} got {answer!r:.200}, the log says {final[:2]!r:.200}")
+
+
+def _listed(value: Any) -> Any:
+    return list(value) if isinstance(value, tuple) else value
+
+
+def _same(one: Any, other: Any) -> bool:
+    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
+        return len(one) == len(other) and all(map(_same, one, other))
+    return bool(one == other)

@@ -1,0 +1,318 @@
+"""An operator who takes backups of the running store, and the clusters that begin with them.
+
+Invariants of what is checked:
+  1. A backup is whole, and has everything that any client knew when it was asked for.
+  2. Its state is what every replica had after the same entry.
+  3. A cluster that begins with it has no session, and everything that it gives out is above all that the old
+     one ever gave out, also after the backup. A second one from the same backup is above the first.
+  4. Every message of a topic has the offset that it had, also in a cluster that was restored twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raftcoord.backup.restore import NUMBERS_PER_MS
+from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.net.handshake import is_hello, say_hello
+from raftcoord.client.net.resolver import HostNames
+from raftcoord.machine import Machine
+from raftcoord.objects.lock.operations import Acquire
+from raftcoord.objects.topic.operations import Publish, Read, Status
+from raftcoord.objects.variable.operations import Set
+from raftcoord.protocol.authorization import OpenTokenSession
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.frames import encode_frame
+from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import OpenSession
+from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER
+from raftcoord.runtime import Runtime
+from raftcoord.storage.snapshot.file_format import read_chunks, read_header
+from raftcoord.testing.simulation.checks.oracle import Oracle
+from raftcoord.testing.simulation.faults.mixed_versions import NEXT_RELEASE, machine_of
+from raftcoord.testing.simulation.kinds.topic import Topics
+from raftcoord.testing.world.disk import HostDisk, ProcessDisk
+from raftcoord.testing.world.hosts import SimRng
+from raftcoord.testing.world.network import HostNetwork, SimNetwork
+from raftcoord.testing.world.process import Process, SimClock
+from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.violation import Violation
+
+NAME: Final = "o1"
+NUMBER: Final = 200  # of its processes, in the hash of a run
+LIMIT_S: Final = 4.0  # for each answer: longer than a replica takes to say that it is not ready yet
+PAUSE_S: Final = 0.05
+STARTED_AT_MS: Final = 1_790_000_000_000  # when the world began, by the wall clock
+
+_T = TypeVar("_T")
+
+
+class Backup:
+    """The file of a snapshot as it was fetched, in memory."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    def __repr__(self) -> str:
+        return f"<Backup bytes={len(self._data)}>"
+
+    def pread(self, length: int, offset: int) -> bytes:
+        return self._data[offset : offset + length]
+
+    def size(self) -> int:
+        return len(self._data)
+
+    def restored(self) -> tuple[int, Machine]:
+        """Return the last entry that it covers, and its state. Raises Violation."""
+        machine = machine_of(NEXT_RELEASE)  # which reads those of both releases
+        try:
+            index = read_header(self).index
+            machine.restore(read_chunks(self))
+        except ValueError as error:
+            raise Violation("backups", f"{self} is damaged: {error}") from error
+        return index, machine
+
+
+class BackupTaker:
+    """Takes one backup at a time, whatever happens to the replicas.
+
+    Args:
+        addresses: returns those of all replicas that there are now.
+        on_state: told index and state of every backup.
+    """
+
+    def __init__(
+        self,
+        seed: int,
+        network: SimNetwork,
+        addresses: Callable[[], list[str]],
+        oracle: Oracle,
+        on_state: Callable[[int, Machine], None],
+    ) -> None:
+        self.taken: list[Backup] = []
+        self._process: Process | None = None
+        self._seed, self._addresses = seed, addresses
+        self._network, self._oracle, self._on_state = network, oracle, on_state
+        self._scheduler = network.scheduler
+        self._clock = SimClock(self._scheduler, start_s=9000.0, rate=1.0)
+
+    def __repr__(self) -> str:
+        return f"<BackupTaker taken={len(self.taken)} is_done={self.is_done}>"
+
+    @property
+    def is_done(self) -> bool:
+        """Whether no backup is under way."""
+        return self._process is None
+
+    @property
+    def processes(self) -> list[Process | None]:
+        """The process that takes a backup, if there is one."""
+        return [self._process]
+
+    def begin(self) -> None:
+        """Take a backup, unless one is under way."""
+        if self._process is not None:
+            return
+        rng = stream(self._seed, NAME, len(self.taken))
+        self._process = process = Process(
+            self._scheduler, name=NAME, number=NUMBER, clock=self._clock, rng=rng
+        )
+        process.on_death.append(self._died)
+        runtime = Runtime(
+            clock=self._clock,
+            rng=SimRng(rng),
+            network=HostNetwork(self._network, process, NAME),
+            disk=ProcessDisk(HostDisk(rng, sync_s=0), process),
+        )
+        process.spawn(self._main(process, runtime))
+
+    def _died(self) -> None:
+        self._process = None
+        self._network.process_died(NAME)
+
+    async def _main(self, process: Process, runtime: Runtime) -> None:
+        known = self._oracle.answered_index
+        key, begun = runtime.rng.token(16), dict[str, None]()
+        data = await _repeated(lambda: self._fetch(runtime, key, begun))
+        for address in begun:  # else replicas would keep files open for a while
+            await _repeated(partial(self._end, runtime, address, key))
+        backup = Backup(data)
+        self.taken.append(backup)
+        self._scheduler.check(self._check, backup, known)
+        process.kill()
+
+    def _check(self, backup: Backup, known: int) -> None:
+        index, machine = backup.restored()
+        if index < known:
+            raise Violation("backups", f"one ends at entry {index}; entry {known} was known before it began")
+        self._on_state(index, machine)
+
+    async def _end(self, runtime: Runtime, address: str, key: bytes) -> bool | None:
+        """Let a replica close its file; None if this has to be repeated."""
+        if address not in self._addresses():
+            return True  # it is gone for good
+        return None if await _ask_once(runtime, address, ["backup_end", key]) is None else True
+
+    async def _fetch(self, runtime: Runtime, key: bytes, begun: dict[str, None]) -> bytes | None:
+        """Try all replicas once; return the file from the first that leads, or None if it stops."""
+        for address in self._addresses():
+            data = b""
+            connection = await _connected(runtime, address)
+            if connection is None:
+                continue
+            begun[address] = None
+            try:
+                while (answer := await _ask(connection, ["backup_begin", key])) == (Code.OK, None):
+                    pass
+                while answer is not None and answer[0] == Code.OK:
+                    answer = await _ask(connection, ["backup_read", key, len(data)])
+                    if answer == (Code.OK, b""):
+                        if _verifies(Backup(data)):
+                            return data
+                        await _ask(connection, ["backup_end", key])  # so that the replica writes another one
+                        return None
+                    data += answer[1] if answer is not None and answer[0] == Code.OK else b""
+            finally:
+                connection.close()
+        return None
+
+
+def _verifies(backup: Backup) -> bool:
+    """Whether all parts are as they were written: an operator's tool checks that, too."""
+    try:
+        read_header(backup)
+        for _ in read_chunks(backup):
+            pass
+    except ValueError:
+        return False
+    return True
+
+
+async def _repeated(attempt: Callable[[], Awaitable[_T | None]]) -> _T:
+    """Return what the first attempt yields that succeeds."""
+    while True:
+        result = await attempt()
+        if result is not None:
+            return result
+        await asyncio.sleep(PAUSE_S)
+
+
+async def _ask_once(runtime: Runtime, address: str, request: list[Any]) -> tuple[int, Any] | None:
+    """Make a request on a connection of its own; return code and payload of the answer, if there is one."""
+    connection = await _connected(runtime, address)
+    if connection is None:
+        return None
+    try:
+        return await _ask(connection, request)
+    finally:
+        connection.close()
+
+
+async def _connected(runtime: Runtime, address: str) -> ClientLink | None:
+    """Return a connection to a replica that accepts it."""
+    try:
+        [place] = await HostNames(runtime.network).places([address])
+        connection, message, _ = await say_hello(runtime, place, "observer", {}, LIMIT_S)
+    except (TimeoutError, OSError):
+        return None
+    if is_hello(message) and message[2] == Code.OK and connection.is_open:
+        return connection
+    connection.close()
+    return None
+
+
+async def _ask(connection: ClientLink, request: list[Any]) -> tuple[int, Any] | None:
+    """Return code and payload of the answer; None if there is none."""
+    answer: asyncio.Future[tuple[int, Any] | None] = asyncio.get_running_loop().create_future()
+
+    def resolve(message: Any) -> None:
+        if not answer.done():
+            answer.set_result(None if message is None else (message[1], message[2]))
+
+    connection.on_message, connection.on_closed = resolve, lambda: resolve(None)
+    connection.send(encode_frame([-1, *request]))
+    try:
+        async with asyncio.timeout(LIMIT_S):
+            return await answer
+    except TimeoutError:
+        return None
+
+
+def check_restores(backups: list[Backup], oracle: Oracle, now_s: float) -> None:
+    """Begin two clusters with each backup, one after the other, at the end of a run.
+
+    Raises:
+        Violation: something that the old cluster gave out could be taken for something of a new one.
+    """
+    topics = oracle.model.of(Topics)
+    given = {name: ends for name in topics.ever if (ends := max(_ends_of(topics, name), default=0))}
+    highest = max(oracle.last_number, *given.values(), 0)
+    now_ms = STARTED_AT_MS + int(now_s * 1000)
+    for backup in backups:
+        for again in range(2):
+            _, machine = backup.restored()
+            try:
+                before = _messages_of(machine, topics.ever)
+                for _ in range(1 + again):  # a cluster may be restored before anything has happened in it
+                    now_ms += 1
+                    machine.begin_anew(now_ms * NUMBERS_PER_MS)
+                    if (after := _messages_of(machine, topics.ever)) != before:
+                        raise Violation("restores", f"of the messages {before}, {after} are left")
+                is_at_rest = machine.is_at_rest
+                numbers = _numbers_of(machine, list(given))
+            except Violation:
+                raise
+            except Exception as error:  # of the machine, which must have none
+                raise Violation("restores", f"{backup} cannot be restored: {error!r}") from error
+            if not is_at_rest:
+                raise Violation("restores", f"somebody still holds something: {machine!r}")
+            if min(numbers) <= highest:
+                raise Violation(
+                    "restores", f"a new cluster gives out {min(numbers)}; {highest} was given out before"
+                )
+            highest = max(numbers)
+
+
+def _messages_of(machine: Machine, topics: Iterable[bytes]) -> list[tuple[bytes, int, Any]]:
+    """Return topic, offset and value of each message that a subscriber could still read."""
+    messages = []
+    for name in topics:
+        (offset, end, _) = _read(machine, Status(name))
+        while offset < end and (answer := _read(machine, Read(name, offset, 1))) is not None:
+            offset, _, (value,) = answer
+            messages.append((name, offset - 1, value))
+    return messages
+
+
+def _read(machine: Machine, operation: Operation[Any]) -> Any:
+    """Return what is read, or None."""
+    code, payload = machine.query(operation) or (Code.EMPTY, None)
+    return payload if code == Code.OK else None
+
+
+def _ends_of(topics: Topics, name: bytes) -> Iterator[int]:
+    for topic in topics.ever[name]:
+        if topic.start.value is not None:
+            yield topic.start.value + len(topic.messages)
+
+
+def _numbers_of(machine: Machine, topics: list[bytes]) -> list[int]:
+    """Let a client of a new cluster do something of everything; return the numbers that it gets.
+
+    What the limits of the cluster refuse, because it was full when it was backed up, has no number.
+    """
+    opening: OpenSession | OpenTokenSession = OpenSession(bytes(16), 1000, "new")
+    if not machine.tokens.admits(NO_BEARER):
+        opening = OpenTokenSession(bytes(16), 1000, "new", SECRET_BEARER)
+    session = machine.apply(0, [Command(0, 0, 0, opening)]).results[0][1]
+    operations = [Acquire([b"new"], 1, False), Set(b"new", b"\x01")]
+    operations += [Publish(name, 10, 1000, 0, [b"\x01"]) for name in (*topics, b"new")]
+    commands = [
+        Command(session, number, 0, operation) for number, operation in enumerate(operations, start=1)
+    ]
+    payloads = [payload for code, payload in machine.apply(0, commands).results if code == Code.OK]
+    return [session, *(payload if isinstance(payload, int) else payload[0] for payload in payloads)]

@@ -1,0 +1,212 @@
+"""Damage where a promise covers it: a flipped bit, an unreadable sector, or a journal whose end is lost.
+
+In files of the first format, the last batch cannot be told from one that was never finished. A lost end can
+be noticed only if a mark says that it was synced.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from raftcoord.runtime import Disk
+from raftcoord.storage.journal.batch_format import PLAIN
+from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_number
+from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.testing.world.faulty_disk import PAGE_BYTES, FaultyDisk
+
+JOURNAL = "/data/journal"
+SNAPSHOTS = "/data/snapshots"
+PROMISE = "/data/promise"
+GIVING_UP, GIVEN_UP = "/data/giving_up", "/data/given_up"
+MARK = "/data/synced"
+STARTS = "/data/starts"
+SMALL = ("/data/identity", STARTS, PROMISE, MARK)
+
+
+class Damage(Protocol):
+    """What is wrong on a disk."""
+
+    @property
+    def path(self) -> str: ...
+
+    @property
+    def whole(self) -> bytes:
+        """What was there before."""
+
+    def begin(self, disk: FaultyDisk) -> None:
+        """Let it happen."""
+
+    def repair(self, disk: FaultyDisk) -> None:
+        """Undo it."""
+
+    def is_there(self, disk: FaultyDisk) -> bool:
+        """Whether a replica that uses the file as it is would be wrong."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rot:
+    """A byte of a file that one of its bits turns into another one.
+
+    Attributes:
+        start, whole: the place and the contents of the batch or snapshot that it belongs to. What is written
+            there later may have the same byte, and is another one.
+    """
+
+    path: str
+    offset: int
+    good: int
+    bad: int
+    start: int
+    whole: bytes = field(repr=False)
+
+    def begin(self, disk: FaultyDisk) -> None:
+        """Flip the bit."""
+        self._put(disk, self.bad)
+
+    def repair(self, disk: FaultyDisk) -> None:
+        """Flip it back."""
+        self._put(disk, self.good)
+
+    def is_there(self, disk: FaultyDisk) -> bool:
+        """Whether what it was in is still there, with the flipped bit."""
+        inode, spoiled = disk.files.get(self.path), bytearray(self.whole)
+        spoiled[self.offset - self.start] = self.bad
+        return inode is not None and inode.current[self.start : self.start + len(spoiled)] == spoiled
+
+    def _put(self, disk: FaultyDisk, value: int) -> None:
+        inode = disk.files.get(self.path)
+        for data in (inode.current, inode.durable) if inode is not None else ():
+            if self.offset < len(data):
+                data[self.offset] = value
+
+
+@dataclass(frozen=True, slots=True)
+class BadSector:
+    """A sector that the disk cannot read, and says so, until somebody writes to it."""
+
+    path: str
+    page: int
+    whole: bytes = field(repr=False)
+
+    def begin(self, disk: FaultyDisk) -> None:
+        """Lose it."""
+        disk.files[self.path].lost.add(self.page)
+
+    def repair(self, disk: FaultyDisk) -> None:
+        """Read it after all."""
+        disk.files[self.path].lost.discard(self.page)
+
+    def is_there(self, disk: FaultyDisk) -> bool:
+        """Whether it cannot be read yet."""
+        inode = disk.files.get(self.path)
+        return inode is not None and self.page in inode.lost
+
+
+@dataclass(frozen=True, slots=True)
+class LostEnd:
+    """The last batches of a journal, which a disk forgets with the power although it had synced them."""
+
+    path: str
+    start: int
+    whole: bytes = field(repr=False)
+
+    def begin(self, disk: FaultyDisk) -> None:
+        """Bring back what was there before them: zeros."""
+        self._put(disk, bytes(len(self.whole)))
+
+    def repair(self, disk: FaultyDisk) -> None:
+        """Remember them."""
+        self._put(disk, self.whole)
+
+    def is_there(self, disk: FaultyDisk) -> bool:
+        """Whether they are missing, and the replica has not noted what it had promised."""
+        inode, end = disk.files.get(self.path), self.start + len(self.whole)
+        return inode is not None and PROMISE not in disk.files and not any(inode.current[self.start : end])
+
+    def _put(self, disk: FaultyDisk, contents: bytes) -> None:
+        inode = disk.files[self.path]
+        for data in (inode.current, inode.durable):
+            data[self.start : self.start + len(contents)] = contents
+
+
+def find_lost_end(disk: FaultyDisk, rng: random.Random) -> LostEnd | None:
+    """Choose how many batches are lost at the end; None if nobody could notice that."""
+    as_disk: Disk = disk
+    mark, (batches, _) = SyncedMark(as_disk, "/data").read(), _batches(disk)
+    if mark is None or not batches or _number_at(disk, *batches[-1][:2]) != mark.number:
+        return None
+    path, _, end = batches[-1]
+    starts = [start for each, start, _ in batches if each == path]
+    start = rng.choice(starts[-3:])
+    return LostEnd(path, start, bytes(disk.files[path].current[start:end]))
+
+
+def find_rot(disk: FaultyDisk, what: str, rng: random.Random) -> Rot | None:
+    """Choose a bit of a "journal", its last "batch" or "header", a "snapshot", a "small" file, "starts"."""
+    find_places: dict[str, Callable[[FaultyDisk], list[tuple[str, int, int]]]] = {
+        "journal": _journal_places,
+        "batch": lambda disk: _journal_places(disk)[-1:],
+        "header": lambda disk: [(path, 0, HEADER_BYTES) for path, _, _ in _journal_places(disk)[-1:]],
+        "snapshot": _snapshot_places,
+        "small": _small_places,
+        "starts": lambda disk: [place for place in _small_places(disk) if place[0] == STARTS],
+    }
+    places = find_places[what](disk)
+    if not places:
+        return None
+    path, start, stop = rng.choice(places)
+    offset = rng.randrange(start, stop)
+    current = disk.files[path].current
+    good = current[offset]
+    return Rot(path, offset, good, good ^ (1 << rng.randrange(8)), start, bytes(current[start:stop]))
+
+
+def find_bad_sector(disk: FaultyDisk, what: str, rng: random.Random) -> BadSector | None:
+    """Choose a sector as `find_rot` chooses a bit."""
+    rot = find_rot(disk, what, rng)
+    return None if rot is None else BadSector(rot.path, rot.offset // PAGE_BYTES, rot.whole)
+
+
+def _snapshot_places(disk: FaultyDisk) -> list[tuple[str, int, int]]:
+    names = sorted(path for path in disk.files if path.startswith(SNAPSHOTS) and path.endswith(".snap"))
+    return [(names[-1], 0, len(disk.files[names[-1]].current))] if names else []
+
+
+def _small_places(disk: FaultyDisk) -> list[tuple[str, int, int]]:
+    sizes = {path: len(disk.files[path].current) for path in SMALL if path in disk.files}
+    return [(path, 0, size) for path, size in sizes.items() if size]
+
+
+def _number_at(disk: FaultyDisk, path: str, offset: int) -> int:
+    """Return the number of the batch at an offset."""
+    as_disk: Disk = disk
+    number = segment_number(path.rpartition("/")[2]) or 0
+    with contextlib.closing(StoredSegment(disk=as_disk, directory=JOURNAL, number=number)) as stored:
+        batch = stored.batch_at(offset)
+        return 0 if batch is None else batch.number
+
+
+def _journal_places(disk: FaultyDisk) -> list[tuple[str, int, int]]:
+    batches, format_ = _batches(disk)
+    return batches[:-1] if format_ == PLAIN else batches
+
+
+def _batches(disk: FaultyDisk) -> tuple[list[tuple[str, int, int]], int]:
+    """Return path, start and end of each batch, and the format of the last one."""
+    as_disk: Disk = disk
+    batches: list[tuple[str, int, int]] = []
+    format_ = PLAIN
+    for path in sorted(path for path in disk.files if path.startswith(JOURNAL)):
+        number = segment_number(path.rpartition("/")[2])
+        if number is None:
+            continue
+        with contextlib.closing(StoredSegment(disk=as_disk, directory=JOURNAL, number=number)) as stored:
+            offset = HEADER_BYTES
+            while (batch := stored.batch_at(offset)) is not None:
+                batches.append((path, offset, batch.end))
+                offset, format_ = batch.end, stored.format
+    return batches, format_

@@ -1,0 +1,579 @@
+"""What goes wrong: every kind of fault, how it begins and how it ends.
+
+Invariants:
+  1. A fault changes hosts, links and disks only; no code of replicas or clients is touched.
+  2. After `heal` nothing is wrong any more, whatever was under way.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import random
+from asyncio import Protocol
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from raftcoord.peers.messages import Envelope
+from raftcoord.protocol.errors import RequestImpossible
+from raftcoord.raft.interface import NotLeaderError
+from raftcoord.storage.journal.memory_log import COMMAND
+from raftcoord.testing.raft_checks.probe import EngineView
+from raftcoord.testing.raft_checks.voters import MEMBERS
+from raftcoord.testing.simulation.checked_host import JudgedHost
+from raftcoord.testing.simulation.faults.bit_rot import Damage, find_bad_sector, find_lost_end, find_rot
+from raftcoord.testing.simulation.faults.data_directory import bring_back_older_folder, run_twice
+from raftcoord.testing.simulation.faults.membership import VOTERS_FOR_A_LOSS, change_members, disks_are_whole
+from raftcoord.testing.simulation.faults.mixed_versions import ReleaseFaults
+from raftcoord.testing.simulation.faults.split_brain import begin_again
+from raftcoord.testing.simulation.faults.tokens import change_tokens
+from raftcoord.testing.simulation.faults.unauthenticated import Strangers
+from raftcoord.testing.simulation.scenarios.scenario import Fault
+from raftcoord.testing.world.accidents import Accidents, both_ways
+from raftcoord.testing.world.disk import MOMENTS
+from raftcoord.testing.world.hosts import CLIENT_PORT
+from raftcoord.testing.world.network import Break, Nameless
+from raftcoord.testing.world.process import Process, SimClock
+from raftcoord.testing.world.violation import Violation
+
+if TYPE_CHECKING:
+    from raftcoord.testing.simulation.checked_world import JudgedWorld
+
+MESSAGE_MOMENTS: Final = tuple(
+    f"send:{kind}"
+    for kind in (
+        "pre_vote",
+        "pre_vote_reply",
+        "request_vote",
+        "response_vote",
+        "append_entries",
+        "next_node_idx",
+        "snapshot_chunk",
+        "snapshot_reply",
+        "timeout_now",
+    )
+)
+MEMBERS_TAG: Final = bytes([MEMBERS])
+OWN_MOMENT: Final = "send:own"  # what the leader logs for itself
+EXCUSED_S: Final = 5.0  # a replica may still be busy with stopping when its disk is well again
+KEPT_MS: Final = 400
+NOTICED_S: Final = 7.0  # after that, no replica uses a connection on which it hears nothing
+ALL_MOMENTS: Final = (*MOMENTS, *MESSAGE_MOMENTS)
+
+
+class Nemesis(Accidents, ReleaseFaults):
+    """Brings the faults of a scenario over a world."""
+
+    def __init__(self, world: JudgedWorld, rng: random.Random) -> None:
+        super().__init__(world)
+        self.world = self._world = world
+        self._rng = rng
+        self._message_traps: list[
+            tuple[str, str, int, Callable[[], None]]
+        ] = []  # moment, sender, nth, action
+        self.happened: dict[str, int] = {}
+
+    def __repr__(self) -> str:
+        return f"<Nemesis under_way={len(self._undo)} happened={sum(self.happened.values())}>"
+
+    def begin(self, fault: Fault) -> None:
+        """Let one fault happen now."""
+        self._world.trace("fault", fault)
+        self.count(fault.kind)
+        FAULTS[fault.kind](self, fault)
+
+    def heal(self) -> None:
+        """End everything that is wrong."""
+        self._message_traps.clear()
+        super().heal()
+        if "install" in self.happened:
+            self.install_everywhere()
+        for host in self._world.replicas.values():
+            host.disk.disarm()
+            host.start_soon()
+        self._world.operator.is_patient = False
+        self._world.scheduler.after(EXCUSED_S, self._excuse_nobody)
+
+    def _excuse_nobody(self) -> None:
+        for host in self._world.replicas.values():
+            host.excuse = None
+
+    def count(self, what: str) -> None:
+        """Count something for the summary of the run."""
+        self.happened[what] = self.happened.get(what, 0) + 1
+
+    # Choosing.
+
+    def random(self) -> float:
+        """Return a number from 0 to 1."""
+        return self._rng.random()
+
+    def choose(self, target: str) -> JudgedHost:
+        """Return a host by its name, or one that leads or does not."""
+        return self._replica(target)
+
+    def trap_message(self, moment: str, host: JudgedHost, nth: int, action: Callable[[], None]) -> None:
+        """Have `action` called before a host sends the nth message of a kind; it may end the sender."""
+        self._message_traps.append((moment, host.name, nth, action))
+
+    def _replica(self, target: str) -> JudgedHost:
+        replicas = self._world.replicas
+        if target in replicas:
+            return replicas[target]
+        leaders = [host for host in replicas.values() if host.view is not None and host.view.is_leader]
+        if target == "leader" and leaders:
+            return self._rng.choice(leaders)
+        others = [host for host in replicas.values() if host not in leaders]
+        return self._rng.choice(others or list(replicas.values()))
+
+    def _some_replicas(self, count: int) -> list[JudgedHost]:
+        return self._rng.sample(list(self._world.replicas.values()), count)
+
+    def on_message(self, sender: str, _receiver: str, envelope: Envelope) -> None:
+        """A replica is about to send a message; may end it."""
+        if not self._message_traps:
+            return
+        moments = {f"send:{envelope['body']['type']}"}
+        entries = envelope["body"].get("entries", ())
+        if any(entry[0][:1] == MEMBERS_TAG for entry in entries):
+            moments.add("send:members")
+        if any(_is_own(entry[0]) for entry in entries):
+            moments.add(OWN_MOMENT)
+        for position, (wanted, host, nth, action) in enumerate(self._message_traps):
+            if wanted in moments and host == sender:
+                if nth > 1:
+                    self._message_traps[position] = (wanted, host, nth - 1, action)
+                    continue
+                del self._message_traps[position]
+                action()
+                return
+
+    # Replicas that end or stop.
+
+    def crash(self, fault: Fault) -> None:
+        power = bool(fault.options.get("power"))
+        self._replica(fault.target).crash(power=power, down_s=fault.last_ms / 1000)
+
+    def crash_many(self, fault: Fault) -> None:
+        total = len(self._world.replicas)
+        count = {"minority": (total - 1) // 2, "majority": total // 2 + 1, "all": total}[fault.target]
+        for host in self._some_replicas(count):
+            down_ms = fault.last_ms * (0.5 + self._rng.random())
+            host.crash(power=bool(fault.options.get("power")), down_s=down_ms / 1000)
+
+    def crash_at(self, fault: Fault) -> None:
+        moment, nth = str(fault.options["moment"]), int(fault.options.get("nth", 1))
+        power = bool(fault.options.get("power"))
+        anyone = fault.target == "anyone"
+        hosts = list(self._world.replicas.values()) if anyone else [self._replica(fault.target)]
+        is_sprung = False
+
+        def spring(host: JudgedHost) -> None:
+            nonlocal is_sprung
+            if is_sprung:
+                return
+            is_sprung = True
+            self._world.trace("crash_at", (host.name, moment))
+            self.count(f"crash_at {moment}")
+            if fault.options.get("twice"):  # and again when the restarted process comes to that point
+                again = partial(host.crash_now, power=True, down_s=fault.last_ms / 1000)
+                self._set_trap(host, fault, moment, 1, again)
+            host.crash_now(power=power, down_s=fault.last_ms / 1000)
+
+        for host in hosts:
+            self._set_trap(host, fault, moment, nth, partial(spring, host))
+
+    def _set_trap(
+        self, host: JudgedHost, fault: Fault, moment: str, nth: int, action: Callable[[], None]
+    ) -> None:
+        if moment not in MESSAGE_MOMENTS:
+            host.disk.arm(moment, nth, action, after=bool(fault.options.get("after")))
+        else:
+            self.trap_message(moment, host, nth, action)
+
+    def stop(self, fault: Fault) -> None:
+        self._replica(fault.target).stop()
+
+    def pause(self, fault: Fault) -> None:
+        host = self._replica(fault.target)
+        if host.process is not None:
+            host.process.pause()
+            self.until(fault.last_ms, host.process.resume)
+        leave = self._cut_off_clients(str(fault.options.get("clients", "none")))
+        for client in leave:  # the others stay, and wait for it
+            self._world.network.reset(client, host.name)
+        self.block(both_ways([host.name], leave), fault.last_ms)
+
+    # Links.
+
+    def cut_off(self, name: str, others: list[str], last_ms: int) -> None:
+        """Keep a host from some others for a while."""
+        self.block(both_ways([name], others), last_ms)
+
+    def partition(self, fault: Fault) -> None:
+        names = list(self._world.replicas)
+        target = self._replica(fault.target).name
+        others = [name for name in names if name != target]
+        shape = fault.options.get("shape", "isolate")
+        if shape == "halves":
+            self._rng.shuffle(names)
+            half = len(names) // 2
+            cut = both_ways(names[:half], names[half:])
+        elif shape == "pair":  # one other stays with the target
+            self._rng.shuffle(others)
+            cut = both_ways([target, others[0]], others[1:])
+        elif shape == "bridge":  # the target sees both sides, which do not see each other
+            self._rng.shuffle(others)
+            half = len(others) // 2
+            cut = both_ways(others[:half], others[half:])
+        elif shape == "ring":  # everybody sees its two neighbours only
+            far = {(a, b) for a in range(len(names)) for b in range(len(names)) if _is_far(a, b, len(names))}
+            cut = [(names[a], names[b]) for a, b in sorted(far)]
+        elif shape == "deaf":
+            cut = [(other, target) for other in others]
+        elif shape == "mute":
+            cut = [(target, other) for other in others]
+        else:
+            cut = both_ways([target], others)
+        kept = fault.options.get(
+            "keeps"
+        )  # a client that reaches only the target, also for a while afterwards
+        if kept is None:
+            leave = self._cut_off_clients(str(fault.options.get("clients", "none")))
+        else:
+            leave = [client for client in self._world.clients if client != kept]
+            self.block(both_ways([kept], others), fault.last_ms + KEPT_MS)
+        cut += both_ways([target], leave)
+        if fault.options.get("reset"):
+            for one, other in cut:
+                self._world.network.reset(one, other)
+        self.block(cut, fault.last_ms)
+
+    def cut_at_own(self, fault: Fault) -> None:
+        """A leader is cut off while it logs something for itself, and does not learn what became of that."""
+        is_sprung = False
+
+        def spring(host: JudgedHost) -> None:
+            nonlocal is_sprung
+            if not is_sprung:
+                is_sprung = True
+                self.count("cut_at_own: in time")
+                others = [name for name in self._world.replicas if name != host.name]
+                self.cut_off(host.name, others, fault.last_ms)
+
+        for host in self._world.replicas.values():
+            self.trap_message(OWN_MOMENT, host, int(fault.options.get("nth", 1)), partial(spring, host))
+
+    def _cut_off_clients(self, which: str) -> list[str]:
+        """Choose the clients that a partition keeps from its target; the others stay with it."""
+        clients = list(self._world.clients)
+        if which == "some":
+            return [client for client in clients if self._rng.random() < 0.5]
+        return clients if which == "all" else []
+
+    def cut_client(self, fault: Fault) -> None:
+        self.block(both_ways([fault.target], list(self._world.replicas)), fault.last_ms)
+
+    def lure(self, fault: Fault) -> None:
+        """A replica stands still while clients reach nobody else; it runs again, and then they reach nobody.
+
+        If it was the leader it is deposed by then, hears of that late, and first of all answers the clients.
+        """
+        host = self._replica(fault.target)
+        pause_s, cut_ms = fault.last_ms / 1000, int(fault.options.get("cut_ms", 1000))
+        clients = list(self._world.clients)
+        others = [name for name in self._world.replicas if name != host.name]
+        self.pause(fault)
+        self.block(both_ways([host.name], others), fault.last_ms + 50)
+        self.block(both_ways(clients, others), fault.last_ms + cut_ms)
+        for client in clients:
+            for replica in self._world.replicas:
+                self._world.network.reset(client, replica)
+        cut_off = partial(self.block, both_ways(clients, [host.name]), cut_ms)
+        self.later(pause_s + float(fault.options.get("after_ms", 5)) / 1000, cut_off)
+
+    def stall(self, fault: Fault) -> None:
+        target = self._replica(fault.target).name
+        if "other" in fault.options:
+            other = self._replica(str(fault.options["other"])).name
+        else:
+            other = self._rng.choice([name for name in self._world.replicas if name != target] or [target])
+        self.block([(target, other)], fault.last_ms)
+        if fault.options.get("reset"):  # its sender cannot know how much of what was under way arrived
+            self.later(fault.last_ms / 1000 * 0.99, lambda: self._world.network.reset(target, other))
+
+    def fade_client(self, fault: Fault) -> None:
+        """A client hears late, and then nothing: what it was told last is old by then."""
+        directions = [(replica, fault.target) for replica in self._world.replicas]
+        self.slow_down(directions, float(fault.options.get("factor", 100)), fault.last_ms)
+        self.later(fault.last_ms / 2000, lambda: self.cut_client(fault))
+
+    def slow_links(self, fault: Fault) -> None:
+        hosts = [*self._world.replicas, *self._world.clients]
+        target = self._replica(fault.target).name
+        directions = both_ways([target], [host for host in hosts if host != target])
+        self.slow_down(directions, float(fault.options.get("factor", 20)), fault.last_ms)
+
+    def reset(self, fault: Fault) -> None:
+        hosts = [*self._world.replicas, *self._world.clients]
+        target = self._replica(fault.target).name
+        for other in hosts:
+            if other != target and self._rng.random() < 0.6:
+                self._world.network.reset(target, other)
+
+    def hush(self, fault: Fault) -> None:
+        """The connections of a replica to others carry nothing any more, and nobody is told; new ones do."""
+        host, world = self._replica(fault.target), self._world
+        others = [name for name in world.replicas if name != host.name]
+        silent = [end for other in others for end in world.network.hush(host.name, other)]
+
+        def check() -> None:
+            if used := [end for end in silent if end.is_used]:
+                text = f"{used} are still used, and have carried nothing for {NOTICED_S} s"
+                world.scheduler.fail(Violation("told in time", text))
+
+        world.scheduler.after(NOTICED_S, check)
+
+    def break_call(self, fault: Fault) -> None:
+        """The connection of a client breaks at one of its next messages. The replica may learn that later."""
+        nth, is_read = int(fault.options.get("nth", 0)), bool(fault.options.get("is_read"))
+        self._world.network.break_later(fault.target, Break(nth, fault.last_ms / 1000, is_read))
+
+    def lose_names(self, fault: Fault) -> None:
+        """The name server of a client is silent, or knows no host."""
+        network, nameless = self._world.network, Nameless(is_silent=bool(fault.options.get("is_silent")))
+        network.nameless[fault.target] = nameless
+
+        def answer() -> None:
+            if network.nameless.get(fault.target) is nameless:
+                del network.nameless[fault.target]
+            for waiting in nameless.waiting:
+                waiting()
+
+        self.until(fault.last_ms, answer)
+
+    def strangers(self, fault: Fault) -> None:
+        """Somebody connects to a replica many times, and says nothing, or only what is odd."""
+        world, name = self._world, f"x{self._rng.getrandbits(32):x}"
+        clock = SimClock(world.scheduler, start_s=0.0, rate=1.0)
+        process = Process(world.scheduler, name=name, number=0, clock=clock, rng=self._rng)
+        count, connect = int(fault.options.get("count", 3)), world.network.connect
+        strangers = Strangers(
+            world.replicas[fault.target],
+            process,
+            self._rng,
+            lambda make, port: connect(process, name, make, fault.target, port),
+            world.scheduler.fail,
+        )
+        for _ in range(count):
+            if fault.options.get("talk"):
+                strangers.come()
+            else:
+                process.spawn(connect(process, name, Protocol, fault.target, CLIENT_PORT))
+
+        def leave() -> None:
+            strangers.check()
+            process.kill()
+            world.network.process_died(name)
+
+        self.until(fault.last_ms, leave)
+
+    # Disks.
+
+    def slow_disk(self, fault: Fault) -> None:
+        disk = self._replica(fault.target).disk
+        disk.slow_factor = float(fault.options.get("factor", 50))
+        self.until(fault.last_ms, lambda: setattr(disk, "slow_factor", 1.0))
+
+    def fail_disk(self, fault: Fault) -> None:
+        host = self._replica(fault.target)
+        number = int(fault.options.get("errno", errno.EIO))
+        power_ms = fault.options.get("then_power_ms")  # its host loses power, too: a disk rarely fails alone
+
+        def action() -> None:
+            host.excuse = "its disk failed"
+            if power_ms is not None:
+                self.later(power_ms / 1000, partial(host.crash, power=True, down_s=fault.last_ms / 1000))
+            raise OSError(number, os.strerror(number))
+
+        host.disk.arm(fault.options["moment"], int(fault.options.get("nth", 1)), action)
+
+    def fill_disk(self, fault: Fault) -> None:
+        host = self._replica(fault.target)
+        store = host.disk.store
+        used = sum(len(inode.current) for inode in store.files.values())
+        store.capacity_bytes = used + int(fault.options.get("left_bytes", 0))
+
+        def free() -> None:
+            store.capacity_bytes = None
+
+        self.until(fault.last_ms, free)
+
+    def rot(self, fault: Fault) -> None:
+        host, what = self._replica(fault.target), str(fault.options.get("what", "journal"))
+        # Each entry must have a majority of whole disks. What a replica lacks after damage, others must have.
+        may_lack = host if fault.options.get("again") and host.rotten is None else None
+        if not disks_are_whole(self._world, may_lack):
+            return
+        is_end = what == "end"
+        if is_end and (self._world.scenario.settings.spares or len(self._world.replicas) < VOTERS_FOR_A_LOSS):
+            return  # a replica alone that has lost its end goes on without it
+        is_live = bool(fault.options.get("live")) and host.is_serving
+        if not is_live:
+            host.crash(power=is_end, down_s=0.05)
+            if host.is_up:
+                raise Violation("simulation", f"{host.name} is up after a crash")
+        store = host.disk.store
+        if is_end:
+            rot: Damage | None = find_lost_end(store, self._rng)
+        else:
+            rot = (find_bad_sector if fault.options.get("is_told") else find_rot)(store, what, self._rng)
+        if rot is not None:
+            self._damage(host, rot, fault, is_live=is_live)
+
+    def _damage(self, host: JudgedHost, rot: Damage, fault: Fault, *, is_live: bool) -> None:
+        self._world.trace("fault", rot)
+        self.count(f"rot: {fault.options.get('what', 'journal')}")
+        rot.begin(host.disk.store)
+        host.rotten = rot
+        host.excuse = "its disk is damaged"
+
+        def repair() -> None:
+            if host.rotten is rot:  # else the replica has set it aside
+                host.rotten = None
+                if rot.is_there(host.disk.store):  # else it has written the file anew
+                    rot.repair(host.disk.store)
+                elif is_live:
+                    self.count("rot: written anew")
+
+        if not fault.options.get("stays"):  # else the replica must write the file anew
+            self.until(fault.last_ms, repair)
+
+    # Clocks and commands.
+
+    def jump_clock(self, fault: Fault) -> None:
+        hosts: dict[str, Any] = {**self._world.replicas, **self._world.clients}
+        host = hosts.get(fault.target) or self._replica(fault.target)
+        host.clock.jump(fault.last_ms / 1000)
+        if host.process is not None:
+            host.process.clock_jumped()
+
+    def transfer(self, fault: Fault) -> None:
+        host = self._replica("leader")
+        if host.view is not None and host.process is not None:
+            host.request(lambda _: self._transfer(host, is_free=bool(fault.options.get("free"))))
+
+    async def _transfer(self, host: JudgedHost, *, is_free: bool) -> None:
+        """Transfer the leadership to anyone or, if the leader may choose, to who is up to date."""
+        assert host.view is not None
+        others = [name for name in self._world.replicas if name != host.name]
+        target = None if is_free else self._rng.choice([None, *others])
+        # It lost the lead in the meantime, or its target has no vote.
+        with contextlib.suppress(NotLeaderError, ValueError):
+            await host.view.engine.transfer_leadership(target)
+
+    def snapshot(self, fault: Fault) -> None:
+        host = self._replica(fault.target)
+        if host.view is not None and host.process is not None:
+            host.process.spawn(_quietly(self._ask_for_snapshot(host, host.view)))
+
+    async def _ask_for_snapshot(self, host: JudgedHost, view: EngineView) -> None:
+        """Ask twice, as whoever takes a backup: the first snapshot may have begun before."""
+        index, disk = view.applied_index, host.disk.store
+        with contextlib.suppress(RequestImpossible):
+            await view.engine.snapshot()
+        refusals = disk.full_count
+        try:
+            written = await view.engine.snapshot()
+        except RequestImpossible as refusal:
+            problem = (
+                f"says {refusal}, and its disk has refused nothing" if disk.full_count == refusals else ""
+            )
+        else:
+            problem = f"says that it has one at {written}, and had applied {index}" if written < index else ""
+        if problem:
+            self._world.scheduler.fail(Violation("a snapshot for whoever asks", f"{host.name} {problem}"))
+
+    def backup(self, fault: Fault) -> None:
+        """No fault, but something that happens in the middle of all the others."""
+        self._world.backups.begin()
+
+    # Clients.
+
+    # (When a scenario is cut down, a client may be gone before the faults that are about it.)
+
+    def kill_client(self, fault: Fault) -> None:
+        client = self._world.clients.get(fault.target)
+        if client is not None:
+            client.kill()
+
+    def cancel_tasks(self, fault: Fault) -> None:
+        self._world.clients[fault.target].cancel_tasks()
+
+    def pause_client(self, fault: Fault) -> None:
+        client = self._world.clients.get(fault.target)
+        if client is not None and client.process is not None:
+            client.process.pause()
+            self.until(fault.last_ms, client.process.resume)
+
+
+def _is_own(command: bytes) -> bool:
+    """Whether an entry has a command of no session: the leader has logged that for itself."""
+    return command[:1] == COMMAND and any(
+        session == 0 for session, *_ in msgspec.msgpack.decode(command[1:])[1]
+    )
+
+
+async def _quietly(work: Any) -> None:
+    try:
+        await work
+    except Exception:
+        return  # the replica's own way of failing is watched elsewhere
+
+
+def _is_far(one: int, other: int, count: int) -> bool:
+    return one != other and (one - other) % count not in (1, count - 1)
+
+
+FAULTS: Final[dict[str, Callable[[Nemesis, Fault], None]]] = {
+    "crash": Nemesis.crash,
+    "crash_many": Nemesis.crash_many,
+    "crash_at": Nemesis.crash_at,
+    "stop": Nemesis.stop,
+    "pause": Nemesis.pause,
+    "partition": Nemesis.partition,
+    "cut_at_own": Nemesis.cut_at_own,
+    "lure": Nemesis.lure,
+    "stall": Nemesis.stall,
+    "slow_links": Nemesis.slow_links,
+    "fade_client": Nemesis.fade_client,
+    "reset": Nemesis.reset,
+    "hush": Nemesis.hush,
+    "break_call": Nemesis.break_call,
+    "lose_names": Nemesis.lose_names,
+    "strangers": Nemesis.strangers,
+    "slow_disk": Nemesis.slow_disk,
+    "fail_disk": Nemesis.fail_disk,
+    "fill_disk": Nemesis.fill_disk,
+    "rot": Nemesis.rot,
+    "jump_clock": Nemesis.jump_clock,
+    "transfer": Nemesis.transfer,
+    "snapshot": Nemesis.snapshot,
+    "backup": Nemesis.backup,
+    "members": change_members,
+    "older_folder": bring_back_older_folder,
+    "twin": run_twice,
+    "begin_again": begin_again,
+    "cut_client": Nemesis.cut_client,
+    "kill_client": Nemesis.kill_client,
+    "cancel_tasks": Nemesis.cancel_tasks,
+    "pause_client": Nemesis.pause_client,
+    "install": Nemesis.install,
+    "upgrade": Nemesis.upgrade,
+    "mark": Nemesis.mark,
+    "token": change_tokens,
+}

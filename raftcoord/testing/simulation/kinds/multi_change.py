@@ -1,0 +1,115 @@
+"""Programs that look through queues, and transactions with several changes of one object.
+
+The scenario `changes_together` has them; no other seed does. The model judges each transaction and each page;
+here is what only the caller sees.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from raftcoord import aio
+from raftcoord.testing.simulation.caller import Caller
+from raftcoord.testing.simulation.kind import Call
+from raftcoord.testing.simulation.kinds.store import ACCOUNTS
+from raftcoord.testing.simulation.records import took
+from raftcoord.testing.simulation.scenarios.scenario import Step
+
+_ITEMS: Final = 7  # of a queue that is listed
+
+
+class _Torn(Exception):
+    """The accounts have another sum than ever."""
+
+
+async def _list_items(caller: Caller, step: Step, value: str) -> None:
+    """Fill a queue of the caller's own, and list it in small pages while its first items are taken."""
+    client = caller.objects.client
+    queue = aio.Queue[str](f"{step.name}{caller.host.name}.{caller.thread}", client=client)
+    values = [f"{value}.{number}" for number in range(_ITEMS)]
+
+    async def work() -> list[str]:
+        await queue.close()
+        await queue.put_many(values[2:])
+        await queue.put_many(values[:2], priority=1)
+        await queue.put(value, delay="1h")
+        seen: list[str] = []
+        page = await queue._page(None, None, step.count)
+        while True:
+            seen += [item.value for item in page.items]
+            if page.place is None:
+                return seen
+            await queue.get_nowait()  # one that was seen
+            page = await queue._page(page.place, None, step.count)
+
+    record = await caller.call(step, "list_items", None, work())
+    if took(record) and record.result != [*values, value]:
+        caller.fail("lists are whole", f"a queue with {values} was listed as {record.result}")
+
+
+async def _change_together(caller: Caller, step: Step, value: str) -> None:
+    """Change a queue, a topic and an event several times in one transaction."""
+    client = caller.objects.client
+    queue, topic = aio.Queue[str](step.name, 6, client), aio.Pub[str](step.name, client=client)
+    event = aio.Event(step.name, client)
+
+    async def work() -> None:
+        async with queue.claim(timeout=0.2) as first, queue.claim(timeout=0) as second:
+
+            def change(transaction: aio.Transaction) -> None:
+                for number, claim in enumerate((first, second)):
+                    transaction.ack(claim)
+                    transaction.put(queue, claim.value, priority=number, delay=number * step.hold_ms / 1000)
+                    transaction.publish(topic, claim.value)
+                transaction.put(queue, value, key=f"key{step.count}")
+                transaction.put(queue, value, key=f"key{step.count}")
+                transaction.set_event(event)
+                transaction.clear_event(event)
+
+            await client.transact(change, "4s")
+
+    await caller.call(step, "change_together", None, work())
+
+
+async def _fill(caller: Caller, step: Step, value: str) -> None:
+    """Put two items together if there is room for both, and take one."""
+    queue = aio.Queue[str](step.name, client=caller.objects.client)
+
+    def put(transaction: aio.Transaction) -> None:
+        transaction.put(queue, f"{value}a")
+        transaction.put(queue, f"{value}b", headers={"of": value})
+
+    work = caller.objects.client.transact(put, "4s") if step.count % 3 else queue.get(0.2)
+    await caller.call(step, "fill_together", None, work)
+
+
+async def _pulse(caller: Caller, step: Step, value: str) -> None:
+    event = aio.Event(step.name, caller.objects.client)
+    await caller.call(step, "wait_for_pulse", None, event.wait(0.5))
+
+
+async def _judge(caller: Caller, step: Step, value: str) -> None:
+    """Raise an error in a transaction if the accounts have not the sum that they always have."""
+    first, second = (aio.Variable[int](name, caller.objects.client) for name in ACCOUNTS)
+
+    async def judge(transaction: aio.Transaction) -> None:
+        total = await transaction.get(first, 0) + await transaction.get(second, 0)
+        if total:
+            raise _Torn(total)
+
+    async def work() -> Any:
+        try:
+            await caller.objects.client.transact(judge, "4s")
+        except _Torn as error:
+            caller.fail("transactions see one moment", f"the accounts have {error} together")
+
+    await caller.call(step, "judge", None, work())
+
+
+CALLS: Final = (
+    Call("list_items", 1, _list_items),
+    Call("change_together", 1, _change_together),
+    Call("fill_together", 1, _fill),
+    Call("wait_for_pulse", 1, _pulse),
+    Call("judge", 1, _judge),
+)

@@ -1,0 +1,69 @@
+"""Guests: clients whose tokens permit only to read, and that ask for far too much, and send nonsense.
+
+The others must notice nothing of them. The scenario `guests` has them; no other seed does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+from raftcoord import aio
+from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.frames import encode_frame
+from raftcoord.protocol.operation import SEQUENCE_MAX
+from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.kind import Call
+from raftcoord.testing.simulation.records import Record
+from raftcoord.testing.simulation.scenarios.scenario import Step
+from raftcoord.testing.world.violation import Violation
+
+_LARGE: Final[list[Any]] = [[]] * 30_000
+_NUMBER: Final = SEQUENCE_MAX - 1  # no call of the client has it
+NONSENSE: Final[tuple[Any, ...]] = (
+    [_NUMBER, 0, _LARGE],
+    [_NUMBER, 0, [17, _LARGE]],
+    [_NUMBER, 0, [17, b"name", True, *range(9)]],
+    [_NUMBER, 0, [9999]],
+    [_NUMBER, _LARGE, [17, b"name"]],
+    [-_NUMBER, "look", [17, _LARGE]],
+    [-_NUMBER, "look", [16, b"name", b"value"]],
+    [-_NUMBER, _LARGE],
+    _LARGE,  # after this, or the next one, the replica ends the connection
+    {"a": "dict"},
+)
+
+
+async def _wait_for_many(caller: Caller, step: Step, value: str) -> None:
+    """Wait for variables that nobody sets, with many calls at once."""
+    client = caller.objects.client
+
+    async def wait(number: int) -> None:
+        with suppress(RaftcoordError):
+            await aio.Variable(f"{step.name}{number}/{value:x<100}", client=client).get(seconds(step))
+
+    await caller.call(step, "wait_for_many", None, asyncio.gather(*map(wait, range(step.count))))
+
+
+async def _send_nonsense(caller: Caller, step: Step, value: str) -> None:
+    """Send what is no request over the connection of the client."""
+    core = caller.objects.client._core
+    connection = None if core is None else core.exchange.connection
+    if connection is not None:
+        connection.send(encode_frame(NONSENSE[step.count % len(NONSENSE)]))
+
+
+CALLS: Final = (
+    Call("wait_for_many", 1, _wait_for_many, waits=True),
+    Call("send_nonsense", 1, _send_nonsense),
+)
+
+
+def check_unnoticed(records: Iterable[Record], guests: Iterable[str]) -> None:
+    """Nobody is refused because of guests. Without them, the stores of their scenario never fill."""
+    names = set(guests)
+    for record in records if names else ():
+        if record.client not in names and record.found_no_room:
+            raise Violation("guests are not noticed", f"{record} was refused")

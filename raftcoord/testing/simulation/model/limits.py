@@ -1,0 +1,163 @@
+"""Bounds of the store that seeds make so small that they are reached, and when the store may refuse for one.
+
+The model does not say in which order the store looks at its bounds. It says whether one of them is reached.
+Only then may a command be refused, and no command that is not refused passes one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final
+
+from raftcoord.objects.store.operations import Commit
+from raftcoord.objects.variable.operations import Reserve
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import Operation, name_of
+from raftcoord.protocol.sessions import CloseSession
+
+if TYPE_CHECKING:
+    from raftcoord.testing.simulation.model.store import Answer, Model, ObjectKind
+
+# As in production; see `testing/simulation/scenarios/knobs.py`.
+SESSIONS_MAX = 100_000
+OBJECTS_PER_KIND_MAX = 10_000_000
+OPEN_SEQUENCES_MAX = 100_000
+WAITERS_PER_OBJECT_MAX = 100_000
+HOLDS_PER_SESSION_MAX = 50_000
+HOLDERS_MAX = 100_000
+QUEUE_ITEMS_MAX = 10_000_000
+ONCE_KEYS_MAX = 1_000_000
+PLACES_MAX = 12_000
+RETRY_DELAY_MS_MAX = 300_000
+BATCH_ITEMS_MAX = 10_000
+GET_BYTES_MAX = 8_000_000
+LARGE_ANSWER_BYTES = 16_384
+_REACHED_IN_A_RUN: Final = 1000
+
+SESSION_FULL: Final = (Code.LIMIT, "too many unconfirmed sequences in this session")
+READERS_FULL: Final = (
+    Code.LIMIT,
+    "too many calls wait, or are unconfirmed, of this token, which permits only to read",
+)
+NOT_STORED: Final = (SESSION_FULL, READERS_FULL)  # a repetition is a new command
+
+
+def may_lack_dead_letters() -> bool:
+    """Whether a queue of dead letters may be refused: its items are then delivered once more."""
+    return OBJECTS_PER_KIND_MAX < _REACHED_IN_A_RUN
+
+
+def names_in(operation: Operation[Any]) -> list[bytes]:
+    """Return the names of the objects that an operation is about."""
+    names: list[bytes] = getattr(operation, "names", None) or [getattr(operation, "name", b"")]
+    return names
+
+
+def is_session_full(model: Model, session_id: int, operation: Operation[Any]) -> bool:
+    """Whether a session has so many answers and waits that this operation is put off."""
+    count = len(model.sessions[session_id].answers) + _count_waits(model, session_id)
+    if isinstance(operation, CloseSession):
+        return False
+    return count >= OPEN_SEQUENCES_MAX * (2 if operation.gives_back else 1)
+
+
+def refusal(model: Model, session_id: int, operation: Operation[Any], limit: Answer | None) -> Answer | None:
+    """Return what a new operation is refused with; `limit` is what the store named a bound for."""
+    if model.fullness.refuses(operation.stores):
+        return Code.STORE_FULL, None
+    return limit if limit is not None and may_refuse(model, session_id, operation) else None
+
+
+def may_refuse(model: Model, session_id: int, operation: Operation[Any]) -> bool:
+    """Whether a bound is reached for which this operation may be refused."""
+    if isinstance(operation, Commit):
+        alone = any(may_refuse(model, session_id, change) for change in operation.changes)
+        return alone or _are_too_many(model, session_id, operation.changes)
+    is_of_limit = isinstance(operation, Reserve) and model.version > 2
+    kind = model.kinds.get("limit" if is_of_limit else name_of(type(operation)).partition("_")[0])
+    if kind is None:
+        return False
+    names, known = names_in(operation), _names_of(kind)
+    new = [name for name in names if name not in known]
+    takes = operation.grants or getattr(operation, "ephemeral", False)
+    return (
+        (bool(new) and len(known) + len(new) > OBJECTS_PER_KIND_MAX)
+        or (
+            operation.waits
+            and any(
+                length >= WAITERS_PER_OBJECT_MAX and name in names
+                for (name, _), length in _lines(kind).items()
+            )
+        )
+        or (takes and not may_hold(model, session_id, 1))
+    )
+
+
+def may_hold(model: Model, session_id: int, count: int) -> bool:
+    """Whether a session may have so many more grants, now or after a wait."""
+    return _count_held(model, session_id) + _count_waits(model, session_id) + count <= HOLDS_PER_SESSION_MAX
+
+
+def _are_too_many(model: Model, session_id: int, changes: Iterable[Operation[Any]]) -> bool:
+    """Whether the changes of a transaction pass a bound together that none of them passes alone."""
+    new: Counter[str] = Counter()
+    grants = 0
+    for change in changes:
+        tag = name_of(type(change)).partition("_")[0]
+        new[tag] += len(set(names_in(change)) - _names_of(model.kinds[tag]))
+        grants += getattr(change, "ephemeral", False)
+    made = [(len(_names_of(model.kinds[tag])), count) for tag, count in new.items()]
+    if any(count and there + count > OBJECTS_PER_KIND_MAX for there, count in made):
+        return True
+    return grants > 0 and not may_hold(model, session_id, grants)
+
+
+def passed(model: Model) -> str | None:
+    """Return which bound the store is over, if there is one."""
+    if min(OBJECTS_PER_KIND_MAX, WAITERS_PER_OBJECT_MAX, HOLDS_PER_SESSION_MAX) > _REACHED_IN_A_RUN:
+        return None
+    for kind in model.kinds.values():
+        if len(_names_of(kind)) > OBJECTS_PER_KIND_MAX:
+            return f"{len(_names_of(kind))} {kind.tag}"
+        if any(length > WAITERS_PER_OBJECT_MAX for length in _lines(kind).values()):
+            return f"lines of {kind.tag}: {_lines(kind)}"
+    for session_id in model.sessions:
+        if _count_held(model, session_id) > HOLDS_PER_SESSION_MAX:
+            return f"what session {session_id} holds: {_count_held(model, session_id)}"
+    return None
+
+
+def stored_form(answer: Answer | None) -> Answer | None:
+    """Return what the log answers to a read that had to wait: nothing large, as sessions store it."""
+    if answer is None or answer[0] != Code.OK or _bytes_of(answer[1]) <= LARGE_ANSWER_BYTES:
+        return answer
+    return Code.READ_AGAIN, None
+
+
+def _bytes_of(value: Any) -> int:
+    if isinstance(value, list | tuple):
+        return sum(48 + _bytes_of(part) for part in value)
+    return len(value) if isinstance(value, bytes | str) else 0
+
+
+def is_full(kind: ObjectKind) -> bool:
+    """Whether there can be no further object of this kind."""
+    return len(_names_of(kind)) >= OBJECTS_PER_KIND_MAX
+
+
+def _names_of(kind: ObjectKind) -> set[bytes]:
+    return {*kind.names(), *(name for wait in kind.waits() for name in names_in(wait.operation))}
+
+
+def _lines(kind: ObjectKind) -> Counter[tuple[bytes, int]]:
+    """Return how many wait in each line; a queue has two of them."""
+    return Counter((name, kind.turn(wait)) for wait in kind.waits() for name in names_in(wait.operation))
+
+
+def _count_held(model: Model, session_id: int) -> int:
+    return sum(hold.session == session_id for kind in model.kinds.values() for hold in kind.held())
+
+
+def _count_waits(model: Model, session_id: int) -> int:
+    return sum(wait.session == session_id for wait in model.waits)

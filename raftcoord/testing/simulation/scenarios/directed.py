@@ -1,0 +1,766 @@
+"""Small scenarios that lead into one corner again and again, where random faults hardly ever come.
+
+Each has little work and one kind of accident, with times that suit it. A seed varies them a little.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftcoord.testing.simulation.scenarios.directed_clients import (
+    QUICK,
+    anyone,
+    broken_calls,
+    cancelled_tasks,
+    common_endings,
+    crowded_endings,
+    elections,
+    ended_sessions,
+    granted_lives,
+    guests,
+    idle_times,
+    late_answers,
+    late_grants,
+    lost_names,
+    one_theme,
+    outages,
+    quiet_callers,
+    recipes,
+    unread_answers,
+    writer,
+)
+from raftcoord.testing.simulation.scenarios.directed_programs import (
+    commands,
+    cut_leaders,
+    dask_programs,
+    interrupted_threads,
+    program_blocks,
+)
+from raftcoord.testing.simulation.scenarios.directed_readers import (
+    changes_together,
+    followers_read,
+    hasty_watches,
+    looks_at_nobody,
+    many_names,
+    missed_folders,
+    old_looks,
+    old_messages,
+)
+from raftcoord.testing.simulation.scenarios.directed_starts import (
+    handed_back,
+    interrupted_endings,
+    odd_strangers,
+    restless_beginnings,
+    silent_strangers,
+)
+from raftcoord.testing.simulation.scenarios.scenario import (
+    ClientPlan,
+    Fault,
+    Scenario,
+    Settings,
+    Step,
+    in_order,
+)
+from raftcoord.testing.simulation.workload import holding_client
+from raftcoord.testing.world.disk import GIVING_UP_MOMENTS
+from raftcoord.testing.world.scheduler import stream
+
+SHARE: Final = 0.2  # of all seeds
+SALT: Final = 7641  # with this one, no seed in tests/simulation/seeds.txt has such a scenario
+WINDOW: Final = 1000  # appends that a leader may send without an answer
+
+
+def collisions(seed: int) -> Scenario:
+    """Candidates that campaign at the same time, and a voter whose answers come in the next term."""
+    rng = stream(seed, "collisions")
+    faults: list[Fault] = []
+    for at_ms in range(400, 2500, 650):
+        factor, far = rng.choice((5, 6, 7)), f"r{rng.randint(1, 5)}"
+        slow = Fault(at_ms=at_ms - 20, kind="slow_links", target=far, last_ms=550, options={"factor": factor})
+        faults += [slow, Fault(at_ms=at_ms, kind="crash", target="leader", last_ms=400)]
+    return Scenario(
+        seed=seed,
+        settings=Settings(replicas=5, latency_ms=25),
+        clients=(writer(40, 50),),
+        faults=tuple(faults),
+        heal_ms=2500,
+    )
+
+
+def lost_answers(seed: int) -> Scenario:
+    """Followers that hold, and know to be committed, much more than their leader has heard of."""
+    rng = stream(seed, "lost answers")
+    stalls = [
+        Fault(
+            at_ms=at_ms,
+            kind="stall",
+            target="follower",
+            last_ms=rng.randrange(100, 250),
+            options={"reset": True, "other": "leader"},
+        )
+        for at_ms in range(300, 1500, 350)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=Settings(
+            latency_ms=1,
+            election_timeout_ms=400,
+            snapshot_log_entries=12,
+            trailing_log_bytes=0,
+            tuning={"append_window": WINDOW, "batch_commands": 1},
+        ),
+        clients=(writer(60, 15), writer(60, 15)),
+        faults=tuple(stalls),
+        heal_ms=1500,
+    )
+
+
+def long_tails(seed: int) -> Scenario:
+    """Leaders that are cut off with a client, and write more that is replaced than the next one commits.
+
+    Either they get a snapshot instead, or what they had sent arrives late.
+    """
+    rng = stream(seed, "long tails")
+    gets_snapshot = seed % 2 == 1
+    cuts = [
+        Fault(
+            at_ms=at_ms,
+            kind="partition",
+            target="leader",
+            last_ms=rng.randrange(450, 650),
+            options={"keeps": "c1", "reset": gets_snapshot},
+        )
+        for at_ms in (400, 1300)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=Settings(
+            latency_ms=1,
+            election_timeout_ms=200,
+            heartbeat_ms=40,
+            snapshot_log_entries=3 if gets_snapshot else 1_000_000,
+            trailing_log_bytes=0,
+            tuning={"batch_commands": 1, "batches_in_flight": 100},
+        ),
+        clients=(writer(8, 150, threads=20), writer(40, 50)),
+        faults=tuple(cuts),
+        heal_ms=2200,
+    )
+
+
+def half_joined(seed: int) -> Scenario:
+    """Leaders that crash when only some replicas have heard that another one has got its vote."""
+    rng = stream(seed, "half joined")
+    faults: list[Fault] = []
+    for at_ms in (rng.randrange(350, 450), rng.randrange(1300, 1500)):
+        nth = rng.choice((5, 6, 7, 8))  # the newcomer gets its vote with the third change
+        add = Fault(at_ms=at_ms, kind="members", target="leader", options={"action": "add"})
+        crash = {"action": "crash_half_way", "nth": nth}
+        faults += [add, Fault(at_ms=at_ms, kind="members", target="leader", last_ms=600, options=crash)]
+    return Scenario(
+        seed=seed,
+        settings=Settings(spares=4, latency_ms=1, election_timeout_ms=200, heartbeat_ms=40),
+        clients=(writer(40, 60),),
+        faults=tuple(faults),
+        heal_ms=3000,
+    )
+
+
+def damages(seed: int) -> Scenario:
+    """Disks that flip bits or forget their last syncs, each time the one that alone has the newest entries.
+
+    One follower hears nothing for a while, the leader crashes, and the other follower's disk is damaged. So a
+    majority is left that holds all that was acknowledged only if the damaged replica keeps its promise.
+    """
+    kinds = ("end", "end", "batch", "batch", "journal", "small", "starts")
+    return _damages(seed, stream(seed, "damages"), kinds)
+
+
+def bad_sectors(seed: int) -> Scenario:
+    """As `damages`, with disks that cannot read a sector, and say so."""
+    kinds = ("batch", "batch", "journal", "snapshot")
+    return _damages(seed, stream(seed, "bad sectors"), kinds, is_told=True)
+
+
+def _damages(seed: int, rng: random.Random, kinds: tuple[str, ...], *, is_told: bool = False) -> Scenario:
+    faults: list[Fault] = []
+    for at_ms in range(600, 4000, 1100):
+        late, damaged = rng.sample(("r1", "r2", "r3"), 2)
+        what = rng.choice(kinds)
+        rot = {"what": what, "live": what == "small" and rng.random() < 0.5, "is_told": is_told}
+        cut = {"shape": "isolate", "reset": rng.random() < 0.5}
+        faults += [
+            Fault(at_ms=at_ms - 50, kind="snapshot", target=damaged),
+            Fault(at_ms=at_ms, kind="partition", target=late, last_ms=rng.randrange(250, 450), options=cut),
+            Fault(at_ms=at_ms + 230, kind="rot", target=damaged, last_ms=900, options=rot),
+            Fault(at_ms=at_ms + 231, kind="crash", target="leader", last_ms=rng.choice((50, 400, 700))),
+        ]
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=1, election_timeout_ms=150, heartbeat_ms=30, scrub_every_ms=300),
+        clients=(writer(15, 300),),
+        faults=tuple(faults),
+        heal_ms=4500,
+    )
+
+
+def damaged_headers(seed: int) -> Scenario:
+    """As `damages`, and the page is damaged that says what a file of the journal is."""
+    return _damages(seed, stream(seed, "damaged headers"), ("header",))
+
+
+def damaged_followers(seed: int) -> Scenario:
+    """Disks of followers are damaged, while the leader goes on: it must give them what they lack."""
+    rng = stream(seed, "damaged followers")
+    kinds = ("end", "batch", "journal", "header")
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(writer(60, 40),),
+        faults=tuple(
+            Fault(
+                at_ms=at_ms, kind="rot", target="follower", last_ms=400, options={"what": rng.choice(kinds)}
+            )
+            for at_ms in range(600, 3000, 800)
+        ),
+        heal_ms=3300,
+    )
+
+
+def damaged_twice(seed: int) -> Scenario:
+    """As `damages`, and the disk is damaged once more before its replica has caught up.
+
+    Its leader is down, so nobody can help it. It must still keep what it promised with the first log.
+    """
+    rng = stream(seed, "damaged twice")
+    faults: list[Fault] = []
+    for at_ms in range(600, 6000, 1800):
+        late, damaged = rng.sample(("r1", "r2", "r3"), 2)
+        rot = {"what": rng.choice(("end", "batch", "journal")), "again": True}
+        faults += [
+            Fault(at_ms=at_ms, kind="partition", target=late, last_ms=700, options={"shape": "isolate"}),
+            Fault(at_ms=at_ms + 230, kind="rot", target=damaged, last_ms=1500, options=rot),
+            Fault(at_ms=at_ms + 231, kind="crash", target="leader", last_ms=1200),
+            Fault(at_ms=at_ms + rng.choice((450, 550, 650)), kind="rot", target=damaged, options=rot),
+        ]
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(writer(30, 150),),
+        faults=tuple(faults),
+        heal_ms=6500,
+    )
+
+
+def lost_votes(seed: int) -> Scenario:
+    """A replica votes, its candidate crashes with the first message as leader, and the vote is damaged.
+
+    The old leader comes back, knows nothing of that term, and asks for the same vote.
+    """
+    rng = stream(seed, "lost votes")
+    faults: list[Fault] = []
+    for at_ms in range(500, 4000, 1200):
+        first = {"moment": "send:append_entries", "power": True}
+        damaged_ms = at_ms + rng.randrange(80, 160)
+        faults += [
+            Fault(at_ms=at_ms, kind="crash", target="leader", last_ms=250),
+            Fault(at_ms=at_ms + 3, kind="crash_at", target="anyone", last_ms=800, options=first),
+            Fault(at_ms=damaged_ms, kind="rot", target=anyone(rng), last_ms=700, options={"what": "batch"}),
+        ]
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=1, election_timeout_ms=150, heartbeat_ms=30, segment_bytes=8192),
+        clients=(writer(60, 20, threads=2),),
+        faults=tuple(faults),
+        heal_ms=4000,
+    )
+
+
+def failed_syncs(seed: int) -> Scenario:
+    """Disks fail to sync a batch, which their replicas can still read until the power fails."""
+    rng = stream(seed, "failed syncs")
+    faults: list[Fault] = []
+    for at_ms in range(400, 3400, 600):
+        options = {
+            "moment": "journal_sync",
+            "nth": rng.choice((1, 2)),
+            "then_power_ms": rng.choice((250, 700)),
+        }
+        target = rng.choice(("leader", "follower"))
+        faults.append(Fault(at_ms=at_ms, kind="fail_disk", target=target, last_ms=100, options=options))
+    # The next batch must not bring the same page to the disk.
+    steps = tuple(Step(kind="set", name=f"v{number % 3}", think_ms=20, size=6000) for number in range(60))
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(ClientPlan(ttl_ms=3000, threads=(steps, steps)),),
+        faults=tuple(faults),
+        heal_ms=3800,
+    )
+
+
+def power_cuts(seed: int) -> Scenario:
+    """All replicas lose their power, each in the middle of a write; then one of the disks is damaged.
+
+    Nobody may wait for what never arrived anywhere, and nobody may take damage for that.
+    """
+    rng = stream(seed, "power cuts")
+    replicas = rng.choice((1, 3))
+    faults: list[Fault] = []
+    for at_ms in range(500, 2600, 700):
+        for name in ("r1", "r2", "r3")[:replicas]:
+            cut = {"moment": "journal_sync", "power": True}
+            faults.append(Fault(at_ms=at_ms, kind="crash_at", target=name, last_ms=50, options=cut))
+        if rng.random() < 0.5:
+            options = {"what": rng.choice(("batch", "journal", "snapshot", "small"))}
+            damaged = f"r{rng.randint(1, replicas)}"
+            faults.append(Fault(at_ms=at_ms + 30, kind="rot", target=damaged, last_ms=500, options=options))
+    return Scenario(
+        seed=seed,
+        settings=Settings(replicas=replicas, latency_ms=1, election_timeout_ms=150, heartbeat_ms=30),
+        clients=(writer(60, 10), writer(60, 10)),
+        faults=tuple(faults),
+        heal_ms=2700,
+    )
+
+
+def moving_house(seed: int) -> Scenario:
+    """Members change while the old ones are cut off, lose their power or stand still."""
+    rng = stream(seed, "moving house")
+    faults: list[Fault] = []
+    for at_ms in range(400, 3400, 750):
+        action = rng.choice(("add", "replace", "replace", "remove", "lose_disk", "lose_folder"))
+        options: dict[str, Any] = {"action": action}
+        faults.append(Fault(at_ms=at_ms, kind="members", target=anyone(rng), last_ms=100, options=options))
+        for _ in range(rng.choice((1, 2))):
+            kind, last_ms = rng.choice(("partition", "crash", "pause")), rng.choice((100, 300, 600))
+            options = {"power": rng.random() < 0.7} if kind == "crash" else {}
+            delay_ms = rng.choice((1, 10, 50, 200))
+            faults.append(
+                Fault(at_ms=at_ms + delay_ms, kind=kind, target=anyone(rng), last_ms=last_ms, options=options)
+            )
+    return Scenario(
+        seed=seed,
+        settings=Settings(
+            spares=4,
+            latency_ms=1,
+            election_timeout_ms=150,
+            heartbeat_ms=30,
+            snapshot_log_entries=rng.choice((5, 1_000_000)),
+        ),
+        clients=(writer(60, 50),),
+        faults=in_order(faults),
+        heal_ms=3500,
+    )
+
+
+def late_sleepers(seed: int) -> Scenario:
+    """A replica stands still while all others lose their power, and goes on when these have moved on."""
+    rng = stream(seed, "late sleepers")
+    faults: list[Fault] = []
+    for at_ms in range(400, 3000, 900):
+        sleeper = anyone(rng)
+        faults.append(Fault(at_ms=at_ms, kind="pause", target=sleeper, last_ms=rng.choice((200, 400, 700))))
+        for name in ("r1", "r2", "r3"):
+            if name != sleeper:
+                options, delay_ms = {"power": True}, rng.choice((1, 20, 200))
+                down_ms = rng.choice((20, 200))
+                faults.append(
+                    Fault(at_ms=at_ms + delay_ms, kind="crash", target=name, last_ms=down_ms, options=options)
+                )
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(writer(60, 20), writer(60, 20)),
+        faults=in_order(faults),
+        heal_ms=3200,
+    )
+
+
+def hidden_lives(seed: int) -> Scenario:
+    """An older folder comes back, and reaches only one replica, which has missed what it has done since.
+
+    Two of five are down, so that one has to be told by another one.
+    """
+    target = f"r{stream(seed, 'hidden lives').randint(1, 4)}"
+    return Scenario(
+        seed=seed,
+        settings=Settings(replicas=5, latency_ms=1, election_timeout_ms=150, heartbeat_ms=30),
+        clients=(writer(40, 120),),
+        faults=(Fault(at_ms=500, kind="older_folder", target=target, last_ms=2500, options={"hides": True}),),
+        heal_ms=5600,
+    )
+
+
+def removed_tokens(seed: int) -> Scenario:
+    """Tokens get another secret, and are removed while the older one still counts; leaders change."""
+    rng = stream(seed, "removed tokens")
+    faults = [Fault(at_ms=1, kind="token", options={"action": "begin"})]
+    for at_ms in range(400, 2400, 330):
+        name, keep_ms, after_ms = rng.choice(("c1", "c2")), rng.choice((15, 400)), rng.choice((5, 15))
+        faults += [
+            Fault(at_ms=at_ms, kind="token", target=name, last_ms=keep_ms, options={"action": "rotate"}),
+            Fault(at_ms=at_ms + after_ms, kind="token", target=name, options={"action": "remove"}),
+            Fault(at_ms=at_ms + 150, kind="transfer", target="leader", options={"free": True}),
+        ]
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(replace(writer(60, 10, threads=2), has_token=True),) * 2,
+        faults=tuple(faults),
+        heal_ms=2600,
+    )
+
+
+AGAIN: Final[tuple[tuple[str, str, int, dict[str, Any]], ...]] = (
+    ("pause", "leader", 400, {}),
+    ("pause", "r1", 400, {}),
+    ("fill_disk", "r1", 400, {"left_bytes": -10_000_000}),
+    ("rot", "r1", 500, {"what": "snapshot", "live": True}),
+    ("rot", "r1", 500, {"what": "batch", "live": True}),
+    ("rot", "r1", 500, {"what": "small", "live": True}),
+    ("reset", "r1", 0, {}),
+    ("partition", "leader", 400, {"shape": "isolate"}),
+    ("partition", "r1", 400, {"shape": "isolate", "reset": True}),
+    ("transfer", "leader", 0, {"free": True}),
+    ("slow_disk", "r1", 300, {"factor": 1000}),
+    ("cut_client", "c1", 900, {}),
+    ("pause_client", "c1", 900, {}),
+    ("snapshot", "leader", 0, {}),
+    ("backup", "leader", 0, {}),
+)
+
+
+def once_more(seed: int) -> Scenario:
+    """The same rare event happens to the same processes four times, with work between and afterwards.
+
+    State that a process forgets to reset shows the second time.
+    """
+    rng = stream(seed, "once more")
+    return _again(seed, rng, rng.choice(AGAIN))
+
+
+def _again(seed: int, rng: random.Random, accident: tuple[str, str, int, dict[str, Any]]) -> Scenario:
+    kind, target, last_ms, options = accident
+    every_ms = last_ms + rng.choice((400, 700))
+    begin_ms = rng.randrange(300, 500)
+    times = [begin_ms + number * every_ms for number in range(4)]
+    accidents = [
+        Fault(at_ms=at_ms, kind=kind, target=target, last_ms=last_ms, options=options) for at_ms in times
+    ]
+    asks = [  # while the disk is full, and when it is not any more, an operator wants a snapshot
+        Fault(at_ms=at_ms + after_ms, kind="snapshot", target="r1")
+        for at_ms in times
+        for after_ms in (last_ms // 2, every_ms - 20)
+        if kind == "fill_disk"
+    ]
+    return Scenario(
+        seed=seed,
+        settings=Settings(
+            latency_ms=1,
+            election_timeout_ms=150,
+            heartbeat_ms=30,
+            scrub_every_ms=200,
+            segment_bytes=8192,
+            snapshot_log_entries=rng.choice((10, 40)),
+            trailing_log_bytes=rng.choice((0, 2000)),
+        ),
+        clients=(
+            # Whoever is cut off has something to lose, and goes on with it for a while.
+            holding_client(times[-1] + every_ms, ttl_ms=800, hold_ms=1300),
+            replace(writer(80, 40), ttl_ms=800),
+        ),
+        faults=in_order((*accidents, *asks)),
+        heal_ms=times[-1] + every_ms,
+    )
+
+
+def full_disks(seed: int) -> Scenario:
+    """The disk of one replica is full again and again, while it needs room for snapshots and its journal."""
+    return _again(seed, stream(seed, "full disks"), AGAIN[2])
+
+
+def probes(seed: int) -> Scenario:
+    """Replicas are probed over HTTP while a disk is full: to start them anew would not help."""
+    plain = full_disks(seed)
+    names = [f"{path} r{number}" for number in (1, 2, 3) for path in ("healthz", "readyz", "metrics")]
+    steps = tuple(Step(kind="probe", name=name, think_ms=30) for name in names * 5)
+    clients = (*plain.clients, ClientPlan(threads=(steps,)))
+    return replace(plain, settings=replace(plain.settings, has_http=True), clients=clients)
+
+
+def cuts_at_own(rng: random.Random, heal_ms: int, last_ms: int) -> list[Fault]:
+    """Cut leaders off, one after the other, each with something on the way that it logs for itself."""
+    return [
+        Fault(at_ms=at_ms, kind="cut_at_own", target="leader", last_ms=last_ms, options={"nth": nth})
+        for at_ms in range(rng.randrange(300, 500), heal_ms, last_ms + 150)
+        for nth in (rng.choice((1, 1, 2, 3)),)
+    ]
+
+
+def lost_orders(seed: int) -> Scenario:
+    """Leaders are cut off with something on the way that they log for themselves, and lead again later.
+
+    What they logged is replaced. Each must begin anew with it: to say how full the store is, to end sessions,
+    to compare the replicas.
+    """
+    rng = stream(seed, "lost orders")
+    fills = tuple(
+        Step(kind=kind, name=name, size=2500 if kind == "set" else 0, think_ms=rng.choice((10, 30, 60)))
+        for _ in range(25)
+        for kind, name in (("set", "v1"), ("set", "v2"), ("delete", "v1"), ("delete", "v2"))
+    )
+    return Scenario(
+        seed=seed,
+        settings=Settings(
+            latency_ms=1,
+            election_timeout_ms=150,
+            heartbeat_ms=30,
+            store_bytes_max=4000,
+            verify_every_ms=rng.choice((0, 300)),
+        ),
+        clients=(ClientPlan(ttl_ms=3000, threads=(fills,)),),
+        faults=tuple(cuts_at_own(rng, 5000, last_ms=500)),
+        heal_ms=5500,
+    )
+
+
+def silent_links(seed: int) -> Scenario:
+    """Connections between replicas carry nothing any more, again and again, and no system tells them."""
+    rng = stream(seed, "silent links")
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=1),
+        clients=(writer(90, 200),),
+        faults=tuple(
+            Fault(at_ms=at_ms, kind="hush", target=rng.choice(("leader", "follower")))
+            for at_ms in (rng.randrange(400, 900), rng.randrange(8000, 9000))
+        ),
+        heal_ms=17_000,
+    )
+
+
+def silent_leaders(seed: int) -> Scenario:
+    """Leaders stand still for nearly as long as a session lives: clients must soon look for the next one."""
+    hold_ms = stream(seed, "silent leaders").choice((300, 2500))
+    holder = (Step(kind="lock", name="l1", timeout_ms=9000, hold_ms=hold_ms, think_ms=100),) * 4
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(ClientPlan(ttl_ms=3000, threads=(holder,)),) * 2 + (writer(60, 100),),
+        faults=tuple(
+            Fault(at_ms=at_ms, kind="pause", target="leader", last_ms=2700) for at_ms in (600, 3800)
+        ),
+        heal_ms=6800,
+    )
+
+
+def late_backups(seed: int) -> Scenario:
+    """An operator wants a backup while an older snapshot is being written, and clients write on."""
+    rng = stream(seed, "late backups")
+    backups = tuple(Fault(at_ms=at_ms, kind="backup") for at_ms in range(rng.randrange(300, 500), 3000, 230))
+    return Scenario(
+        seed=seed,
+        settings=Settings(
+            latency_ms=1,
+            snapshot_write_ms=rng.choice((20, 100)),
+            snapshot_log_entries=10,
+            tuning={"snapshot_slice_bytes": 200, "snapshot_write_bytes": 1},
+        ),
+        clients=(writer(150, 15), writer(150, 15)),
+        faults=backups,
+        heal_ms=3000,
+    )
+
+
+def cut_comparisons(seed: int) -> Scenario:
+    """Replicas compare their states, which takes long, and have to write snapshots meanwhile."""
+    rng = stream(seed, "cut comparisons")
+    tuning = {"snapshot_slice_bytes": 1, "snapshot_slice_parts": 1, "snapshot_write_bytes": 1}
+    steps = tuple(Step(kind="set", name=f"v{rng.randint(1, 12)}", think_ms=15) for _ in range(70))
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=1, verify_every_ms=60, snapshot_log_entries=10, tuning=tuning),
+        clients=(ClientPlan(ttl_ms=3000, threads=(steps,)),) * 2,
+        heal_ms=1200,
+    )
+
+
+def cut_healings(seed: int) -> Scenario:
+    """A replica with an older or an empty folder gets its place back, and somebody crashes on the way.
+
+    It crashes itself while it moves its folder, or before its first snapshot is whole; or the leader does,
+    before or after the log has decided.
+    """
+    rng = stream(seed, "cut healings")
+    faults: list[Fault] = []
+    for at_ms in (600, 2600):
+        target, down_ms = anyone(rng), rng.choice((50, 300))
+        if rng.random() < 0.3:
+            cut = {"action": "crash_half_way", "nth": rng.randint(1, 6)}
+            kind = "members"
+        else:
+            cut = {"moment": rng.choice(_HEALING_STEPS), "power": True, "after": rng.random() < 0.5}
+            kind = "crash_at"
+        if rng.random() < 0.7:
+            harm = Fault(
+                at_ms=at_ms, kind="older_folder", target=target, last_ms=500, options={"heals": True}
+            )
+        else:
+            lose = {"action": "lose_folder"}
+            harm = Fault(at_ms=at_ms + 500, kind="members", target=target, last_ms=50, options=lose)
+        faults += [harm, Fault(at_ms=at_ms + 490, kind=kind, target=target, last_ms=down_ms, options=cut)]
+    return _with_snapshots(seed, faults, replicas=3)
+
+
+_HEALING_STEPS: Final = (*GIVING_UP_MOMENTS, "identity_rename", "install_write", "install_rename")
+
+
+def two_healings(seed: int) -> Scenario:
+    """Two of five replicas lose their folders at the same time, and get their places back."""
+    rng = stream(seed, "two healings")
+    lose = {"action": "lose_folder", "two": True}
+    faults = [
+        Fault(at_ms=1200, kind="members", target=anyone(rng), last_ms=rng.choice((20, 200)), options=lose),
+        Fault(at_ms=rng.randrange(1300, 2500), kind="crash", target="leader", last_ms=rng.choice((50, 400))),
+    ]
+    return _with_snapshots(seed, faults, replicas=5)
+
+
+def damaged_sources(seed: int) -> Scenario:
+    """The snapshot of a leader is damaged on its disk, and then a new member needs it."""
+    rng = stream(seed, "damaged sources")
+    rot = {"what": "snapshot", "live": True, "stays": True}
+    faults = [
+        Fault(at_ms=650, kind="snapshot", target="leader"),
+        Fault(at_ms=700, kind="rot", target="leader", options=rot),
+        Fault(at_ms=rng.randrange(701, 720), kind="members", target="leader", options={"action": "add"}),
+    ]
+    return _with_snapshots(seed, faults, replicas=3, snapshot_log_entries=1_000_000)
+
+
+def cut_transfers(seed: int) -> Scenario:
+    """A follower needs a snapshot, and what it has of that is cut off again and again; it runs on."""
+    rng = stream(seed, "cut transfers")
+    target = anyone(rng)
+    faults: list[Fault] = []
+    for at_ms in range(400, 2600, 700):
+        cut = {"shape": "isolate", "reset": True}
+        faults.append(Fault(at_ms=at_ms, kind="partition", target=target, last_ms=250, options=cut))
+        for _ in range(6):
+            kind, who = rng.choice((("reset", target), ("reset", target), ("transfer", "leader")))
+            faults.append(Fault(at_ms=at_ms + rng.randrange(255, 450), kind=kind, target=who))
+    scenario = _with_snapshots(seed, faults, replicas=3)
+    return replace(scenario, settings=replace(scenario.settings, snapshot_chunk_bytes=50))
+
+
+def missed_changes(seed: int) -> Scenario:
+    """Members change while a replica hears nothing: its first snapshot tells it, and it must not forget."""
+    rng = stream(seed, "missed changes")
+    target, options = anyone(rng), {"action": rng.choice(("add", "replace"))}
+    faults = [
+        Fault(at_ms=450, kind="partition", target=target, last_ms=1100, options={"shape": "isolate"}),
+        Fault(at_ms=rng.randrange(500, 600), kind="members", target="leader", options=options),
+        Fault(at_ms=2900, kind="crash", target=target, last_ms=10),
+        Fault(at_ms=2950, kind="crash", target="leader", last_ms=rng.choice((100, 400))),
+    ]
+    return _with_snapshots(seed, faults, replicas=3, snapshot_log_entries=22)
+
+
+def _with_snapshots(
+    seed: int, faults: list[Fault], *, replicas: int, snapshot_log_entries: int = 5
+) -> Scenario:
+    """Return a scenario in which whoever comes anew needs a snapshot."""
+    return Scenario(
+        seed=seed,
+        settings=replace(
+            QUICK,
+            replicas=replicas,
+            spares=1,
+            snapshot_log_entries=snapshot_log_entries,
+            trailing_log_bytes=0,
+        ),
+        clients=(writer(60, 50),),
+        faults=in_order(faults),
+        heal_ms=max(fault.at_ms for fault in faults) + 1500,
+    )
+
+
+DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
+    "collisions": collisions,
+    "lost_answers": lost_answers,
+    "long_tails": long_tails,
+    "half_joined": half_joined,
+    "damages": damages,
+    "bad_sectors": bad_sectors,
+    "lost_votes": lost_votes,
+    "failed_syncs": failed_syncs,
+    "power_cuts": power_cuts,
+    "moving_house": moving_house,
+    "late_sleepers": late_sleepers,
+    "once_more": once_more,
+    "lost_orders": lost_orders,
+    "silent_links": silent_links,
+    "silent_leaders": silent_leaders,
+    "broken_calls": broken_calls,
+    "quiet_callers": quiet_callers,
+    "late_backups": late_backups,
+    "crowded_endings": crowded_endings,
+    "recipes": recipes,
+    "elections": elections,
+    "outages": outages,
+    "cut_healings": cut_healings,
+    "two_healings": two_healings,
+    "damaged_sources": damaged_sources,
+    "cut_transfers": cut_transfers,
+    "missed_changes": missed_changes,
+    "followers_read": followers_read,
+    "late_answers": late_answers,
+    "ended_sessions": ended_sessions,
+    "one_theme": one_theme,
+    "many_names": many_names,
+    "full_disks": full_disks,
+    "damaged_twice": damaged_twice,
+    "hidden_lives": hidden_lives,
+    "removed_tokens": removed_tokens,
+    "damaged_headers": damaged_headers,
+    "damaged_followers": damaged_followers,
+    "cut_comparisons": cut_comparisons,
+    "late_grants": late_grants,
+    "common_endings": common_endings,
+    "missed_folders": missed_folders,
+    "idle_times": idle_times,
+    "unread_answers": unread_answers,
+    "cancelled_tasks": cancelled_tasks,
+    "hasty_watches": hasty_watches,
+    "old_looks": old_looks,
+    "changes_together": changes_together,
+    "old_messages": old_messages,
+    "looks_at_nobody": looks_at_nobody,
+    "probes": probes,
+    "restless_beginnings": restless_beginnings,
+    "handed_back": handed_back,
+    "interrupted_endings": interrupted_endings,
+    "silent_strangers": silent_strangers,
+    "odd_strangers": odd_strangers,
+    "cut_leaders": cut_leaders,
+    "program_blocks": program_blocks,
+    "granted_lives": granted_lives,
+    "lost_names": lost_names,
+    "interrupted_threads": interrupted_threads,
+    "commands": commands,
+    "dask_programs": dask_programs,
+    "guests": guests,
+}
+
+
+def directed(seed: int) -> Scenario | None:
+    """Return one of these if the seed is to have one."""
+    if stream(seed, "directed", SALT).random() >= SHARE:
+        return None
+    # So that a new one changes only the seeds that get it.
+    return DIRECTED[min(DIRECTED, key=lambda name: stream(seed, "directed", name).random())](seed)

@@ -1,0 +1,599 @@
+"""Small scenarios about clients: what they call, and how their connections, sessions and readers fare.
+
+As in `directed.py`, which lists them, each leads into one corner again and again.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftcoord.testing.simulation.kinds import THEMES
+from raftcoord.testing.simulation.kinds.recipes import IN_USE
+from raftcoord.testing.simulation.scenarios.scenario import (
+    ClientPlan,
+    Fault,
+    Scenario,
+    Settings,
+    Step,
+    in_order,
+)
+from raftcoord.testing.simulation.scenarios.small_limits import small_bounds, small_store
+from raftcoord.testing.simulation.workload import mixed_thread, patient
+from raftcoord.testing.world.scheduler import stream
+
+THEME_SHARE: Final = 0.2  # of the seeds that have no other small scenario
+THEME_SALT: Final = 171194  # with this one, no seed in tests/simulation/seeds.txt has one
+QUICK: Final = Settings(latency_ms=1, election_timeout_ms=150, heartbeat_ms=30)
+ACCIDENTS: Final = ("", "kill_client", "pause_client", "cut_client", "crash", "transfer")
+
+
+def writer(calls: int, think_ms: int, *, threads: int = 1) -> ClientPlan:
+    """Return a client that sets variables at a steady pace, with so many calls at the same time."""
+    steps = tuple(Step(kind="set", name=f"v{1 + number % 3}", think_ms=think_ms) for number in range(calls))
+    return ClientPlan(ttl_ms=3000, threads=(steps,) * threads)
+
+
+def anyone(rng: random.Random) -> str:
+    """Return one of three replicas."""
+    return rng.choice(("r1", "r2", "r3"))
+
+
+def one_theme(seed: int) -> Scenario:
+    """Clients do all that there is to do with one kind of object, with small bounds and one kind of accident.
+
+    Elsewhere a seed hardly ever has a call, the bound that it meets, and the accident that matters to it.
+    """
+    rng = stream(seed, "one theme")
+    theme, heal_ms, pace_ms = rng.choice(THEMES), 2500, rng.choice((10, 40, 150))
+    closes = rng.random() < 0.5
+    choices = [(call, theme.names) for call in theme.calls if closes or not call.closes]
+    clients = tuple(
+        ClientPlan(
+            ttl_ms=rng.choice((800, 3000)),
+            threads=tuple(mixed_thread(rng, choices, pace_ms, heal_ms) for _ in range(rng.choice((1, 2)))),
+        )
+        for _ in range(4)
+    )
+    if rng.random() < 0.3:
+        clients = patient(clients, rng)
+    tuning = small_bounds(seed, 0.5)
+    if rng.random() < 0.5:
+        tuning |= small_store(seed, clients, 0.5)
+        if "bytes_of_a_get" in tuning:
+            tuning["bytes_of_a_get"] = rng.choice((10, 20, 40))  # for one, two or four items
+    kind = "break_call" if rng.random() < 0.3 else rng.choice(ACCIDENTS)
+    faults = [
+        Fault(
+            at_ms=at_ms,
+            kind=kind,
+            target="leader" if kind in ("crash", "transfer") else f"c{rng.randint(1, 4)}",
+            last_ms=rng.choice((0, 50, 300) if kind == "break_call" else (50, 400, 1000)),
+            options={"nth": rng.randrange(4), "is_read": rng.random() < 0.5} if kind == "break_call" else {},
+        )
+        for at_ms in range(rng.randrange(250, 400), heal_ms, 60 if kind == "break_call" else 500)
+        if kind
+    ]
+    faults.append(Fault(at_ms=heal_ms - 1, kind="backup"))
+    return Scenario(
+        seed=seed,
+        settings=Settings(
+            latency_ms=rng.choice((1, 5)),
+            election_timeout_ms=150,
+            heartbeat_ms=30,
+            snapshot_log_entries=rng.choice((10, 1_000_000)),
+            tuning=tuning,
+        ),
+        clients=clients,
+        faults=tuple(faults),
+        heal_ms=heal_ms,
+    )
+
+
+def with_one_theme(seed: int) -> Scenario | None:
+    """Return the scenario of `one_theme` if the seed is to have it: there are many themes."""
+    return one_theme(seed) if stream(seed, "one theme", THEME_SALT).random() < THEME_SHARE else None
+
+
+def crowded_endings(seed: int) -> Scenario:
+    """Sessions that wait for much and hold much end one soon after the other, and a batch ends little."""
+    rng = stream(seed, "crowded endings")
+    kinds = (("lock", "l1"), ("lock", "l2"), ("semaphore", "s3"), ("semaphore", "s3"))
+    crowd = ClientPlan(
+        ttl_ms=500,
+        threads=tuple(
+            (Step(kind=kind, name=name, timeout_ms=3000, hold_ms=rng.choice((10, 400))),) * 8
+            for kind, name in (*kinds, *kinds)
+        ),
+    )
+    deaths = [
+        Fault(at_ms=at_ms + rng.choice((0, 1, 5, 20)), kind="kill_client", target=f"c{number}", last_ms=100)
+        for at_ms in range(400, 3000, 800)
+        for number in (1, 2, 3)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=1, tuning={"released_per_batch": rng.choice((1, 2, 4))}),
+        clients=(crowd, crowd, crowd, writer(100, 10)),
+        faults=in_order(deaths),
+        heal_ms=3500,
+    )
+
+
+def broken_calls(seed: int) -> Scenario:
+    """Connections of clients break at any message of their short calls; these must leave nothing behind."""
+    rng = stream(seed, "broken calls")
+    kinds = (("take", "q1"), ("lock", "l1"), ("semaphore", "s3"), ("claim_ack", "q1"), ("set", "v1"))
+
+    def step(kind: str, name: str) -> Step:
+        timeout_ms, cancel_ms = rng.choice((20, 60, 1000)), rng.choice((None, None, 20, 50))
+        return Step(kind=kind, name=name, think_ms=20, timeout_ms=timeout_ms, cancel_ms=cancel_ms)
+
+    callers = [tuple(step(*each) for each in rng.choices(kinds, k=40)) for _ in range(4)]
+    puts = (Step(kind="put", name="q1", think_ms=30, timeout_ms=1000),) * 80
+    breaks = tuple(
+        Fault(at_ms=at_ms, kind="break_call", target=f"c{number}", options={"nth": rng.randrange(4)})
+        for at_ms in range(300, 4000, 120)
+        for number in range(1, 5)
+    )
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=8),  # so some callers give up while their client connects anew
+        clients=tuple(ClientPlan(ttl_ms=3000, threads=(steps,)) for steps in (*callers, puts)),
+        faults=breaks,
+        heal_ms=4000,
+    )
+
+
+def common_endings(seed: int) -> Scenario:
+    """Clients that hold or want the same locks die with the leader: the next one ends them in one batch."""
+    rng = stream(seed, "common endings")
+    kinds = (("lock", "l1", 1), ("lock", "l1", 1), ("lock", "l2", 1), ("multilock", "l1+l2", 2))
+
+    def steps() -> tuple[Step, ...]:
+        return tuple(
+            Step(kind=kind, name=name, count=count, timeout_ms=3000, hold_ms=rng.choice((300, 900)))
+            for kind, name, count in rng.choices(kinds, k=5)
+        )
+
+    faults: list[Fault] = []
+    for at_ms in (500, 1900):
+        names = rng.sample(("c1", "c2", "c3", "c4", "c5", "c6"), 4)
+        faults += [Fault(at_ms=at_ms, kind="kill_client", target=name, last_ms=900) for name in names]
+        faults.append(Fault(at_ms=at_ms + 1, kind="crash", target="leader", last_ms=100))
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=tuple(ClientPlan(ttl_ms=500, threads=(steps(),)) for _ in range(6)),
+        faults=tuple(faults),
+        heal_ms=3300,
+    )
+
+
+def late_grants(seed: int) -> Scenario:
+    """Callers give up at about the time at which they get what they waited for, and connections break.
+
+    Whether they have got it, they learn only from the answer to their cancellation.
+    """
+    rng = stream(seed, "late grants")
+    kinds = (("lock", "l1"), ("lock", "l1"), ("semaphore", "s1"))
+
+    def steps() -> tuple[Step, ...]:
+        return tuple(
+            Step(
+                kind=kind,
+                name=name,
+                think_ms=rng.choice((1, 10)),
+                timeout_ms=rng.choice((30, 45, 60)),
+                hold_ms=rng.choice((10, 30)),
+            )
+            for kind, name in rng.choices(kinds, k=40)
+        )
+
+    others = (Step(kind="set", name="v1", think_ms=rng.choice((5, 15))),) * 60
+    breaks = tuple(
+        Fault(at_ms=at_ms, kind="break_call", target=f"c{number}", options={"nth": rng.randrange(5)})
+        for at_ms in range(300, 3000, 90)
+        for number in range(1, 5)
+    )
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=8),
+        clients=tuple(
+            ClientPlan(ttl_ms=3000, threads=(steps(), others) if is_busy else (steps(),))
+            for is_busy in (True, False, True, False)
+        ),
+        faults=breaks,
+        heal_ms=3000,
+    )
+
+
+def idle_times(seed: int) -> Scenario:
+    """Nobody does anything for long, while variables are to end: the log must say how late it is."""
+    rng = stream(seed, "idle times")
+    steps = tuple(
+        Step(
+            kind="set_for_a_while",
+            name=name,
+            think_ms=rng.choice((50, 7000)),
+            hold_ms=rng.choice((300, 20_000)),
+        )
+        for name in ("x1", "x2", "x1", "x2")
+    )
+    return Scenario(
+        seed=seed, settings=Settings(latency_ms=1), clients=(ClientPlan(ttl_ms=3000, threads=(steps,)),) * 2
+    )
+
+
+def unread_answers(seed: int) -> Scenario:
+    """Clients stand still while large answers are on their way, and read them later, or die."""
+    rng = stream(seed, "unread answers")
+    sets, gets = Step(kind="set", name="v1", size=20_000), Step(kind="get", name="v1", think_ms=15)
+    kinds = ("pause_client", "pause_client", "kill_client", "cut_client")
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=1, tuning={"write_buffer_high_bytes": rng.choice((1, 1000))}),
+        clients=(ClientPlan(ttl_ms=3000, threads=((sets, *(gets,) * 25),) * 8),) * 2,
+        faults=tuple(
+            Fault(
+                at_ms=at_ms,
+                kind=rng.choice(kinds),
+                target=rng.choice(("c1", "c2")),
+                last_ms=rng.choice((100, 300)),
+            )
+            for at_ms in range(350, 1800, 160)
+        ),
+        heal_ms=1900,
+    )
+
+
+def quiet_callers(seed: int) -> Scenario:
+    """Connections break at any message of a call, also while it waits; its client then does nothing else.
+
+    So nothing else confirms what came, or asks again for what did not. The replica may learn of the break
+    only when the client is back.
+    """
+    rng = stream(seed, "quiet callers")
+    kinds = (("lock", "l1"), ("take", "q1"), ("semaphore", "s3"))
+
+    def steps() -> tuple[Step, ...]:
+        return tuple(
+            Step(kind=kind, name=name, think_ms=rng.choice((10, 400, 900)), hold_ms=200, is_patient=True)
+            for kind, name in rng.choices(kinds, k=6)
+        )
+
+    puts = (Step(kind="put", name="q1", think_ms=90, timeout_ms=1000),) * 60
+    callers = tuple(ClientPlan(ttl_ms=800, threads=(steps(),)) for _ in range(5))
+    breaks = [
+        Fault(
+            at_ms=rng.randrange(300, 3500),
+            kind="break_call",
+            target=f"c{number}",
+            last_ms=rng.choice((0, 300)),
+            options={"nth": rng.randrange(4), "is_read": rng.random() < 0.5},
+        )
+        for number in range(1, 6)
+        for _ in range(5)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=2),
+        clients=(*callers, ClientPlan(ttl_ms=3000, threads=(puts,))),
+        faults=in_order(breaks),
+        heal_ms=3500,
+    )
+
+
+def ended_sessions(seed: int) -> Scenario:
+    """Clients lose one session after the other, with something on the way that was for the old one.
+
+    In the next one they wait for an item, and then do nothing else that would confirm it.
+    """
+    rng = stream(seed, "ended sessions")
+    takes = (Step(kind="take", name="q1", think_ms=10, hold_ms=200, is_patient=True),) * 12
+    puts = (Step(kind="put", name="q1", think_ms=60, timeout_ms=1000),) * 90
+    cuts = [
+        Fault(at_ms=at_ms + rng.randrange(300), kind="cut_client", target=f"c{number}", last_ms=1300)
+        for at_ms in (300, 2300, 4300)
+        for number in range(1, 6)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=15),
+        clients=(*[ClientPlan(ttl_ms=800, threads=(takes,))] * 5, ClientPlan(ttl_ms=3000, threads=(puts,))),
+        faults=in_order(cuts),
+        heal_ms=6000,
+    )
+
+
+def recipes(seed: int) -> Scenario:
+    """Workers that run a schedule, lead, offer a service, and keep to a limit, while they and replicas fail.
+
+    In every other run the clocks of workers jump.
+    """
+    rng = stream(seed, "recipes")
+    has_jumps = seed % 2 == 0
+    runs = (
+        Step(kind="run_schedule", name="s", hold_ms=600),
+        Step(kind="run_released_schedule", name="s", hold_ms=600),
+        Step(kind="run_schedule", name="s", hold_ms=600),
+    )
+    turns = (Step(kind="take_turn", name="turns", count=rng.choice((1, 2)), timeout_ms=1000),) * 20
+    others = (Step(kind="lead", name="e", timeout_ms=500, hold_ms=rng.choice((5, 100)), think_ms=20),) * 8
+    offers = (Step(kind="offer", name="web", hold_ms=rng.choice((5, 100, 400)), think_ms=20),) * 5
+    # Whoever looks after all others have left sees no more changes, and must not go on to wait for them.
+    finds = (*(Step(kind="find", name="web", think_ms=50),) * 3, Step(kind="find", name="web", think_ms=5000))
+    worker = ClientPlan(ttl_ms=800, threads=(runs, turns, others, offers, finds))
+    # The session of this one ends while it offers the service.
+    paused = ClientPlan(ttl_ms=800, threads=((Step(kind="offer", name="web", hold_ms=1500),),))
+    kinds = ("crash", "kill_client", "pause_client", "transfer", *(("jump_clock",) if has_jumps else ()))
+    faults = [Fault(at_ms=290, kind="pause_client", target="c4", last_ms=1200)]
+    for at_ms in range(300, 2000, 250):
+        kind = rng.choice(kinds)
+        target = f"c{rng.randint(1, 3)}" if kind not in ("crash", "transfer") else "leader"
+        faults.append(Fault(at_ms=at_ms, kind=kind, target=target, last_ms=rng.choice((50, 400, 1500))))
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(worker, worker, worker, paused),
+        faults=tuple(faults),
+        heal_ms=2000,
+    )
+
+
+def elections(seed: int) -> Scenario:
+    """Programs stand for elections, also those of release 0.2.0, while the store is full now and then.
+
+    Of one election, the variable has another use. Another one has the name of a schedule.
+    """
+    rng = stream(seed, "elections")
+
+    def stands(name: str, *kinds: str) -> tuple[Step, ...]:
+        return tuple(
+            Step(
+                kind=rng.choice(kinds),
+                name=name,
+                timeout_ms=rng.choice((0, 500, 2000)),
+                hold_ms=rng.choice((5, 100, 400)),
+                think_ms=20,
+            )
+            for _ in range(7)
+        )
+
+    def worker() -> ClientPlan:
+        elections = (
+            stands("e", "lead", "lead_by_name", "lead_as_released"),
+            stands(IN_USE, "lead", "lead_by_name"),
+            stands("s", "lead"),
+        )
+        runs = tuple(
+            Step(kind=kind, name="s", hold_ms=rng.choice((300, 900)))
+            for kind in rng.choices(("run_schedule", "run_released_beside_a_leader"), k=4)
+        )
+        return ClientPlan(ttl_ms=800, threads=(*elections, runs))
+
+    fills = [Step(kind=kind, name="v1", size=60_000, think_ms=300) for kind in ("set", "delete")] * 5
+    faults = [
+        Fault(
+            at_ms=at_ms,
+            kind=(kind := rng.choice(("crash", "transfer", "kill_client", "pause_client", "cut_client"))),
+            target="leader" if kind in ("crash", "transfer") else f"c{rng.randint(1, 3)}",
+            last_ms=rng.choice((50, 400, 1500)),
+        )
+        for at_ms in range(300, 3000, 250)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, store_bytes_max=rng.choice((0, 50_000))),
+        clients=(worker(), worker(), worker(), ClientPlan(ttl_ms=3000, threads=(tuple(fills),))),
+        faults=tuple(faults),
+        heal_ms=3200,
+    )
+
+
+def late_answers(seed: int) -> Scenario:
+    """A follower hears so late from its leader that it gives up its question, and asks another one.
+
+    The answer to the first one still comes, and says how far the log was then. Later, followers stand still.
+    """
+    rng = stream(seed, "late answers")
+    stalls = [
+        Fault(
+            at_ms=at_ms,
+            kind="stall",
+            target="leader",
+            last_ms=rng.randrange(600, 950),
+            options={"other": "follower"},
+        )
+        for at_ms in range(600, 5000, 1100)
+    ]
+    pauses = [Fault(at_ms=at_ms, kind="pause", target="follower", last_ms=1900) for at_ms in (5500, 7700)]
+
+    def reads() -> tuple[Step, ...]:
+        return tuple(
+            Step(kind="get", name=f"v{rng.randint(1, 3)}", think_ms=rng.randrange(100, 500), timeout_ms=3000)
+            for _ in range(40)
+        )
+
+    readers = tuple(ClientPlan(ttl_ms=9000, threads=(reads(),), reads_from_followers=True) for _ in range(6))
+    settings = Settings(
+        latency_ms=1,
+        election_timeout_ms=3000,
+        heartbeat_ms=100,
+        tuning={"apply_slice": -1, "batch_commands": 1},
+    )
+    return Scenario(
+        seed=seed,
+        settings=settings,
+        clients=(writer(300, 20), *readers),
+        faults=(*stalls, *pauses),
+        heal_ms=9900,
+    )
+
+
+def outages(seed: int) -> Scenario:
+    """Clients lose one session after the other while they wait for locks, leases and items, or hold some."""
+    rng = stream(seed, "outages")
+    waits = (
+        ("nested", "l1+l2+l3"),
+        ("nested", "l2+l3"),
+        ("lock", "l1"),
+        ("rlock", "l3"),
+        ("write_lock", "l2"),
+    )
+    others = (("semaphore", "s1"), ("take", "q1"), ("claim_ack", "jobs"), ("multilock", "l1+l3"))
+
+    def steps() -> tuple[Step, ...]:
+        return tuple(
+            Step(
+                kind=kind,
+                name=name,
+                think_ms=rng.choice((0, 30)),
+                timeout_ms=rng.choice((None, 400, 3000)),
+                hold_ms=rng.choice((5, 60, 300)),
+                is_patient=rng.random() < 0.2,
+            )
+            for kind, name in rng.choices((*waits, *others), k=25)
+        )
+
+    def accident(at_ms: int) -> Fault:
+        target, last_ms = f"c{rng.randint(1, 4)}", rng.choice((500, 900, 1500))
+        kind = rng.choice(("cut_client", "cut_client", "pause_client", "crash"))
+        return Fault(at_ms=at_ms, kind=kind, target="leader" if kind == "crash" else target, last_ms=last_ms)
+
+    puts = [
+        (Step(kind=kind, name=name, think_ms=60, timeout_ms=1000),) * 90
+        for kind, name in (("put", "q1"), ("put_work", "jobs"))
+    ]
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(
+            *[ClientPlan(ttl_ms=600, threads=(steps(), steps())) for _ in range(4)],
+            ClientPlan(ttl_ms=3000, threads=tuple(puts)),
+        ),
+        faults=in_order([accident(at_ms) for at_ms in range(300, 4000, 300)]),
+        heal_ms=4500,
+    )
+
+
+def cancelled_tasks(seed: int) -> Scenario:
+    """Programs cancel all tasks of their loops again and again, those of their clients too, and go on."""
+    rng = stream(seed, "cancelled tasks")
+    kinds = (("take", "q1"), ("lock", "l1"), ("set", "v1"), ("get", "v1"))
+
+    def steps() -> tuple[Step, ...]:
+        return tuple(
+            Step(kind=kind, name=name, think_ms=rng.choice((10, 100)), timeout_ms=1000)
+            for kind, name in rng.choices(kinds, k=40)
+        )
+
+    faults = []
+    for at_ms in range(400, 3000, 500):
+        target = f"c{rng.randint(1, 3)}"
+        broken_ms = at_ms + rng.choice((1, 50, 300))
+        faults.append(Fault(at_ms=at_ms, kind="cancel_tasks", target=target))
+        faults.append(Fault(at_ms=broken_ms, kind="break_call", target=target))
+    puts = (Step(kind="put", name="q1", think_ms=40, timeout_ms=1000),) * 60
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(
+            *[ClientPlan(ttl_ms=3000, threads=(steps(),)) for _ in range(3)],
+            ClientPlan(threads=(puts,)),
+        ),
+        faults=in_order(faults),
+        heal_ms=3300,
+    )
+
+
+def lost_names(seed: int) -> Scenario:
+    """Name servers are silent, or know no host, while clients search for the next leader."""
+    rng = stream(seed, "lost names")
+    faults: list[Fault] = []
+    for at_ms in range(300, 3500, 800):
+        for number in rng.sample((1, 2, 3), 2):
+            options = {"is_silent": rng.random() < 0.5}
+            lost = Fault(
+                at_ms=at_ms,
+                kind="lose_names",
+                target=f"c{number}",
+                last_ms=rng.choice((100, 700)),
+                options=options,
+            )
+            broken = Fault(at_ms=at_ms + 1, kind="break_call", target=f"c{number}")
+            faults += [lost, broken]
+        faults.append(
+            Fault(at_ms=at_ms + 20, kind=rng.choice(("crash", "transfer")), target="leader", last_ms=300)
+        )
+    clients = (replace(writer(60, 30), reads_from_followers=True), *[writer(60, 30)] * 2)
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=clients,
+        faults=in_order(faults),
+        heal_ms=4500,
+    )
+
+
+def granted_lives(seed: int) -> Scenario:
+    """Clients wish for other times to live than the replicas grant, hold locks, and are cut off."""
+    rng = stream(seed, "granted lives")
+    is_shorter = rng.random() < 0.7
+    tuning = {"replica_ttl_ms_max": 700} if is_shorter else {"replica_ttl_ms_min": 1500}
+    locks = tuple(
+        Step(kind="lock", name=rng.choice(("l1", "l2")), hold_ms=rng.choice((50, 300, 1200)))
+        for _ in range(20)
+    )
+    faults = [
+        Fault(at_ms=at_ms, kind="cut_client", target=f"c{rng.randint(1, 3)}", last_ms=rng.choice((900, 2500)))
+        for at_ms in range(400, 4500, 500)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, tuning=tuning),
+        clients=(ClientPlan(ttl_ms=5000 if is_shorter else 500, threads=(locks,)),) * 3,
+        faults=tuple(faults),
+        heal_ms=6000,
+    )
+
+
+def guests(seed: int) -> Scenario:
+    """Clients that may only read wait for far too much, and send nonsense, while leaders change."""
+    rng = stream(seed, "guests")
+    waits = tuple(
+        Step(
+            kind="wait_for_many", name="unset/", count=rng.choice((5, 20)), timeout_ms=rng.choice((300, 900))
+        )
+        for _ in range(12)
+    )
+    nonsense = tuple(Step(kind="send_nonsense", name="", count=count, think_ms=60) for count in range(50))
+    reads = (Step(kind="get", name="v1", timeout_ms=300, think_ms=20),) * 30
+    guest = ClientPlan(ttl_ms=800, threads=(waits, nonsense, reads), has_token=True, is_guest=True)
+    worker = replace(writer(80, 20), has_token=True)
+    kinds = ("crash", "transfer", "partition", "kill_client")
+    faults = [
+        Fault(
+            at_ms=at_ms,
+            kind=kind,
+            target="c2" if kind == "kill_client" else "leader",
+            last_ms=rng.choice((100, 400)),
+            options={"shape": "isolate"} if kind == "partition" else {},
+        )
+        for at_ms in range(700, 3000, 500)
+        for kind in rng.choices(kinds)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=replace(
+            QUICK,
+            store_bytes_max=10_000,
+            snapshot_log_entries=rng.choice((10, 100_000)),
+            tuning={"readers_room_bytes": rng.choice((6000, 8000))},
+        ),
+        clients=(worker, guest, guest),
+        faults=(Fault(at_ms=1, kind="token", options={"action": "begin"}), *faults),
+        heal_ms=3200,
+    )

@@ -1,0 +1,237 @@
+"""Small scenarios about readers: followers that answer, folders that are watched, and looks at any replica.
+
+As in `directed.py`, which lists them, each leads into one corner again and again.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, anyone, writer
+from raftcoord.testing.simulation.scenarios.scenario import (
+    ClientPlan,
+    Fault,
+    Scenario,
+    Settings,
+    Step,
+    in_order,
+)
+from raftcoord.testing.world.scheduler import stream
+
+_CHANGES: Final = ("add", "remove", "transfer", "partition")
+
+
+def many_names(seed: int) -> Scenario:
+    """So many variables come and go that their names take several parts of the table, which lists show."""
+    rng = stream(seed, "many names")
+
+    def steps() -> tuple[Step, ...]:
+        kinds = rng.choices(("set", "delete", "list_names"), (5, 4, 2), k=60)
+        names = [f"v{rng.randint(1, 12)}" for _ in kinds]
+        return tuple(
+            Step(kind=kind, name=name, think_ms=20, count=rng.choice((2, 5, 20)))
+            for kind, name in zip(kinds, names, strict=True)
+        )
+
+    tuning = {"run_block_values": rng.choice((2, 3, 5)), "table_new_names": rng.choice((1, 3))}
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=1, snapshot_log_entries=rng.choice((20, 1_000_000)), tuning=tuning),
+        clients=tuple(ClientPlan(ttl_ms=3000, threads=(steps(),)) for _ in range(3)),
+        faults=(Fault(at_ms=rng.randrange(400, 1200), kind="crash", target="leader", last_ms=200),),
+        heal_ms=1500,
+    )
+
+
+def missed_folders(seed: int) -> Scenario:
+    """A folder changes while its watchers are cut off, and all replicas are started anew before they return.
+
+    From their snapshots they do not know what changed, and must say so.
+    """
+    rng = stream(seed, "missed folders")
+    changes = tuple(
+        Step(
+            kind="change_in_folder",
+            name=rng.choice(("f/1", "f/2")),
+            think_ms=rng.choice((300, 500)),
+            count=rng.choice((1, 5)),
+        )
+        for _ in range(8)
+    )
+    watches = (Step(kind="watch_folder", name="f/1", timeout_ms=900),) * 8
+    faults: list[Fault] = []
+    for at_ms in (700, 1900):
+        for name in ("c2", "c3", "c4"):
+            cut_ms = at_ms + rng.randrange(100)
+            faults.append(Fault(at_ms=cut_ms, kind="cut_client", target=name, last_ms=700))
+        options = {"power": True}
+        faults.append(Fault(at_ms=at_ms + 550, kind="crash_many", target="all", last_ms=60, options=options))
+    watcher = ClientPlan(ttl_ms=3000, threads=(watches,))
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, snapshot_log_entries=5, trailing_log_bytes=0),
+        clients=(ClientPlan(ttl_ms=3000, threads=(changes,)), *[watcher] * 3, writer(60, 40)),
+        faults=in_order(faults),
+        heal_ms=3000,
+    )
+
+
+def followers_read(seed: int) -> Scenario:
+    """Followers that answer reads while they stand still or hear late, or with a leader that was deposed.
+
+    Or learners do, while the voters change and hand the leadership on.
+    """
+    rng = stream(seed, "followers read")
+    if is_late := seed % 3 == 1:
+        tuning = {"apply_slice": -1, "batch_commands": 1, "batches_in_flight": 9}
+        settings = Settings(latency_ms=1, tuning=tuning)
+        faults = [_moment(rng, at_ms) for at_ms in range(300, 2500, 70)]
+    elif seed % 3 == 0:
+        settings = replace(QUICK, spares=4, latency_ms=2, has_zones=True)
+        faults = [_change(rng, 200, "learner"), _change(rng, 300, "learner")]
+        faults += [_change(rng, at_ms, rng.choice(_CHANGES)) for at_ms in range(700, 2500, 300)]
+    else:
+        settings = Settings(replicas=5, latency_ms=1, election_timeout_ms=600, heartbeat_ms=100)
+        options = {"shape": "pair", "clients": "some", "reset": True}
+        faults = [
+            Fault(at_ms=at_ms, kind="partition", target="leader", last_ms=650, options=options)
+            for at_ms in (500, 1600)
+        ]
+    reads = [
+        Step(kind="get", name=f"v{1 + number % 3}", think_ms=15 if settings.spares else 3, timeout_ms=3000)
+        for number in range(120)
+    ]
+    writes = writer(60, 5, threads=4 if is_late else 1).threads
+    client = ClientPlan(ttl_ms=3000, threads=(*writes, *[tuple(reads)] * 2), reads_from_followers=True)
+    return Scenario(seed=seed, settings=settings, clients=(client,) * 3, faults=tuple(faults), heal_ms=2700)
+
+
+def _change(rng: random.Random, at_ms: int, what: str) -> Fault:
+    """Return a change of the members, or of their leader."""
+    if what == "transfer":
+        return Fault(at_ms=at_ms, kind="transfer", target="leader")
+    if what == "partition":
+        options = {"shape": "pair", "clients": "some", "reset": True}
+        return Fault(at_ms=at_ms, kind="partition", target="leader", last_ms=400, options=options)
+    change: dict[str, Any] = {"action": "add", "learner": True} if what == "learner" else {"action": what}
+    return Fault(at_ms=at_ms, kind="members", target=rng.choice(("leader", "follower")), options=change)
+
+
+def _moment(rng: random.Random, at_ms: int) -> Fault:
+    """Return a moment in which a replica stands still, or hears nothing of its leader."""
+    last_ms, name = rng.choice((10, 30, 60)), anyone(rng)
+    if rng.random() < 0.5:
+        return Fault(at_ms=at_ms, kind="pause", target=name, last_ms=last_ms)
+    return Fault(at_ms=at_ms, kind="stall", target="leader", last_ms=last_ms, options={"other": name})
+
+
+def hasty_watches(seed: int) -> Scenario:
+    """A folder changes a few times while it is listed page by page, and readers give up early and come again.
+
+    No later change makes up for one that they have missed.
+    """
+    rng = stream(seed, "hasty watches")
+    names = [f"f/{number}" for number in range(3, 7)]
+    changes = tuple(
+        Step(kind="set", name=name, think_ms=rng.choice((0, 200)))
+        for name in (*names, *rng.choices(names, k=4))
+    )
+    watches = tuple(
+        Step(
+            kind="watch_folder",
+            name="f/1",
+            think_ms=rng.choice((0, 100)),  # while nobody asks, a list may come to its end
+            timeout_ms=timeout_ms,
+            count=count,
+        )
+        for count in range(5)
+        for timeout_ms in (rng.choice((20, 70, 110)), 1000)
+    )
+    watcher = ClientPlan(ttl_ms=3000, threads=(watches,))
+    return Scenario(
+        seed=seed,
+        settings=Settings(latency_ms=10, tuning={"list_entries": 1}),
+        clients=(ClientPlan(ttl_ms=3000, threads=(changes,)), *[watcher] * 3),
+    )
+
+
+def old_looks(seed: int) -> Scenario:
+    """People look at replicas that are cut off, have just started, or are far behind: how old is that?"""
+    rng = stream(seed, "old looks")
+    counts = (Step(kind="count_up", name="own/", think_ms=60, timeout_ms=500),) * 90
+    looks = (Step(kind="look", name="own/", think_ms=150),) * 30
+    faults = []
+    for at_ms in range(600, 5500, 1600):
+        kind, last_ms = rng.choice(("partition", "crash", "pause")), rng.choice((400, 1500))
+        options = {"shape": "pair", "clients": "some"} if kind == "partition" else {}
+        target = rng.choice((anyone(rng), "leader"))
+        faults.append(Fault(at_ms=at_ms, kind=kind, target=target, last_ms=last_ms, options=options))
+    return Scenario(
+        seed=seed,
+        settings=QUICK,
+        clients=(ClientPlan(ttl_ms=3000, threads=(counts, looks)),) * 3,
+        faults=tuple(faults),
+        heal_ms=6000,
+    )
+
+
+def changes_together(seed: int) -> Scenario:
+    """Transactions change objects several times, and read what others change; others look through queues."""
+    rng = stream(seed, "changes together")
+    kinds = {"list_items": 2, "change_together": 4, "fill_together": 4, "wait_for_pulse": 1}
+
+    def steps() -> tuple[Step, ...]:
+        return tuple(
+            Step(
+                kind=kind,
+                name="own" if kind == "list_items" else "many",
+                timeout_ms=0,  # a queue may be full, or empty
+                think_ms=rng.choice((0, 10, 40)),
+                count=rng.randint(1, 3),
+                hold_ms=rng.choice((0, 50)),
+            )
+            for kind in rng.choices(list(kinds), list(kinds.values()), k=25)
+        )
+
+    accounts = tuple(
+        Step(kind=rng.choice(("transfer", "judge")), name="a1", think_ms=rng.choice((0, 5)), count=3)
+        for _ in range(60)
+    )
+    faults = [
+        Fault(at_ms=at_ms, kind=rng.choice(("crash", "partition", "pause")), target="leader", last_ms=300)
+        for at_ms in range(400, 2500, 700)
+    ]
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, snapshot_log_entries=rng.choice((10, 1_000_000))),
+        clients=tuple(ClientPlan(ttl_ms=3000, threads=(steps(), accounts)) for _ in range(3)),
+        faults=in_order(faults),
+        heal_ms=3000,
+    )
+
+
+def looks_at_nobody(seed: int) -> Scenario:
+    """People look at the store while for a moment no replica runs."""
+    rng = stream(seed, "looks at nobody")
+    looks = (Step(kind="look", name="own/", think_ms=20),) * 60
+    faults = [
+        Fault(at_ms=at_ms, kind="crash_many", target="all", last_ms=rng.choice((100, 400)))
+        for at_ms in range(500, 3000, 800)
+    ]
+    clients = (ClientPlan(ttl_ms=3000, threads=(looks,)),) * 2
+    return Scenario(seed=seed, settings=QUICK, clients=clients, faults=tuple(faults), heal_ms=3500)
+
+
+def old_messages(seed: int) -> Scenario:
+    """Messages get too old one after the other, and nobody publishes any more."""
+    rng = stream(seed, "old messages")
+    messages = tuple(
+        Step(kind="publish", name=name, think_ms=rng.choice((50, 250, 600)))
+        for name in rng.choices(("aged300", "aged900"), k=8)
+    )
+    faults = (Fault(at_ms=rng.randrange(500, 3000), kind=rng.choice(("crash", "transfer")), target="leader"),)
+    clients = (ClientPlan(ttl_ms=3000, threads=(messages,)), writer(90, 100))
+    return Scenario(seed=seed, settings=QUICK, clients=clients, faults=faults, heal_ms=3500)

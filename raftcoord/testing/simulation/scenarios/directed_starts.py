@@ -1,0 +1,100 @@
+"""Small scenarios about what has just begun: clusters, the lead, connections. `directed.py` lists them."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, crowded_endings, writer
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, in_order
+from raftcoord.testing.world.scheduler import stream
+
+
+def restless_beginnings(seed: int) -> Scenario:
+    """Founders end, and lose their connections, while they meet for the first time."""
+    rng = stream(seed, "restless beginnings")
+    faults = [
+        Fault(
+            at_ms=rng.randrange(1, 120),
+            kind=rng.choice(("crash", "reset", "reset", "hush", "pause")),
+            target=f"r{rng.randint(1, 3)}",
+            last_ms=rng.choice((1, 5, 20, 60)),
+        )
+        for _ in range(rng.choice((2, 4, 8)))
+    ]
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, latency_ms=rng.choice((1, 8))),
+        clients=(writer(10, 30),),
+        faults=in_order(faults),
+        heal_ms=500,
+    )
+
+
+def handed_back(seed: int) -> Scenario:
+    """A new member joins while the lead goes to another replica, and soon back to the first one."""
+    rng = stream(seed, "handed back")
+    faults: list[Fault] = []
+    for at_ms in range(400, 2500, 700):
+        faults.append(Fault(at_ms=at_ms, kind="members", target="leader", options={"action": "add"}))
+        moves = sorted(rng.randrange(at_ms + 1, at_ms + 300) for _ in range(rng.choice((2, 4))))
+        faults += [Fault(at_ms=moved_ms, kind="transfer", target="leader") for moved_ms in moves]
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, spares=3),
+        clients=(writer(60, 40),),
+        faults=in_order(faults),
+        heal_ms=3200,
+    )
+
+
+def interrupted_endings(seed: int) -> Scenario:
+    """Replicas start from snapshots that were written while sessions with many waits came to their end."""
+    rng, plain = stream(seed, "interrupted endings"), crowded_endings(seed)
+    crashes = [
+        Fault(at_ms=at_ms + rng.choice((2, 10, 40)), kind="crash_many", target="all", last_ms=50)
+        for at_ms in range(500, 3300, 800)
+    ]
+    return replace(
+        plain,
+        settings=replace(plain.settings, snapshot_log_entries=1, trailing_log_bytes=0, sync_ms=0.05),
+        faults=in_order((*plain.faults, *crashes)),
+    )
+
+
+def odd_strangers(seed: int) -> Scenario:
+    """Strangers flood both ports of replicas with odd frames while these lose each other, and meet again."""
+    rng = stream(seed, "odd strangers")
+    faults = []
+    for at_ms in range(200, 2600, 400):
+        options = {"count": rng.choice((3, 8)), "talk": True}
+        target = f"r{rng.randint(1, 3)}"
+        faults.append(Fault(at_ms=at_ms, kind="strangers", target=target, last_ms=1500, options=options))
+        kind, last_ms = rng.choice(("crash", "reset", "partition")), rng.choice((1, 200))
+        faults.append(Fault(at_ms=at_ms + 100, kind=kind, target=f"r{rng.randint(1, 3)}", last_ms=last_ms))
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, tuning={"strangers_at_once": 6, "replica_connections": 3}),
+        clients=(writer(60, 30),) * 2,
+        faults=in_order(faults),
+        heal_ms=4300,
+    )
+
+
+def silent_strangers(seed: int) -> Scenario:
+    """Strangers connect to replicas and say nothing, until there is no connection left for clients."""
+    rng = stream(seed, "silent strangers")
+    faults = []
+    for at_ms in range(100, 2500, 400):
+        name = f"r{rng.randint(1, 3)}"
+        options = {"count": rng.choice((3, 6))}
+        faults.append(Fault(at_ms=at_ms, kind="strangers", target=name, last_ms=1500, options=options))
+        if rng.random() < 0.5:
+            faults.append(Fault(at_ms=at_ms + 100, kind="break_call", target="c1"))
+    clients: tuple[ClientPlan, ...] = (writer(80, 30),) * 2
+    return Scenario(
+        seed=seed,
+        settings=replace(QUICK, tuning={"replica_connections": 3}),
+        clients=clients,
+        faults=tuple(faults),
+        heal_ms=3500,
+    )

@@ -1,0 +1,173 @@
+"""Constants of production code that a scenario may change: how much is done at a time, and how much at once.
+
+With the values of production most of what comes in several parts comes in one here, as runs are short, and no
+bound is ever reached. So some seeds have small ones.
+
+Invariants:
+  1. A promise holds whatever these constants are, as long as they are at least 1.
+  2. After a run they are what they were.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from types import ModuleType
+from typing import Final, NamedTuple
+from unittest import mock
+
+from raftcoord.client import follower_reads
+from raftcoord.client.net import connection as client_link
+from raftcoord.client.session import dispatcher as exchange
+from raftcoord.client.session import keepalive as heartbeat
+from raftcoord.client.session import send_queue as outbox
+from raftcoord.client.session import state as session_state
+from raftcoord.machine import context, deadlines, machine, object_kind, session, snapshot, table, waiting
+from raftcoord.machine import reader_quota as readers
+from raftcoord.machine import session_cleanup as endings
+from raftcoord.machine import sorted_list as run
+from raftcoord.members import address_book as contacts
+from raftcoord.objects.lock import state as locks
+from raftcoord.objects.queue import groups, options_handle, queue
+from raftcoord.objects.queue import operations as queue_operations
+from raftcoord.objects.queue import state as queues
+from raftcoord.objects.store import state as store
+from raftcoord.objects.topic import state as topics
+from raftcoord.peers import peer_link, transport
+from raftcoord.raft import applier, read_index, replication
+from raftcoord.server.admin import backup as backups
+from raftcoord.server.api import read_barrier as deferred_work
+from raftcoord.server.api import reads
+from raftcoord.server.config.settings import Limits
+from raftcoord.server.leader import session_expiry as session_clock
+from raftcoord.server.net import connection
+from raftcoord.server.proposals import batcher
+from raftcoord.server.proposals import inflight_window as pipeline
+from raftcoord.storage.journal import journal
+from raftcoord.storage.snapshot import store as snapshot_store
+from raftcoord.testing.simulation.kinds import store as store_model
+from raftcoord.testing.simulation.kinds import topic as topic_model
+from raftcoord.testing.simulation.model import limits
+from raftcoord.testing.simulation.model import store as model
+
+
+class Bound(NamedTuple):
+    """A constant, with the small values that seeds draw for it, and other modules that have a copy."""
+
+    module: ModuleType
+    constant: str
+    small: tuple[int, ...]
+    copies: tuple[ModuleType, ...] = ()
+
+
+BOUNDS: Final[dict[str, Bound]] = {
+    # server
+    "reads_pending": Bound(deferred_work, "READS_PENDING_MAX", (2, 5)),
+    "batch_bytes": Bound(batcher, "BATCH_BYTES_MAX", (1, 300)),
+    "batch_compared_bytes": Bound(batcher, "BATCH_COMPARED_BYTES_MAX", (1, 100)),
+    "read_answers_bytes": Bound(connection, "READ_ANSWERS_BYTES_MAX", (1, 100)),
+    "reads_of_turn_bytes": Bound(connection, "READS_OF_TURN_BYTES_MAX", (1, 100)),
+    "write_buffer_high_bytes": Bound(connection, "WRITE_BUFFER_HIGH_BYTES", (1, 1000)),
+    "expiries_per_command": Bound(session_clock, "EXPIRIES_PER_COMMAND_MAX", (1,)),
+    "subscribers_per_connection": Bound(reads, "WAITS_MAX", (1, 2)),
+    "subscribers_in_all": Bound(reads, "WAITS_IN_ALL_MAX", (1, 3)),
+    # consensus and machine
+    "append_window_bytes": Bound(replication, "WINDOW_BYTES_MAX", (1, 3000)),
+    "append_entries": Bound(replication, "APPEND_ENTRIES", (1, 3)),
+    "read_rounds": Bound(read_index, "ROUNDS_MAX", (1, 2)),
+    "addresses_told": Bound(contacts, "TOLD_MAX", (2,)),
+    "apply_slice": Bound(applier, "SLICE_S", (-1,)),  # one entry in each
+    "expiries_per_batch": Bound(machine, "EXPIRIES_PER_BATCH_MAX", (1, 2), (model,)),
+    "released_per_batch": Bound(endings, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
+    "large_answer_bytes": Bound(context, "LARGE_ANSWER_BYTES", (1, 100), (limits,)),
+    "readers_room_bytes": Bound(readers, "ROOM_BYTES_MIN", (1, 5000)),
+    "stale_deadlines": Bound(deadlines, "_STALE_MAX", (1, 3)),
+    "retry_delay": Bound(queue_operations, "RETRY_DELAY_MS_MAX", (1, 100, 1500), (limits,)),
+    "snapshot_slice_parts": Bound(snapshot, "_PARTS_PER_SLICE_MAX", (1, 5)),
+    "run_block_values": Bound(run, "BLOCK_VALUES_MAX", (2, 5)),
+    "table_new_names": Bound(table, "NEW_NAMES_MAX", (1, 3)),
+    "watch_changes_values_bytes": Bound(store, "_CHANGES_BYTES_MAX", (1, 30)),
+    "topic_read_bytes": Bound(topics, "READ_BYTES_MAX", (1, 100), (topic_model,)),
+    # client
+    "client_buffer_bytes": Bound(client_link, "WRITE_BUFFER_BYTES_MAX", (1, 500)),
+    "client_unsent": Bound(outbox, "UNSENT_MAX", (1, 3)),
+    "client_waits": Bound(exchange, "REGISTERED_MAX", (1, 2)),
+    "client_confirmations": Bound(session_state, "CONFIRM_BACKLOG_MAX", (1, 3)),
+    "client_confirmed_bytes": Bound(session_state, "CONFIRM_BACKLOG_BYTES_MAX", (1, 30)),
+    "client_options_accepted": Bound(options_handle, "ACCEPTED_MAX", (1,)),
+    "client_newest_reads": Bound(follower_reads, "NEWEST_MAX", (1, 3)),
+    "client_keep_alives": Bound(heartbeat, "_KEEP_ALIVES_OPEN_MAX", (1, 2)),
+}
+
+# What the store may hold, and what else is refused: `testing/simulation/model/limits.py` judges when.
+STORE_BOUNDS: Final[dict[str, Bound]] = {
+    "sessions": Bound(machine, "SESSIONS_MAX", (1, 2), (limits,)),  # and one for each client
+    "objects_of_a_kind": Bound(object_kind, "OBJECTS_PER_KIND_MAX", (1, 2), (limits,)),
+    "sequences_of_a_session": Bound(session, "OPEN_SEQUENCES_MAX", (4, 8), (limits,)),
+    "waiters_of_an_object": Bound(waiting, "WAITERS_PER_OBJECT_MAX", (1, 2), (context, limits)),
+    "holds_of_a_session": Bound(context, "HOLDS_PER_SESSION_MAX", (1, 3), (limits,)),
+    "holders_of_an_object": Bound(queues, "HOLDERS_MAX", (1, 2), (locks, limits)),
+    "items_of_a_queue": Bound(queue, "QUEUE_ITEMS_MAX", (3, 5), (limits,)),
+    "items_of_a_drain": Bound(queue, "BATCH_ITEMS_MAX", (1, 3), (limits,)),
+    "places_in_several_lines": Bound(groups, "PLACES_MAX", (6, 18), (limits,)),
+    "keys_taken_once": Bound(queue, "ONCE_KEYS_MAX", (1, 2), (limits,)),
+    "bytes_of_a_get": Bound(queue, "GET_BYTES_MAX", (1, 30), (limits,)),  # and the largest item
+    # Over these, a connection is cut off.
+    "bytes_unread_by_clients": Bound(connection, "WRITE_BUFFER_BYTES_MAX", (1, 5000)),
+    "bytes_unread_by_peers": Bound(peer_link, "WRITE_BUFFER_BYTES_MAX", (1, 5000)),
+}
+
+# Only small scenarios have these: elsewhere a run has too few names to reach them.
+RARE_BOUNDS: Final[dict[str, Bound]] = {
+    "list_entries": Bound(store, "_ENTRIES_MAX", (1, 2), (store_model,)),
+}
+
+# What clients may use of a replica, by its configuration: the setting, and small values. To the bytes a seed
+# adds its largest command, and to the connections one for each client: else some could never be served.
+# Times to live are bounded by those that its clients ask for.
+REPLICA_LIMITS: Final[dict[str, tuple[str, tuple[int, ...]]]] = {
+    "replica_requests_in_flight": ("in_flight_max", (1, 3)),
+    "replica_pending_bytes": ("pending_bytes_max", (1, 300)),
+    "replica_connections": ("connections_max", (1, 3)),
+    "replica_ttl_ms_max": ("session_ttl_ms_max", ()),
+    "replica_ttl_ms_min": ("session_ttl_ms_min", ()),
+}
+
+_ALL_BOUNDS: Final = BOUNDS | STORE_BOUNDS | RARE_BOUNDS
+
+TUNABLE: Final[dict[str, tuple[ModuleType, str]]] = {
+    "batches_in_flight": (pipeline, "BATCHES_IN_FLIGHT_MAX"),
+    "batch_commands": (batcher, "BATCH_COMMANDS_MAX"),
+    "append_bytes": (replication, "APPEND_BYTES"),
+    "append_window": (replication, "WINDOW"),
+    "journal_batch_bytes": (journal, "BATCH_BYTES_MAX"),
+    "snapshot_slice_bytes": (snapshot, "_SLICE_BYTES"),
+    "snapshot_write_bytes": (snapshot_store, "_WRITE_BYTES"),
+    "snapshot_yield_bytes": (snapshot_store, "_YIELD_BYTES"),
+    "snapshot_chunks_in_flight": (replication, "CHUNKS_IN_FLIGHT"),
+    "backup_piece_bytes": (backups, "PIECE_BYTES"),
+    "strangers_at_once": (transport, "STRANGERS_MAX"),
+    "client_requests_in_flight": (outbox, "IN_FLIGHT_MAX"),
+    "client_confirmations_listed": (session_state, "LISTED_MAX"),
+    **{name: (bound.module, bound.constant) for name, bound in _ALL_BOUNDS.items()},
+}
+
+
+@contextmanager
+def tuned(values: Mapping[str, int]) -> Iterator[None]:
+    """Give production code these constants. Raises KeyError for a name that is not in `TUNABLE`."""
+    copies = {name: bound.copies for name, bound in _ALL_BOUNDS.items()}
+    with ExitStack() as stack:
+        for name, value in values.items():
+            if name in REPLICA_LIMITS:
+                continue
+            module, constant = TUNABLE[name]
+            for place in (module, *copies.get(name, ())):
+                stack.enter_context(mock.patch.object(place, constant, value))
+        yield
+
+
+def replica_limits(values: Mapping[str, int]) -> Limits:
+    """Return the limits that a replica's configuration has with these constants."""
+    chosen = {REPLICA_LIMITS[name][0]: value for name, value in values.items() if name in REPLICA_LIMITS}
+    return Limits(**chosen)

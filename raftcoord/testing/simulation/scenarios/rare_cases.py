@@ -1,0 +1,371 @@
+"""What some seeds have besides: rare constellations, each with randomness of its own.
+
+So what else becomes of a seed does not depend on them, and a new one changes only the seeds that have it.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import Any, Final
+
+import msgspec
+
+from raftcoord.storage.journal.segment import SEGMENT_BYTES_MIN
+from raftcoord.testing.simulation.scenarios.directed import cuts_at_own
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, in_order
+from raftcoord.testing.simulation.scenarios.small_limits import small_bounds, small_store, ttl_bound
+from raftcoord.testing.simulation.workload import (
+    holding_client,
+    idle_clients,
+    patient,
+    watching_client,
+)
+from raftcoord.testing.world.scheduler import stream
+
+WATCHER_SHARE: Final = 0.08
+TORN_WRITES_SHARE: Final = 0.1
+PATIENT_SHARE: Final = 0.12
+STALLS_SHARE: Final = 0.1
+SMALL_BOUNDS_SHARE: Final = 0.4
+COMPARING_SHARE: Final = 0.4
+RELEASES_SHARE: Final = 0.1
+FIRST_RELEASE_SHARE: Final = 0.08
+SMALL_STORE_SHARE: Final = 0.12
+SINGLE_LINKS_SHARE: Final = 0.1  # of those with five replicas
+FULL_DISKS_SHARE: Final = 0.1
+COMEBACKS_SHARE: Final = 0.05
+LONG_SNAPSHOTS_SHARE: Final = 0.05
+DAMAGES_SHARE: Final = 0.08
+IDLE_SHARE: Final = 0.03
+BACKUPS_SHARE: Final = 0.15
+TTL_BOUNDS_SHARE: Final = 0.25
+FOLLOWER_READS_SHARE: Final = 0.3
+LOST_ORDERS_SHARE: Final = 0.06  # of those with several replicas
+RELAPSES_SHARE: Final = 0.06
+RELAPSES_HEAL_MS: Final = 8000
+CLIENTS_MAX: Final = 5
+
+
+def with_extras(plain: Scenario) -> Scenario:
+    """Return the scenario of a seed with what it has besides."""
+    seed = plain.seed
+    if (idle := stream(seed, "idle")).random() < IDLE_SHARE:
+        return _idle(plain, idle)
+    clients, faults, heal_ms = _with_relapses(plain)
+    watcher, torn, patience, stalls = (
+        stream(seed, what) for what in ("watcher", "torn writes", "patience", "stalls")
+    )
+    if watcher.random() < WATCHER_SHARE and len(clients) < CLIENTS_MAX:
+        clients = (*clients, watching_client(watcher, heal_ms))
+    if torn.random() < TORN_WRITES_SHARE:
+        faults += _torn_writes(torn, heal_ms)
+    if patience.random() < PATIENT_SHARE:
+        clients = patient(clients, patience)
+        faults += _silences(stream(seed, "silences"), len(plain.clients), heal_ms)
+    if stalls.random() < STALLS_SHARE:
+        faults += _stalls(stalls, plain.clients, heal_ms)
+    if (damages := stream(seed, "damages")).random() < DAMAGES_SHARE:
+        faults += _damages(damages, plain.settings.replicas, heal_ms)
+        scrub_every_ms = damages.choice((0, 700, 1500))
+    else:
+        scrub_every_ms = 0
+    replicas, comparing = plain.settings.replicas, stream(seed, "comparing")
+    of_first_release, changes = _other_releases(seed, replicas, heal_ms)
+    faults += changes
+    settings = msgspec.structs.replace(
+        plain.settings,
+        store_bytes_max=_store_bytes_max(stream(seed, "small store")),
+        scrub_every_ms=scrub_every_ms,
+        of_first_release=of_first_release,
+    )
+    if (comebacks := stream(seed, "comebacks")).random() < COMEBACKS_SHARE:
+        settings = msgspec.structs.replace(settings, latency_ms=1.0, bytes_per_s=50_000_000)
+        faults += _comebacks(comebacks, settings, heal_ms)
+    if (snapshots := stream(seed, "long snapshots")).random() < LONG_SNAPSHOTS_SHARE:
+        settings = _long_snapshots(snapshots, settings, clients)
+    if comparing.random() < COMPARING_SHARE:
+        settings = msgspec.structs.replace(settings, verify_every_ms=comparing.choice((100, 300, 1000)))
+    if replicas > 1 and (orders := stream(seed, "lost orders")).random() < LOST_ORDERS_SHARE:
+        last_ms = 3 * settings.election_timeout_ms
+        faults += cuts_at_own(orders, heal_ms, last_ms)
+    if replicas == 5 and (links := stream(seed, "single links")).random() < SINGLE_LINKS_SHARE:
+        faults += _single_links(links, heal_ms)
+    if (full_disks := stream(seed, "full disks")).random() < FULL_DISKS_SHARE:
+        faults += _full_disks(full_disks, settings.replicas, heal_ms)
+        # So small that replicas need new files of the journal meanwhile.
+        settings = msgspec.structs.replace(settings, segment_bytes=SEGMENT_BYTES_MIN)
+    if (reading := stream(seed, "follower reads")).random() < FOLLOWER_READS_SHARE:
+        clients = tuple(
+            msgspec.structs.replace(plan, reads_from_followers=reading.random() < 0.7) for plan in clients
+        )
+    tuning, backups = _tuning(seed, plain.clients, clients, heal_ms)
+    return msgspec.structs.replace(
+        plain,
+        settings=msgspec.structs.replace(settings, tuning=settings.tuning | tuning),
+        clients=clients,
+        faults=in_order((*plain.faults, *faults, *backups)),
+        heal_ms=heal_ms,
+    )
+
+
+def _with_relapses(plain: Scenario) -> tuple[tuple[ClientPlan, ...], list[Fault], int]:
+    """Return the clients, the relapses of some seeds, and when all is healed."""
+    relapses, heal_ms = stream(plain.seed, "relapses"), plain.heal_ms
+    if relapses.random() >= RELAPSES_SHARE or len(plain.clients) >= CLIENTS_MAX - 1:
+        return plain.clients, [], heal_ms
+    heal_ms = max(heal_ms, RELAPSES_HEAL_MS)
+    ttl_ms = 3000 if plain.settings.latency_ms > 10 else relapses.choice((500, 3000))
+    clients = (*plain.clients, holding_client(heal_ms, ttl_ms=ttl_ms))
+    return clients, _relapses(relapses, f"c{len(clients)}", ttl_ms, heal_ms), heal_ms
+
+
+def _tuning(
+    seed: int, plain: tuple[ClientPlan, ...], clients: tuple[ClientPlan, ...], heal_ms: int
+) -> tuple[dict[str, Any], list[Fault]]:
+    """Return bounds that differ from those of a plain scenario, and the backups that are taken."""
+    tuning = small_bounds(seed) if stream(seed, "bounds").random() < SMALL_BOUNDS_SHARE else {}
+    if stream(seed, "store").random() < SMALL_STORE_SHARE:
+        tuning |= small_store(seed, clients)
+    if (wishes := stream(seed, "times to live")).random() < TTL_BOUNDS_SHARE:
+        tuning |= ttl_bound(wishes, plain)
+    if (backups := stream(seed, "backups")).random() >= BACKUPS_SHARE:
+        return tuning, []
+    count, tuning["backup_piece_bytes"] = backups.choice((1, 3, 8)), backups.choice((100, 1000, 1 << 18))
+    times = [backups.randrange(50, heal_ms) for _ in range(count)]
+    return tuning, [Fault(at_ms=at_ms, kind="backup", target="leader") for at_ms in times]
+
+
+def _relapses(rng: random.Random, client: str, ttl_ms: int, heal_ms: int) -> list[Fault]:
+    """What is rare happens to the same process again and again, with work between and afterwards.
+
+    State that a process forgets to reset shows the second time.
+    """
+    kind, target, last_ms = rng.choice(
+        (
+            ("pause_client", client, ttl_ms + 100),
+            ("cut_client", client, ttl_ms + 400),
+            ("fill_disk", "r1", 400),
+            ("pause", "leader", ttl_ms + 500),
+            ("transfer", "leader", 0),
+        )
+    )
+    tables: dict[str, dict[str, Any]] = {
+        "fill_disk": {"left_bytes": -10_000_000},
+        "transfer": {"free": True},
+    }
+    return [
+        Fault(at_ms=at_ms, kind=kind, target=target, last_ms=last_ms, options=tables.get(kind, {}))
+        for at_ms in range(rng.randrange(300, 800), heal_ms, last_ms + 700)
+    ]
+
+
+def _torn_writes(rng: random.Random, heal_ms: int) -> tuple[Fault, ...]:
+    """Hosts that lose their power again and again between a write to the journal and its sync."""
+    return tuple(
+        Fault(
+            at_ms=rng.randrange(50, heal_ms),
+            kind="crash_at",
+            target="anyone",
+            last_ms=rng.choice((10, 100, 400)),
+            options={
+                "moment": rng.choice(("journal_write", "journal_sync")),
+                "nth": rng.choice((1, 2, 5)),
+                "power": True,
+                "after": False,
+                "twice": rng.random() < 0.3,
+            },
+        )
+        for _ in range(rng.choice((3, 5, 8)))
+    )
+
+
+def _damages(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault, ...]:
+    """Disks on which bits flip, one after the other, most of them right after a crash of several replicas."""
+    faults: list[Fault] = []
+    for _ in range(rng.choice((2, 4, 6))):
+        at_ms, what = rng.randrange(300, heal_ms), rng.choice(("journal", "journal", "snapshot"))
+        target = rng.choice(("leader", "follower", *("r1", "r2", "r3")[:replicas]))
+        is_live = rng.random() < 0.4
+        if not is_live:
+            down_ms = rng.choice((100, 1000))
+            options = {"power": rng.random() < 0.5}
+            who = rng.choice(("leader", "follower", "majority"))
+            kind = "crash_many" if who == "majority" else "crash"
+            faults.append(Fault(at_ms=at_ms, kind=kind, target=who, last_ms=down_ms, options=options))
+            at_ms += rng.choice((1, 10, 100))
+        faults.append(
+            Fault(
+                at_ms=at_ms, kind="rot", target=target, last_ms=3000, options={"what": what, "live": is_live}
+            )
+        )
+    return tuple(fault for fault in faults if fault.at_ms < heal_ms)
+
+
+def _silences(rng: random.Random, clients: int, heal_ms: int) -> tuple[Fault, ...]:
+    """Clients that hear nothing for so long that they connect anew, and keep their sessions."""
+    return tuple(
+        Fault(
+            at_ms=rng.randrange(100, heal_ms),
+            kind="cut_client",
+            target=f"c{rng.randint(1, clients)}",
+            last_ms=rng.choice((1100, 1500)),
+        )
+        for _ in range(rng.choice((4, 8)))
+    )
+
+
+def _stalls(rng: random.Random, clients: tuple[ClientPlan, ...], heal_ms: int) -> tuple[Fault, ...]:
+    """Clients that stand still until about the end of their sessions, and go on as if nothing had been."""
+    numbers = [rng.randint(1, len(clients)) for _ in range(rng.choice((2, 4)))]
+    return tuple(
+        Fault(
+            at_ms=rng.randrange(100, heal_ms),
+            kind="pause_client",
+            target=f"c{number}",
+            last_ms=clients[number - 1].ttl_ms + rng.choice((-100, -10, 0, 5, 20, 100, 400)),
+        )
+        for number in numbers
+    )
+
+
+def _other_releases(seed: int, replicas: int, heal_ms: int) -> tuple[int, tuple[Fault, ...]]:
+    """Choose how many replicas begin with release 0.1.0, and which releases are installed later."""
+    releases, first = stream(seed, "releases"), stream(seed, "first release")
+    if first.random() < FIRST_RELEASE_SHARE:
+        count = first.choice((1, replicas, replicas, replicas))
+        changes = _releases(first, replicas, heal_ms, "first", first.choice(("this", "this", "next")))
+        upgrades = [fault.at_ms for fault in changes if fault.kind == "upgrade"]
+        return count, (*changes, *_crashes_around(first, upgrades, heal_ms))
+    if releases.random() < RELEASES_SHARE:
+        return 0, _releases(releases, replicas, heal_ms, "this", "next")
+    return 0, ()
+
+
+def _releases(rng: random.Random, replicas: int, heal_ms: int, older: str, newer: str) -> tuple[Fault, ...]:
+    """A newer release comes to one replica after the other; some go back, also when it is too late."""
+
+    def at(kind: str, at_ms: int, **more: Any) -> Fault:
+        return Fault(at_ms=at_ms, kind=kind, **more)
+
+    def install(release: str, at_ms: int, name: str) -> Fault:
+        return at("install", at_ms, target=name, options={"release": release})
+
+    done_ms = rng.randrange(heal_ms // 3, heal_ms // 2)
+    names = [f"r{number}" for number in range(1, replicas + 1)]
+    faults = [install(newer, rng.randrange(50, done_ms), name) for name in names]
+    for _ in range(rng.choice((0, 1, 2))):
+        back_ms, name = rng.randrange(100, heal_ms), rng.choice(names)
+        faults.append(install(older, back_ms, name))
+        faults.append(install(newer, back_ms + rng.choice((300, 1500)), name))
+    if rng.random() < 0.5:
+        faults.append(install(older, rng.randrange(done_ms + 500, heal_ms), rng.choice(names)))
+    upgrades = [rng.randrange(100, heal_ms) for _ in range(3)]
+    upgrades += [done_ms + delay_ms for delay_ms in (300, 700, 1500)]
+    marks = range(rng.randrange(50, 150), heal_ms, rng.choice((50, 150)))
+    faults += [at("upgrade", at_ms, target="leader") for at_ms in upgrades]
+    faults += [at("mark", at_ms, target="leader") for at_ms in marks]
+    return tuple(fault for fault in faults if fault.at_ms < heal_ms)
+
+
+def _crashes_around(rng: random.Random, upgrades: list[int], heal_ms: int) -> tuple[Fault, ...]:
+    """Replicas that end just when the version may have risen, and their journals change the format."""
+    return tuple(
+        Fault(
+            at_ms=min(at_ms + rng.choice((0, 1, 5, 20, 100)), heal_ms - 1),
+            kind="crash_at",
+            target="anyone",
+            last_ms=rng.choice((10, 300)),
+            options={
+                "moment": rng.choice(("journal_write", "journal_sync", "segment_rename", "segment_remove")),
+                "nth": rng.choice((1, 2, 3)),
+                "power": rng.random() < 0.7,
+                "after": rng.random() < 0.5,
+            },
+        )
+        for at_ms in upgrades
+        if rng.random() < 0.4
+    )
+
+
+def _single_links(rng: random.Random, heal_ms: int) -> tuple[Fault, ...]:
+    """Of five replicas two are down, and a third one restarts that reaches only one of the others."""
+    bridge, *others = (f"r{number}" for number in rng.sample(range(1, 6), 5))
+    at_ms, last_ms = rng.randrange(300, heal_ms - 1000), rng.choice((1500, 3000))
+    restarted, *down = others[:3]
+    options = {"shape": "bridge", "reset": True}
+    restart_ms, down_ms = at_ms + rng.choice((2, 100)), rng.choice((10, 200))
+    return (
+        Fault(at_ms=at_ms, kind="partition", target=bridge, last_ms=last_ms, options=options),
+        *(Fault(at_ms=at_ms + 1, kind="crash", target=name, last_ms=last_ms) for name in down),
+        Fault(at_ms=restart_ms, kind="crash", target=restarted, last_ms=down_ms),
+    )
+
+
+def _full_disks(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault, ...]:
+    """Disks that others fill: those of a majority, or of all, at about the same time."""
+    faults = []
+    for _ in range(rng.choice((1, 2))):
+        at_ms = rng.randrange(100, heal_ms)
+        count = rng.choice((replicas // 2 + 1, replicas))
+        faults += [
+            Fault(
+                at_ms=at_ms + rng.randrange(100),
+                kind="fill_disk",
+                target=f"r{number}",
+                last_ms=rng.choice((300, 2000, 4000)),
+                # Below 0: whatever a replica gives up, others take.
+                options={"left_bytes": rng.choice((0, 5000, -10_000_000, -10_000_000))},
+            )
+            for number in rng.sample(range(1, replicas + 1), count)
+        ]
+    return tuple(faults)
+
+
+def _store_bytes_max(rng: random.Random) -> int:
+    """Choose a limit that clients reach, or none."""
+    return rng.choice((4000, 8000, 20_000)) if rng.random() < SMALL_STORE_SHARE else 0
+
+
+def _comebacks(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fault, ...]:
+    """Leaders that hand over and soon lead again, while a far replica still answers what they sent before."""
+    faults: list[Fault] = []
+    for _ in range(rng.choice((1, 2, 3)) if settings.replicas > 1 else 0):
+        at_ms, last_ms = rng.randrange(300, heal_ms), rng.choice((800, 1500))
+        far = f"r{rng.randint(1, settings.replicas)}"
+        factor = rng.choice((50, 150, 300))
+        faults.append(
+            Fault(at_ms=at_ms, kind="slow_links", target=far, last_ms=last_ms, options={"factor": factor})
+        )
+        for _ in range(8):
+            at_ms += rng.randrange(20, 150)
+            faults.append(Fault(at_ms=at_ms, kind="transfer", target="leader", options={"free": True}))
+    return tuple(fault for fault in faults if fault.at_ms < heal_ms)
+
+
+def _long_snapshots(rng: random.Random, settings: Settings, clients: tuple[ClientPlan, ...]) -> Settings:
+    """Return settings with which much changes, and the journal rolls over, while a snapshot is written."""
+    is_large = any(step.size for plan in clients for thread in plan.threads for step in thread)
+    return msgspec.structs.replace(
+        settings,
+        segment_bytes=8192,
+        snapshot_log_entries=rng.choice((8, 20)),
+        snapshot_write_ms=rng.choice((5, 20)),
+        tuning=settings.tuning
+        | {"snapshot_slice_bytes": 1, "snapshot_write_bytes": 3000 if is_large else rng.choice((50, 200))},
+    )
+
+
+def _idle(plain: Scenario, rng: random.Random) -> Scenario:
+    """Return a run in which hardly anything happens but that variables reach the end of their time."""
+    heal_ms = rng.choice((6000, 9000, 12_000))
+    faults = [
+        Fault(at_ms=rng.randrange(500, heal_ms), kind=kind, target="leader", last_ms=rng.choice((100, 1000)))
+        for kind in rng.choice(((), (), ("crash",), ("transfer",), ("crash", "transfer")))
+        if plain.settings.replicas > 1
+    ]
+    return msgspec.structs.replace(
+        plain,
+        clients=idle_clients(rng, heal_ms),
+        faults=in_order(faults),
+        heal_ms=heal_ms,
+    )

@@ -1,0 +1,48 @@
+"""Which bounds a seed has that are so small that its run reaches them.
+
+Each bound has a stream of randomness of its own, so that a new one changes only the seeds that draw it.
+"""
+
+from __future__ import annotations
+
+import random
+
+from raftcoord.testing.simulation.scenarios.knobs import BOUNDS, REPLICA_LIMITS, STORE_BOUNDS
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan
+from raftcoord.testing.simulation.workload import largest_request_bytes
+from raftcoord.testing.world.scheduler import stream
+
+
+def small_bounds(seed: int, share: float = 0.2) -> dict[str, int]:
+    """Choose how much is done at a time, and at once; each bound is small in this share of the seeds."""
+    draws = ((name, bound, stream(seed, "bound", name)) for name, bound in BOUNDS.items())
+    return {name: rng.choice(bound.small) for name, bound, rng in draws if rng.random() < share}
+
+
+def small_store(seed: int, clients: tuple[ClientPlan, ...], share: float = 0.25) -> dict[str, int]:
+    """Choose how little the store may hold and a replica may serve, so that some calls are refused.
+
+    No call is refused for ever: each client can have a session, and each command fits.
+    """
+    small = {name: bound.small for name, bound in STORE_BOUNDS.items()}
+    small |= {name: values for name, (_, values) in REPLICA_LIMITS.items() if values}
+    draws = ((name, values, stream(seed, "store", name)) for name, values in small.items())
+    steps = [step for plan in clients for thread in plan.threads for step in thread]
+    needed = {
+        "sessions": len(clients),
+        "replica_connections": len(clients),
+        "bytes_of_a_get": 50 + max(step.size for step in steps),
+        "replica_pending_bytes": max(largest_request_bytes(step) for step in steps),
+    }
+    return {
+        name: needed.get(name, 0) + rng.choice(values) for name, values, rng in draws if rng.random() < share
+    }
+
+
+def ttl_bound(rng: random.Random, clients: tuple[ClientPlan, ...]) -> dict[str, int]:
+    """Return a bound of the replicas that gives some clients another time to live than they ask for."""
+    wishes = [plan.ttl_ms for plan in clients]
+    shortest, longest = min(wishes), max(wishes)
+    if shortest == longest:
+        return {"replica_ttl_ms_min": 2 * longest}
+    return {"replica_ttl_ms_max": shortest} if rng.random() < 0.7 else {"replica_ttl_ms_min": longest}
