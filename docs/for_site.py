@@ -15,12 +15,12 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
 PLACES = {  # of files that are no pages of their own, on the site
     "README.md": "index.md",
-    "CHANGELOG.md": "changes.md",
-    "examples/README.md": "examples.md",
-    "CONTRIBUTING.md": "contributing.md",
-    "cluster/README.md": "guides/machines.md",
-    "jepsen_tests/README.md": "jepsen.md",
-    "docs/dask-tutorial.ipynb": "dask-notebook.md",
+    "CHANGELOG.md": "reference/changelog.md",
+    "examples/README.md": "getting-started/examples.md",
+    "CONTRIBUTING.md": "internals/contributing.md",
+    "cluster/README.md": "operations/index.md",
+    "jepsen_tests/README.md": "testing/jepsen.md",
+    "docs/dask-tutorial.ipynb": "integrations/dask-notebook.md",
 }
 PICTURE = re.compile(r"(!\[[^]]*\])\(([^():\s]+)\)")
 LINK = re.compile(r"(?<!!)\[([^]]+)\]\(([^():\s#]+)(#[^)\s]+)?\)")
@@ -77,6 +77,6 @@ def programs(path: str) -> str:
     rows = re.findall(r"^\| `?(\w+)\.py`? \| (.+) \|$", text, re.MULTILINE)
     return text.partition("\n| program")[0] + "\n".join(
         f"## {name.replace('_', ' ').capitalize()}\n\n{meaning[0].upper()}{meaning[1:]}:\n\n"
-        f"```{{literalinclude}} ../examples/{name}.py\n:language: python\n:caption: {name}.py\n```"
+        f"```{{literalinclude}} /../examples/{name}.py\n:language: python\n:caption: {name}.py\n```"
         for name, meaning in rows
     )

@@ -1,4 +1,4 @@
-"""Every page of the manual does what it says; see `pages.py`."""
+"""Runs the examples in the manual and checks their output. `pages.py` describes the conventions."""
 
 from __future__ import annotations
 
@@ -17,15 +17,18 @@ pytest_plugins = ["manual_cluster"]
 ROOT = Path(__file__).resolve().parents[2]
 MANUAL_ADDRESS = "127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
 UP = "$ raftcoord up\n"
-FILES = [
-    ROOT / "README.md",
-    *(ROOT / "docs" / name for name in ("index.md", "quickstart.md", "help.md", "security.md")),
-    *(
-        file
-        for folder in ("tutorials", "guides", "background")
-        for file in (ROOT / "docs" / folder).glob("*.md")
-    ),
-]
+PATTERNS = (
+    "README.md",
+    "docs/getting-started/*.md",
+    "docs/concepts/*.md",
+    "docs/integrations/*.md",
+    "docs/testing/*.md",
+    "docs/reference/faq.md",
+    "docs/operations/tls.md",
+    "docs/operations/authentication.md",
+    "docs/operations/troubleshooting.md",
+)
+FILES = [file for pattern in PATTERNS for file in ROOT.glob(pattern)]
 
 
 def has_something_to_run(page: str) -> bool:
@@ -51,7 +54,7 @@ def test_a_page_does_what_it_says(
             pytest.skip(f"{module} is not installed")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(ADDRESS_ENVIRONMENT, address)
-    if UP in text:  # then its programs find the replicas, or its reader exports the address
+    if UP in text:  # the page's clients must discover the cluster, or the page must export its address
         shown = text.partition(UP)[2].partition("```")[0]
         assert shown.replace(MANUAL_ADDRESS, address) == up
         text = text.replace(UP + shown, "")
