@@ -64,11 +64,11 @@ generate: $(VENV)/.installed ## Write all that comes from other code: synchronou
 	$(BIN)/python .ci/generate_sync.py $(if $(CHECK),--check)
 
 picture: $(VENV)/.installed ## Take the picture of `raftcoord ui` anew, after a change of its page; it needs chromium
-	$(BIN)/python .ci/picture.py
+	$(BIN)/python .ci/screenshot.py
 
 lint: $(VENV)/.installed ## Check format, lint rules, types, imports, sizes and generated files
 	$(BIN)/python .ci/generate_sync.py --check
-	$(BIN)/python .ci/picture.py --check
+	$(BIN)/python .ci/screenshot.py --check
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	.ci/types $(BIN)/mypy

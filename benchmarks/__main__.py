@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from benchmarks import aims, big_state, failover, page, pauses, plot, report, round_trips, side_by_side
+from benchmarks import big_state, failover, page, pauses, plot, report, round_trips, side_by_side, targets
 from benchmarks.figures import OWN, Figure
 from benchmarks.host import describe
 from benchmarks.systems.all_systems import SYSTEMS
@@ -137,7 +137,7 @@ def main() -> int:
         f"Fsync on ({about['file_system']}), {about['cores']} cores shared with the load generators, "
         f"Python {about['python']}; {', '.join(systems)}"
     )
-    print(report.text(figures, title), "", *aims.verdicts(figures), sep="\n")
+    print(report.text(figures, title), "", *targets.verdicts(figures), sep="\n")
     path = report.keep(figures, "bench", options.data_dir, options.json, systems=list(systems))
     if any(figure.section == "zones" for figure in figures):
         plot.draw(figures, path.with_suffix(".svg"))

@@ -25,8 +25,8 @@ from typing import cast
 
 import uvloop
 
-from benchmarks.audience import Audience
 from benchmarks.figures import Load, percentile
+from benchmarks.notification_latency import Audience
 from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import Driver, Messenger, Step
 

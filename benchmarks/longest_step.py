@@ -24,9 +24,9 @@ from typing import Any, Final
 from unittest import mock
 
 from benchmarks import report
+from benchmarks.admin_actions import TIMEOUT_S, Operator
 from benchmarks.big_state import VARIABLES
 from benchmarks.figures import Figure
-from benchmarks.operating import TIMEOUT_S, Operator
 from benchmarks.requests import worst
 from raftcoord import aio
 from raftcoord.backup.restore import begin_cluster

@@ -20,10 +20,10 @@ from typing import Final
 
 import uvloop
 
+from benchmarks.admin_actions import Operator
 from benchmarks.clusters import fill, raftcoord_cluster
 from benchmarks.failover import SETTLE_S, Writer, longest_pause_s
 from benchmarks.figures import Figure
-from benchmarks.operating import Operator
 from raftcoord import aio
 
 REPETITIONS: Final = 10

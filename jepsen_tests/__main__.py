@@ -13,7 +13,7 @@ from typing import Final
 from jepsen_tests.hosts.network import enter
 from jepsen_tests.matrix import run_all
 from jepsen_tests.nemesis import FAMILIES
-from jepsen_tests.planted import planted_runs
+from jepsen_tests.planted_bugs import planted_runs
 from jepsen_tests.report.page import write_index
 from jepsen_tests.run import analyze, run
 from jepsen_tests.schedule import OWN_FAMILY

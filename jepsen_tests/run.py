@@ -21,19 +21,19 @@ from random import Random
 from typing import Any, Final
 
 from jepsen_tests.backups import Backup
-from jepsen_tests.clients.crowd import Crowd, NotConnected
+from jepsen_tests.clients.pool import Crowd, NotConnected
+from jepsen_tests.disaster_recovery import bring_back_the_lost
+from jepsen_tests.external_checkers import ask_judges, write_files
 from jepsen_tests.history import HISTORY, Recorder, calls_of, merge, read_events
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.network import Network
 from jepsen_tests.hosts.replica import ROOT
-from jepsen_tests.judges import ask_judges, write_files
 from jepsen_tests.nemesis import FAMILIES
 from jepsen_tests.nemesis.family import Broken, NoEffect, Scene
 from jepsen_tests.nemesis.operator import verify
 from jepsen_tests.releases import is_here, unpack
 from jepsen_tests.report.page import write_page
-from jepsen_tests.restoring import read_restored
-from jepsen_tests.returning import bring_back_the_lost
+from jepsen_tests.restore_check import read_restored
 from jepsen_tests.schedule import OWN_FAMILY, carry_out, plan, too_few
 from jepsen_tests.settings import RAFTCOORD, Settings
 from jepsen_tests.snapshots import differences

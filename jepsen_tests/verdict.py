@@ -19,9 +19,9 @@ from itertools import pairwise
 from typing import Any, Final
 
 from jepsen_tests.backups import Backup, check_backup
+from jepsen_tests.external_checkers import HOLDS, NOT_INSTALLED, REFUTED
 from jepsen_tests.final_calls import check_still_held, unanswered
 from jepsen_tests.history import NEMESIS, Call, Event, calls_of
-from jepsen_tests.judges import HOLDS, NOT_INSTALLED, REFUTED
 from jepsen_tests.workloads import WORKLOADS
 from jepsen_tests.workloads.workload import Problem, answered
 

@@ -6,5 +6,5 @@ functions   the functions of the product, and how a changed one takes its place
 judges      tests and seeds: what each of them reaches
 children    the same for processes that tests start
 court       asks those who reach a change; `apart` gives each change a process
-report      what was found, and `equal.toml`: changes without an effect
+report      what was found, and `equivalent.toml`: changes without an effect
 """

@@ -21,10 +21,9 @@ from typing import Final
 import pytest
 from hypothesis import Phase, settings
 
-from mutation.apart import run_apart
-from mutation.court import MISSED, Court, Finding, Verdict, verdict_on
+from mutation.coverage_map import Bench
+from mutation.fork_pool import run_apart
 from mutation.functions import Function, Installer, Mutant, functions_in, mutants_of
-from mutation.judges import Bench
 from mutation.report import (
     Results,
     read_marks,
@@ -34,6 +33,7 @@ from mutation.report import (
     survivor,
     unreached_errors,
 )
+from mutation.runner import MISSED, Court, Finding, Verdict, verdict_on
 
 PYTEST_ARGUMENTS: Final = (
     *("-q", "-q", "-s", "--tb", "short", "-p", "no:cacheprovider", "--hypothesis-profile", "mutate"),
@@ -72,7 +72,7 @@ RAFTCOORD: Final = Project(
     ),
     tests=("tests/unit", "tests/transcripts", "tests/property", "tests/simulation"),
     seeds=range(1, 17),
-    marks=Path(".ci/mutation/equal.toml"),
+    marks=Path(".ci/mutation/equivalent.toml"),
     with_processes=tuple(
         f"tests/integration/test_{name}.py"
         for name in ("server_process", "faults", "client_processes", "client_interrupts", "backup")

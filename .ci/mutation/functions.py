@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from mutation.changes import AnyFunction, Change, Changes, Source
+from mutation.operators import AnyFunction, Change, Changes, Source
 
 GENERATED: Final = "sync"  # modules that begin so are made from others
 # For people, and for the simulation, which asks whether all parts have come to rest.

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-from mutation.court import CAUGHT, MISSED, Verdict
 from mutation.functions import Function, mutants_of
+from mutation.runner import CAUGHT, MISSED, Verdict
 
 
 class Mark(msgspec.Struct, frozen=True):

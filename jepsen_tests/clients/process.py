@@ -14,7 +14,7 @@ from typing import Any
 from jepsen_tests.clients.objects import FLAVOURS, connect
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import FINAL, Recorder
-from jepsen_tests.planted import planted
+from jepsen_tests.planted_bugs import planted
 from jepsen_tests.settings import CALL_TIMEOUT_S, FINAL_TIMEOUT_S, RAFTCOORD, SESSION_TTLS_S, Settings
 from jepsen_tests.stores import STORES
 from jepsen_tests.stores.store import connected_to

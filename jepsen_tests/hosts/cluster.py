@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from jepsen_tests.hosts.network import Host, Network
 from jepsen_tests.hosts.replica import ROOT, Replica
-from jepsen_tests.hosts.room import make_rooms
+from jepsen_tests.hosts.small_disks import make_rooms
 from raftcoord import Admin
 from raftcoord.admin.observer import RequestRefused, observe
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT

@@ -12,7 +12,7 @@ from typing import Any, cast
 from unittest import mock
 
 from jepsen_tests.hosts.disks import FaultyDisk, VolatileDisk
-from jepsen_tests.planted import planted
+from jepsen_tests.planted_bugs import planted
 from jepsen_tests.releases import next_machine
 from raftcoord.runtime import Disk, RealDisk, Runtime
 from raftcoord.server import __main__ as server

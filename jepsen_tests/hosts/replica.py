@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from jepsen_tests.hosts.network import Host
-from jepsen_tests.hosts.room import Room
+from jepsen_tests.hosts.small_disks import Room
 from raftcoord.admin.observer import observe
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.toml_text import toml_text

@@ -11,7 +11,7 @@ from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import Replica
 
 if TYPE_CHECKING:
-    from jepsen_tests.clients.crowd import Crowd
+    from jepsen_tests.clients.pool import Crowd
 
 
 class NoEffect(Exception):

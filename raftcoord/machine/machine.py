@@ -17,7 +17,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final
 
-from raftcoord.machine import session_cleanup as endings
+from raftcoord.machine import session_cleanup
 from raftcoord.machine.cluster import Cluster, MachineError
 from raftcoord.machine.context import Context
 from raftcoord.machine.object_kind import Handler, ObjectKind, Query
@@ -259,7 +259,7 @@ class Machine:
         context = self._context
         most = EXPIRIES_PER_BATCH_MAX
         if context.version > 1:
-            most = min(most, endings.RELEASED_PER_BATCH_MAX)
+            most = min(most, session_cleanup.RELEASED_PER_BATCH_MAX)
         for _ in range(most):
             due = context.deadlines.take_due(context.now_ms)
             if due is None:

@@ -3,7 +3,7 @@
 This looks at the names of types only, so that it imports no other library.
 
 Invariants:
-  1. What an error tells to store can be stored, and means the same. `tests/unit/test_storing_advice.py` does
+  1. What an error tells to store can be stored, and means the same. `tests/unit/protocol/test_value_hints.py` does
      what the errors say.
 """
 

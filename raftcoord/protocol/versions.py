@@ -11,7 +11,7 @@ How to change something that replicas share:
      `Context.version`, and does what it always did in clusters of an older version.
   4. A new type of values states it as its `since` (`extensions.py`).
   5. All that the machine answers is state, since sessions store their answers. So its texts never change
-     either: `tests/unit/test_machine_answer_texts.py` lists them. Write better words into the client.
+     either: `tests/unit/machine/test_machine_answer_texts.py` lists them. Write better words into the client.
   6. A wider bound needs a new version: an older release refuses an entry that is beyond its own bound, and
      stops. Write the new bound into the field, and let the leader keep to the old one until the cluster's
      version rose (`requests.version_needed`). Bounds never get narrower: replicas read old entries again.

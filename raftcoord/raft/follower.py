@@ -1,6 +1,6 @@
 """The follower's side of replication: a leader's appends go into the log, and its snapshots replace that.
 
-Invariants (`tests/unit/test_following.py` cites them):
+Invariants (`tests/unit/raft/test_follower.py` cites them):
   1. Entries that match the leader's are never truncated, and nothing at or below the commit index ever is.
   2. A positive answer to an append covers exactly the entries that were compared with that append.
   3. The commit index never passes the last entry that was verified to match the leader's log.

@@ -21,7 +21,7 @@ import pytest
 from raftcoord import Client, LocalCluster, Variable
 from raftcoord.backup.backup_file import opened_backup
 from raftcoord.backup.restore import restore
-from raftcoord.server.leader import auto_backup as own_backups
+from raftcoord.server.leader import auto_backup
 from raftcoord.server.leader.auto_backup import OwnBackups
 
 EVERY_S = 1
@@ -175,8 +175,8 @@ def test_a_disk_that_hangs_or_a_process_that_talks_nonsense_is_tried_again_and_h
     error: str,
 ) -> None:
     os.mkfifo(folder / "store-20260101T000000Z.backup")  # whoever opens it waits
-    monkeypatch.setattr(own_backups, "_MODULE", module)
-    monkeypatch.setattr(own_backups, "LOOK_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(auto_backup, "_MODULE", module)
+    monkeypatch.setattr(auto_backup, "LOOK_TIMEOUT_S", 1.0)
     status = SimpleNamespace(name="r1", identity="i", founders={"r1": "i"})
     engine: Any = SimpleNamespace(is_ready_leader=True, status=lambda: status)
     settings = {"backup_dir": str(folder), "data_dir": str(tmp_path), "backup_every_s": 0.1, "backup_keep": 1}

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftcoord import Client, LocalCluster, OutcomeUnknown, Pub, Queue, Sub, Variable
-from raftcoord.objects.store import pipeline_sender_handle as backlog_handle
+from raftcoord.objects.store import pipeline_sender_handle
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -45,7 +45,7 @@ def test_each_write_of_a_thread_takes_effect_without_a_flush(client: Client) -> 
 
 
 def test_threads_share_a_pipeline(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog_handle, "WRITES_MAX", 100)
+    monkeypatch.setattr(pipeline_sender_handle, "WRITES_MAX", 100)
     queue = Queue[tuple[int, int]]("shared", client=client)
 
     def put(thread: int) -> None:

@@ -15,7 +15,7 @@ import raftcoord
 import raftcoord.aio
 from raftcoord import CallTimeout, Client, Election, Queue, Schedule, Variable
 from raftcoord.local.local_cluster import LocalCluster
-from raftcoord.objects.schedule import compat_handle as released_handle
+from raftcoord.objects.schedule import compat_handle
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -65,11 +65,11 @@ def test_beside_clusters_of_version_2_a_program_with_a_wrong_clock_leaves_the_it
     jobs = Queue("by the clock", client=client)
     schedule = Schedule("by the clock", jobs, every="1h", client=client)._aio
     plan = schedule._planned("run")
-    runner = released_handle.Runner(schedule, plan.times, plan.queue, plan.definition)
+    runner = compat_handle.Runner(schedule, plan.times, plan.queue, plan.definition)
     last_ms = Variable[int]("by the clock", client=client)
     for off_s in (-120, 120, 0):
         clock = SimpleNamespace(time=lambda off_s=off_s: time.time() + off_s)
-        monkeypatch.setattr(released_handle, "time", clock)
+        monkeypatch.setattr(compat_handle, "time", clock)
         client.run(runner.put_due())
         assert (last_ms.get(default=None) is None) == bool(off_s)
     last_ms.set(last_ms.get() - 3_600_000)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from machine_of_its_own import run_on_machine
+from systemd_sandbox import run_on_machine
 
 # Three replicas, of which the service runs r1. `back` waits until all vote again, and r1 has the data.
 BEGIN = r"""

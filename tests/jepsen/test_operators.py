@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from jepsen_tests.clients.crowd import Crowd
+from jepsen_tests.clients.pool import Crowd
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.nemesis import FAMILIES

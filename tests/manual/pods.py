@@ -2,7 +2,7 @@
 
 Helm renders the chart, and each pod has a host, a user, a read-only root and volumes of its own. Imitated are
 the StatefulSet with its order of updates, claims, probes, and of the commands what the manual has. It runs as
-root on a machine that nobody else needs (`machine_of_its_own.py`).
+root on a machine that nobody else needs (`systemd_sandbox.py`).
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ import pytest
 from pages import Block, blocks_of
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "integration"))
-from machine_of_its_own import ROOT, run_on_machine
+from systemd_sandbox import ROOT, run_on_machine
 
 pytest.importorskip("helm_python", reason="`make package` has Helm")
 

@@ -10,8 +10,8 @@ import for_site
 import generated
 import msgspec
 import pytest
+from autojump_loop import run
 from class_reference import asyncio_classes, classes, markdown
-from jumping_time import run
 from server_harness import serving
 
 import raftcoord

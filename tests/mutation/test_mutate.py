@@ -49,7 +49,7 @@ from mutation.__main__ import Project, main
 court.SPARE_CPU_S = 0.7  # each endless loop takes so long
 here = Path(sys.argv[1])
 project = Project(
-    here, ("small_module.py",), ("test_small.py",), range(0), Path("equal.toml"), ("test_processes.py",)
+    here, ("small_module.py",), ("test_small.py",), range(0), Path("equivalent.toml"), ("test_processes.py",)
 )
 raise SystemExit(main(sys.argv[2:], project))
 """
@@ -81,7 +81,7 @@ def test_mutants_are_caught_or_listed_and_leave_nothing(tmp_path: Path) -> None:
     (tmp_path / "small_module.py").write_text(MODULE)
     (tmp_path / "test_small.py").write_text(TESTS)
     (tmp_path / "test_processes.py").write_text(TESTS_WITH_PROCESSES)
-    (tmp_path / "equal.toml").write_text(EQUAL)
+    (tmp_path / "equivalent.toml").write_text(EQUAL)
     ended = mutate(tmp_path)
     assert ended.returncode == 1, ended.stdout + ended.stderr
     assert "- return used >= size\n+ return used > size\n" in ended.stdout, "no test asks at the boundary"

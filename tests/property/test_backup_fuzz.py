@@ -11,8 +11,8 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
+from hypothesis_profiles import examples
 from machine_harness import Harness, snapshot
-from profiles import examples
 
 from raftcoord.backup.backup_file import BackupError, opened_backup
 from raftcoord.cli.app import run

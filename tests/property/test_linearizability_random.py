@@ -15,7 +15,7 @@ import pytest
 from history_helpers import done, lost, naive
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from profiles import examples
+from hypothesis_profiles import examples
 
 from raftcoord.objects.variable.handle import UNSET
 from raftcoord.testing.linearizability import UNKNOWN, Model, Operation, Result, Verdict, check

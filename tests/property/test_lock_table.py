@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from hypothesis_profiles import examples
 from machine_harness import Client, Harness
-from profiles import examples
 
 from raftcoord.objects.lock import state
 from raftcoord.objects.lock.operations import Acquire, Release, Status, Waiters

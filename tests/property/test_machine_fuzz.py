@@ -9,9 +9,9 @@ import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from hypothesis_profiles import examples
 from machine_actions import FOCUSES, Act, Player, Step, played, steps, steps_of_seed
 from machine_harness import entry, snapshot
-from profiles import examples
 from random_operations import LOGGED, READS, kind_of
 
 from raftcoord.machine import Machine, MachineError

@@ -23,9 +23,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from hypothesis_profiles import examples
 from machine_actions import FOCUSES, Fill, Focus, Open, Pass, Player, Restore, Step, steps_of, steps_of_seed
 from machine_harness import by_leader, entry, restored, snapshot
-from profiles import examples
 from random_operations import Template, questions
 
 from raftcoord.machine import Applied, Machine

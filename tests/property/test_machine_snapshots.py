@@ -22,10 +22,10 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from hypothesis_profiles import examples
 from machine_actions import FOCUSES, OPENED, Expire, Open, Player, Step, played, steps, steps_of_seed
 from machine_harness import restored
 from machine_harness import snapshot as whole
-from profiles import examples
 from random_operations import questions
 
 from raftcoord.machine import Machine, snapshot

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from hypothesis_profiles import examples
 from machine_harness import Client, Harness, by_leader
-from profiles import examples
 from random_operations import LOGGED, READS, Answered, Choose, any_operation, in_order
 
 from raftcoord.objects.barrier import operations as barrier

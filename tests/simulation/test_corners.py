@@ -6,31 +6,31 @@ from itertools import count
 
 import pytest
 
-from raftcoord.testing.raft_checks import coverage_marks as corners
-from raftcoord.testing.simulation.scenarios import rare_cases as extras
+from raftcoord.testing.raft_checks import coverage_marks
+from raftcoord.testing.simulation.scenarios import rare_cases
 from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.scheduler import stream
 
 REACHED_BY = {
-    corners.CHANGED: ("long snapshots", extras.LONG_SNAPSHOTS_SHARE),
-    corners.ROLLED_OVER: ("long snapshots", extras.LONG_SNAPSHOTS_SHARE),
-    corners.LATE_ANSWER: ("comebacks", extras.COMEBACKS_SHARE),
-    corners.BY_TIME: ("idle", extras.IDLE_SHARE),
+    coverage_marks.CHANGED: ("long snapshots", rare_cases.LONG_SNAPSHOTS_SHARE),
+    coverage_marks.ROLLED_OVER: ("long snapshots", rare_cases.LONG_SNAPSHOTS_SHARE),
+    coverage_marks.LATE_ANSWER: ("comebacks", rare_cases.COMEBACKS_SHARE),
+    coverage_marks.BY_TIME: ("idle", rare_cases.IDLE_SHARE),
 }
 FIRST_SEEDS = {  # with these the search is short
-    corners.CHANGED: 98,
-    corners.ROLLED_OVER: 72,
-    corners.LATE_ANSWER: 334,
-    corners.BY_TIME: 292,
+    coverage_marks.CHANGED: 98,
+    coverage_marks.ROLLED_OVER: 72,
+    coverage_marks.LATE_ANSWER: 334,
+    coverage_marks.BY_TIME: 292,
 }
 SEEDS_MAX = 12  # of those that have the extra
 
 
 def test_every_corner_has_seeds_that_are_made_for_it() -> None:
-    assert set(REACHED_BY) == set(corners.CORNERS)
+    assert set(REACHED_BY) == set(coverage_marks.CORNERS)
 
 
-@pytest.mark.parametrize("corner", corners.CORNERS)
+@pytest.mark.parametrize("corner", coverage_marks.CORNERS)
 def test_some_seeds_reach_it(corner: str) -> None:
     what, share = REACHED_BY[corner]
     having = (seed for seed in count(FIRST_SEEDS[corner]) if stream(seed, what).random() < share)

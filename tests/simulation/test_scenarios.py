@@ -16,7 +16,7 @@ from raftcoord.testing.simulation.faults.nemesis import ALL_MOMENTS, FAULTS, MES
 from raftcoord.testing.simulation.kinds import CALLS, FURTHER, THEMES
 from raftcoord.testing.simulation.kinds.variable import COUNTERS
 from raftcoord.testing.simulation.scenarios import generate as tables
-from raftcoord.testing.simulation.scenarios import rare_cases as extras
+from raftcoord.testing.simulation.scenarios import rare_cases
 from raftcoord.testing.simulation.scenarios.directed import DIRECTED, directed
 from raftcoord.testing.simulation.scenarios.directed_clients import with_one_theme
 from raftcoord.testing.simulation.scenarios.generate import generate, generate_mixed
@@ -179,7 +179,7 @@ def test_some_seeds_have_a_client_more_that_waits_for_what_it_deletes(
 ) -> None:
     having = [one for one in scenarios if _waits_for_deletions(one.clients[-1])]
     assert SEEDS / 30 < len(having) < SEEDS / 8
-    monkeypatch.setattr(extras, "WATCHER_SHARE", 0)
+    monkeypatch.setattr(rare_cases, "WATCHER_SHARE", 0)
     for one in having:
         alone = generate_mixed(one.seed)
         assert alone == msgspec.structs.replace(one, clients=one.clients[:-1])
@@ -188,7 +188,7 @@ def test_some_seeds_have_a_client_more_that_waits_for_what_it_deletes(
 def test_some_seeds_have_faults_more_that_tear_writes(
     monkeypatch: pytest.MonkeyPatch, scenarios: list[Scenario]
 ) -> None:
-    monkeypatch.setattr(extras, "TORN_WRITES_SHARE", 0)
+    monkeypatch.setattr(rare_cases, "TORN_WRITES_SHARE", 0)
     having = 0
     for one in scenarios:
         fewer = generate_mixed(one.seed)

@@ -11,16 +11,20 @@ import pytest
 
 import raftcoord
 from raftcoord.server.config.settings import Limits
-from raftcoord.testing.simulation.scenarios import knobs as tuning
+from raftcoord.testing.simulation.scenarios import knobs
 from raftcoord.testing.simulation.scenarios.generate import TUNING, generate
 from raftcoord.testing.simulation.scenarios.knobs import BOUNDS, REPLICA_LIMITS, STORE_BOUNDS, TUNABLE, tuned
 
 PACKAGES = ("storage", "members", "peers", "raft", "machine", "objects", "server", "client")
 
-_ARGUMENT = "bounds an argument; whoever gives it is refused at once: tests/unit/test_argument_bounds.py"
+_ARGUMENT = (
+    "bounds an argument; whoever gives it is refused at once: tests/unit/protocol/test_argument_bounds.py"
+)
 _FORMAT = "a reader takes what is over it for damage or nonsense; no writer comes near it"
-_PEERS = "bounds what a stranger may send; all peers of a run are replicas: tests/unit/test_peer_link.py"
-_WIRE = "an operation that is over it does not decode: tests/unit/test_protocol_operations.py"
+_PEERS = (
+    "bounds what a stranger may send; all peers of a run are replicas: tests/unit/peers/test_peer_link.py"
+)
+_WIRE = "an operation that is over it does not decode: tests/unit/protocol/test_protocol_operations.py"
 
 # With the reason why no seed draws them.
 NOT_DRAWN = {
@@ -29,7 +33,7 @@ NOT_DRAWN = {
     "raftcoord.objects.schedule.operations.ITEMS_MAX": "no run misses that many items",
     "raftcoord.objects.schedule.operations.TIMES_LENGTH_MAX": _WIRE,
     "raftcoord.objects.schedule.operations.TURNS_MAX": "no run has that many schedules",
-    "raftcoord.objects.schedule.operations.AHEAD_MS_MAX": "between clocks: tests/unit/test_schedule_clock.py",
+    "raftcoord.objects.schedule.operations.AHEAD_MS_MAX": "between clocks: tests/unit/server/test_scheduler_service.py",
     "raftcoord.objects.schedule.state.QUEUED_MAX": "no run puts that many items",
     "raftcoord.server.leader.scheduler._TURN_BYTES_MAX": "no run has that many schedules",
     **{
@@ -40,10 +44,10 @@ NOT_DRAWN = {
     "raftcoord.objects.variable.packed.PARTS_MAX": "the model looks at all parts",
     "raftcoord.objects.variable.packed._LONGER_MAX": "the model looks at all parts",
     "raftcoord.machine.waiting.SERVED_AT_ONCE_MAX": "as WAITERS_PER_OBJECT_MAX",
-    "raftcoord.machine.waiting.CROWD_MAX": "no line of a run is so long: tests/unit/test_request_costs.py",
+    "raftcoord.machine.waiting.CROWD_MAX": "no line of a run is so long: tests/unit/server/test_request_costs.py",
     "raftcoord.objects.topic.state._STORED_MAX": "follows from LARGE_ANSWER_BYTES",
-    "raftcoord.machine.revision_times.NOTES_MAX": "no run lasts that long: tests/unit/test_moments.py",
-    "raftcoord.objects.queue.listing.PAGE_BYTES_MAX": "no item is so large: tests/unit/test_queue_listing.py",
+    "raftcoord.machine.revision_times.NOTES_MAX": "no run lasts that long: tests/unit/machine/test_revision_times.py",
+    "raftcoord.objects.queue.listing.PAGE_BYTES_MAX": "no item is so large: tests/unit/machine/test_queue_listing.py",
     "raftcoord.objects.queue.operations.HEADERS_BYTES_MAX": _WIRE,
     "raftcoord.objects.queue.operations.PAGE_ITEMS_MAX": _WIRE,
     "raftcoord.objects.queue.operations.PRIORITY_MAX": _WIRE,
@@ -75,7 +79,7 @@ NOT_DRAWN = {
     "raftcoord.client.session.dispatcher.HINTS_MAX": "bounds what is logged for people",
     "raftcoord.server.proposals.batcher._COPIED_BYTES_MAX": "decides between a copy and a view, which are the same",
     "raftcoord.server.config.peers.RANGE_MAX": _ARGUMENT,
-    "raftcoord.server.api.read_barrier.OTHERS_PENDING_MAX": "tests/unit/test_deferred_work.py",
+    "raftcoord.server.api.read_barrier.OTHERS_PENDING_MAX": "tests/unit/server/test_read_barrier.py",
     "raftcoord.server.api.reads.CONNECTIONS_MAX": "bounds what is shown to people",
     "raftcoord.server.api.reads.READERS_MAX": "bounds what is shown to people",
     "raftcoord.server.admin.tokens.BURIED_MAX": "bounds what is shown to people",
@@ -90,7 +94,7 @@ NOT_DRAWN = {
     "raftcoord.storage.data_directory.MEMBERS_MAX": _FORMAT,
     "raftcoord.storage.data_directory.NAME_BYTES_MAX": _FORMAT,
     "raftcoord.peers.split_brain_guard._PROFILE_BYTES_MAX": _PEERS,
-    "raftcoord.storage.journal.journal.COMMAND_BYTES_MAX": "no entry is that large: tests/unit/test_journal.py",
+    "raftcoord.storage.journal.journal.COMMAND_BYTES_MAX": "no entry is that large: tests/unit/storage/test_journal.py",
     "raftcoord.storage.journal.journal.REWRITTEN_BYTES_MAX": "no log of a run is that large",
     "raftcoord.storage.journal.memory_log.VOTE_BYTES_MAX": _FORMAT,
     "raftcoord.storage.boot_history.REPLICAS_MAX": _PEERS,
@@ -125,8 +129,8 @@ NOT_DRAWN = {
     "raftcoord.server.config.settings.MEMBERS_MAX": _ARGUMENT,
     "raftcoord.server.config.toml_file.CONFIG_FILE_BYTES_MAX": _ARGUMENT,
     "raftcoord.server.net.connection.HELLO_BYTES_MAX": "all hellos are about equally long",
-    "raftcoord.server.net.connection.BUFFERED_BYTES_MAX": "one frame must fit: tests/unit/test_server_fuzz.py",
-    "raftcoord.server.net.connection.UNREAD_BYTES_MAX": "a read must fit: tests/unit/test_server_bounds.py",
+    "raftcoord.server.net.connection.BUFFERED_BYTES_MAX": "one frame must fit: tests/unit/server/test_server_fuzz.py",
+    "raftcoord.server.net.connection.UNREAD_BYTES_MAX": "a read must fit: tests/unit/server/test_server_bounds.py",
     "raftcoord.server.net.connection_table.REJECTIONS_LOGGED_MAX": "bounds what is logged for people",
     "raftcoord.server.api.control.TASKS_MAX": "clients of a run transfer and snapshot nothing; its faults do",
     "raftcoord.server.api.handshake._TTL_MS_SANE_MAX": _ARGUMENT,
@@ -189,4 +193,4 @@ def test_constants_are_what_they_were_after_a_run(name: str) -> None:
 
 def test_a_limit_of_the_configuration_is_no_constant() -> None:
     values = {"replica_requests_in_flight": 3, "append_window": 1}
-    assert tuning.replica_limits(values) == Limits(in_flight_max=3)
+    assert knobs.replica_limits(values) == Limits(in_flight_max=3)

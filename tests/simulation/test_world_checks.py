@@ -22,7 +22,7 @@ from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
 from raftcoord.testing.raft_checks.read_index import Confirmations, WatchedConnection, WatchedExpiry
-from raftcoord.testing.simulation import checked_world as judged_world
+from raftcoord.testing.simulation import checked_world
 from raftcoord.testing.simulation.checked_host import JudgedHost
 from raftcoord.testing.simulation.checked_world import JudgedWorld
 from raftcoord.testing.simulation.clients import ClientHost
@@ -221,7 +221,7 @@ def test_a_crash_that_does_nothing_is_noticed(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_only_the_bound_of_the_client_itself_must_suffice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(judged_world, "ANSWERED_S", -100.0)
+    monkeypatch.setattr(checked_world, "ANSWERED_S", -100.0)
     far = {"latency_ms": 70, "election_timeout_ms": 1500, "heartbeat_ms": 300}
     calls = [(kind, name) for kind, name in (("update", "n1"), ("set", "v1")) for _ in range(8)]
     one = calling(*calls, **far)

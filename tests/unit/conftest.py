@@ -7,8 +7,8 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 
 import pytest
+from autojump_loop import run
 from engine_cluster import Cluster, cluster
-from jumping_time import run
 from loopback import free_addresses
 from machine_harness import Client, Harness
 from server_harness import serving, serving_three

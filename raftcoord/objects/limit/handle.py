@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle, checked_count
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
-from raftcoord.objects.limit import compat_handle as released_handle
+from raftcoord.objects.limit import compat_handle
 from raftcoord.objects.limit.operations import Take, Until
 from raftcoord.objects.variable.operations import LIMIT_MAX
 from raftcoord.protocol.errors import CallTimeout, Code, NoAnswer
@@ -68,7 +68,7 @@ class RateLimit(Handle):
                 return code == Code.OK
             if not self._client._lacks(Take):
                 self._refuse(code, payload)
-        return await released_handle.acquire(self, self._limit, self._per_ms, cost, deadline)
+        return await compat_handle.acquire(self, self._limit, self._per_ms, cost, deadline)
 
     def _take(self, cost: int, left_s: float | None) -> Awaitable[tuple[int, Any]]:
         wait_ms_max = TTL_MS_MAX if left_s is None else min(round(left_s * 1000), TTL_MS_MAX)
@@ -86,4 +86,4 @@ class RateLimit(Handle):
                 return float(payload / 1000)
             if not self._client._lacks(Take):
                 self._refuse(code, payload)
-        return await released_handle.retry_after(self, self._limit, self._per_ms, cost, timeout_s)
+        return await compat_handle.retry_after(self, self._limit, self._per_ms, cost, timeout_s)

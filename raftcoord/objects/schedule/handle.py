@@ -17,7 +17,7 @@ from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed, timed
 from raftcoord.objects.queue.options_handle import check_count
-from raftcoord.objects.schedule import compat_handle as released_handle
+from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.schedule.operations import (
     EVERY,
     MISSED,
@@ -241,7 +241,7 @@ class Schedule(Handle):
         """
         times, _, queue, definition = self._planned("run")
         refusals = Refusals(self._what, self._client.rng)
-        runner = released_handle.Runner(self, times, queue, definition)
+        runner = compat_handle.Runner(self, times, queue, definition)
         while True:
             pause_s, is_released = 0.0, self._client._lacks(Run)
             try:

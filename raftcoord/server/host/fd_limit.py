@@ -19,12 +19,12 @@ import msgspec
 
 from raftcoord.raft.engine import PEER_FILES
 from raftcoord.runtime.listener import Bounds
-from raftcoord.server.ops import http_server as ops_http
+from raftcoord.server.ops import http_server
 
 OWN_FILES: Final = (
     128  # the log, snapshots, look-ups, listening sockets, and what the system has not closed yet
 )
-OPS_FILES: Final = ops_http.REQUESTS_MAX + ops_http.BOUNDS.waiting_max
+OPS_FILES: Final = http_server.REQUESTS_MAX + http_server.BOUNDS.waiting_max
 _SHARE: Final = 8  # of the files for clients, if there are too few: for those that wait, and for the surplus
 _CLIENTS_MIN: Final = 8
 

@@ -31,7 +31,7 @@ from raftcoord.objects.schedule.operations import (
     TakeTurns,
     Turn,
 )
-from raftcoord.protocol import cron as due_times
+from raftcoord.protocol import cron
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import Command
 from raftcoord.runtime import Clock
@@ -291,7 +291,7 @@ class ScheduleClock:
     def _turn_of(self, schedule: Any, now_ms: int) -> Turn | int:
         """Return what is to be logged for a schedule, or when to look at it again."""
         try:
-            times = due_times.read(schedule.definition.times)
+            times = cron.read(schedule.definition.times)
             last_ms, next_ms = schedule.last_ms, schedule.next_ms
             if not last_ms or last_ms > now_ms + AHEAD_MS_MAX:  # it is new, or a clock was ahead
                 return _turn(schedule, [], now_ms, times.next_ms(now_ms))

@@ -19,7 +19,7 @@ from raftcoord.testing.accidents.run import Accidents
 from raftcoord.testing.accidents.shared_clients import share_clients
 from raftcoord.testing.accidents.worker import REPLICAS, Outcome, Task
 from raftcoord.testing.raft_checks.safety import RaftChecks
-from raftcoord.testing.world import stdlib_patches as ordinary
+from raftcoord.testing.world import stdlib_patches
 from raftcoord.testing.world.hosts import ReplicaHost, server_config
 from raftcoord.testing.world.programs import with_programs
 from raftcoord.testing.world.violation import Violation
@@ -66,7 +66,7 @@ def warm_up() -> None:
 def run_item(item: Any, task: Task) -> Outcome:
     """Run a test under a seed. This changes the process for good, which should end after it."""
     gc.disable()  # destructors must run when the run decides it, and not when memory does
-    ordinary.chance.begin(task.seed)
+    stdlib_patches.chance.begin(task.seed)
     world, story = new_world(task.seed), Story()
     accidents = Accidents(world, story, frozenset(task.left_out))
     _running[:] = [accidents]

@@ -17,7 +17,7 @@ from typing import IO, Any, Final, NoReturn
 
 import msgspec
 
-from raftcoord.testing.world import stdlib_patches as ordinary
+from raftcoord.testing.world import stdlib_patches
 
 REAL_S_MAX: Final = 120.0  # for one run: code that never waits would take for ever
 REPLICAS: Final = ("r1", "r2", "r3")  # the names of their hosts
@@ -69,7 +69,7 @@ class Outcome(msgspec.Struct):
 
 def main() -> None:
     """Serve the process that has started this one."""
-    ordinary.install()
+    stdlib_patches.install()
     tasks, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(2 if os.environ.get("DBG") else nowhere, 1)

@@ -25,13 +25,12 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, TypeVar
 from unittest import mock
 
-from raftcoord.admin import admin, backup, observer
-from raftcoord.admin import discovery as finder
+from raftcoord.admin import admin, backup, discovery, observer
 from raftcoord.cli.app import run
 from raftcoord.client import client as aio_client
 from raftcoord.client import handle
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
-from raftcoord.client.current import spawn as workers
+from raftcoord.client.current import spawn
 from raftcoord.client.token_source import TokenSource
 from raftcoord.console import api, viewer
 from raftcoord.protocol.authentication import Credential
@@ -249,7 +248,6 @@ def with_http() -> Iterator[None]:
     if not HAS_HTTP:
         yield
         return
-    from raftcoord.server.ops import prometheus as ops_metrics
 
     with mock.patch.object(ops_metrics, "ProcessCollector"):
         yield
@@ -276,9 +274,9 @@ def with_systems() -> Iterator[None]:
     with ExitStack() as stack:
         replaced: tuple[tuple[Any, str, Any], ...] = (
             (admin, "time", times),
-            (finder, "time", times),
+            (discovery, "time", times),
             (observer, "time", times),
-            (finder, "ThreadPoolExecutor", pool),
+            (discovery, "ThreadPoolExecutor", pool),
             (observer, "Thread", lambda **work: Thread(**work) if program_here() is None else _Done(**work)),
             (observer, "socket", sockets),
             (observer, "os", system),
@@ -296,7 +294,7 @@ def with_systems() -> Iterator[None]:
         )
         for place, name, value in replaced:
             stack.enter_context(mock.patch.object(place, name, value))
-        stack.enter_context(mock.patch.dict(workers._configuration()))
+        stack.enter_context(mock.patch.dict(spawn._configuration()))
         # The addresses that a command was given must count.
         stack.enter_context(mock.patch.dict(os.environ, {ADDRESS_ENVIRONMENT: NOWHERE}))
         yield

@@ -10,7 +10,7 @@ from raftcoord.machine.machine import Machine
 from raftcoord.objects.topic.state import Topic, Topics
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import NotLeaderError
-from raftcoord.server.admin import backup as backups
+from raftcoord.server.admin import backup
 from raftcoord.storage.errors import FatalError
 
 
@@ -56,8 +56,8 @@ def backup_of_any_snapshot() -> Iterator[None]:
         except FatalError:
             return await begin(engine, leader_log)
 
-    begin = backups.open_for_backup
-    with patched(backups, open_for_backup=broken):
+    begin = backup.open_for_backup
+    with patched(backup, open_for_backup=broken):
         yield
 
 
@@ -72,7 +72,7 @@ def backup_without_quorum() -> Iterator[None]:
         await engine.snapshot()
         return engine.open_snapshot()
 
-    with patched(backups, open_for_backup=broken):
+    with patched(backup, open_for_backup=broken):
         yield
 
 
@@ -85,7 +85,7 @@ def backup_of_a_snapshot_under_way() -> Iterator[None]:
         await engine.snapshot()
         return engine.open_snapshot()
 
-    with patched(backups, open_for_backup=broken):
+    with patched(backup, open_for_backup=broken):
         yield
 
 

@@ -12,7 +12,7 @@ from raftcoord.machine.machine import Machine
 from raftcoord.machine.snapshot import SnapshotEnded
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import Release
-from raftcoord.server.admin import upgrade as upgrades
+from raftcoord.server.admin import upgrade
 from raftcoord.storage.journal import journal
 from raftcoord.testing.simulation.faults.mixed_versions import Mark
 
@@ -55,7 +55,7 @@ def version_raised_without_asking() -> Iterator[None]:
         known: list[int] = [report.version for report in reports.values()]
         return max(version, *known)
 
-    with patched(upgrades, next_version=broken):
+    with patched(upgrade, next_version=broken):
         yield
 
 

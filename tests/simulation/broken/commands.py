@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from broken.registry import patched, variant
-from raftcoord.admin import discovery as finder
-from raftcoord.admin import observer
+from raftcoord.admin import discovery, observer
 from raftcoord.cli import app
 from raftcoord.cli.exits import Exit
 
@@ -21,7 +20,7 @@ def failed_command_says_nothing() -> Iterator[None]:
 @variant
 def request_of_operator_not_repeated() -> Iterator[None]:
     """If the leader has changed, a request of an operator fails instead of going to the next one."""
-    with patched(finder, _NOT_NOW=frozenset()):
+    with patched(discovery, _NOT_NOW=frozenset()):
         yield
 
 

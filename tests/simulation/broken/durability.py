@@ -11,9 +11,7 @@ from raftcoord.raft.compaction import Compaction
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import Happened, Role
 from raftcoord.raft.pysyncobj_adapter import RaftCore
-from raftcoord.storage.journal import batch_format as batches
-from raftcoord.storage.journal import files as journal_files
-from raftcoord.storage.journal import journal
+from raftcoord.storage.journal import batch_format, files, journal
 from raftcoord.storage.journal.memory_log import meta_record
 from raftcoord.storage.journal.segment import Segment, StoredSegment, create_segment
 
@@ -94,7 +92,7 @@ def segment_name_not_synced() -> Iterator[None]:
     def broken(*, disk: Any, **rest: Any) -> Segment:
         return create_segment(disk=Unsynced(disk), **rest)
 
-    with patched(journal, create_segment=broken), patched(journal_files, create_segment=broken):
+    with patched(journal, create_segment=broken), patched(files, create_segment=broken):
         yield
 
 
@@ -159,7 +157,7 @@ def checksum_of_batches_not_checked() -> Iterator[None]:
 
         return head_at
 
-    plain, stamped = batches.LAYOUTS[batches.PLAIN], batches.LAYOUTS[batches.STAMPED]
+    plain, stamped = batch_format.LAYOUTS[batch_format.PLAIN], batch_format.LAYOUTS[batch_format.STAMPED]
     with patched(plain, head_at=believing(plain)), patched(stamped, head_at=believing(stamped)):
         yield
 

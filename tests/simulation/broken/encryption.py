@@ -7,7 +7,7 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.peers.handshake import Handshake
-from raftcoord.protocol import authentication as proofs
+from raftcoord.protocol import authentication
 from raftcoord.protocol.authentication import ClientSide
 
 
@@ -17,7 +17,7 @@ def clients_believe_anybody() -> Iterator[None]:
 
     def broken(self: Any, message: Any) -> bytes:
         parts = (self.credential.name.encode(), self.nonce, message[3]["nonce"], self.certificate)
-        return proofs.proof(self.credential.key, proofs._CLIENT, parts)
+        return authentication.proof(self.credential.key, authentication._CLIENT, parts)
 
     with patched(ClientSide, answer=broken):
         yield
@@ -33,13 +33,13 @@ def strangers_are_told_all() -> Iterator[None]:
 @variant
 def proofs_without_certificate() -> Iterator[None]:
     """The proofs of clients and replicas do not cover the certificate that the client saw."""
-    prove = proofs.proof
+    prove = authentication.proof
 
     def broken(key: bytes, label: bytes, parts: Any) -> bytes:
         parts = tuple(parts)
         return prove(key, label, parts[:-1] if len(parts) == 4 else parts)
 
-    with patched(proofs, proof=broken):
+    with patched(authentication, proof=broken):
         yield
 
 

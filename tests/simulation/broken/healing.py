@@ -9,11 +9,8 @@ from broken.registry import patched, variant
 from raftcoord.peers import messages as m
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.replication import Replication
-from raftcoord.storage import bad_sectors
-from raftcoord.storage import data_directory as identity
-from raftcoord.storage import rejoin as giving_up
-from raftcoord.storage import repair as setting_aside
-from raftcoord.storage.journal import recovery as journal_recovery
+from raftcoord.storage import bad_sectors, data_directory, rejoin, repair
+from raftcoord.storage.journal import recovery
 from raftcoord.storage.journal.segment import StoredSegment
 from raftcoord.storage.vote_floor import Promise
 from raftcoord.testing.raft_checks.probe import WatchedMachine
@@ -69,7 +66,7 @@ def torn_write_taken_for_damage() -> Iterator[None]:
 @variant
 def synced_mark_ignored() -> Iterator[None]:
     """A replica does not notice that its journal ends before what was synced."""
-    with patched(journal_recovery._Walk, refuse_lost_end=lambda walk, synced: None):
+    with patched(recovery._Walk, refuse_lost_end=lambda walk, synced: None):
         yield
 
 
@@ -96,13 +93,13 @@ def old_identity_moves_first() -> Iterator[None]:
     """A replica that gives up its folder moves the identity before the rest."""
 
     def broken(disk: Any, path: str) -> Any:
-        target = f"{path}/{giving_up.GIVEN_UP}"
+        target = f"{path}/{rejoin.GIVEN_UP}"
         if disk.exists(f"{path}/giving_up") and not disk.exists(f"{target}/identity"):
             disk.rename(f"{path}/identity", f"{target}/identity")
             disk.sync_directory(path)
-        return giving_up.move_given_up(disk, path)
+        return rejoin.move_given_up(disk, path)
 
-    with patched(identity, move_given_up=broken):
+    with patched(data_directory, move_given_up=broken):
         yield
 
 
@@ -129,7 +126,7 @@ def second_damage_lowers_the_promise() -> Iterator[None]:
 @variant
 def damaged_headers_taken_for_blank_files() -> Iterator[None]:
     """A file whose first page is damaged counts as one that never had a batch."""
-    with patched(setting_aside, _is_blank=lambda disk, path: True):
+    with patched(repair, _is_blank=lambda disk, path: True):
         yield
 
 

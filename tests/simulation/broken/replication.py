@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.cautious import cautious_leader
+from broken.deep_backtrack import cautious_leader
 from broken.registry import patched, variant
-from raftcoord.raft import applier, replication
-from raftcoord.raft import follower as following
+from raftcoord.raft import applier, follower, replication
 from raftcoord.raft.applier import Applier
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.follower import Follower, take_append
@@ -28,7 +27,7 @@ def truncate_on_match() -> Iterator[None]:
                 journal.add(*entry)
         return take_append(journal, leader, body)
 
-    with cautious_leader(), patched(following, take_append=broken):
+    with cautious_leader(), patched(follower, take_append=broken):
         yield
 
 
@@ -41,7 +40,7 @@ def previous_entry_not_compared() -> Iterator[None]:
             body = {**body, "prevLogTerm": journal.term_at(body["prevLogIdx"])}
         return take_append(journal, leader, body)
 
-    with patched(following, take_append=broken):
+    with patched(follower, take_append=broken):
         yield
 
 
@@ -53,7 +52,7 @@ def success_beyond_verified() -> Iterator[None]:
         reply = take_append(journal, leader, body)
         return {**reply, "next_node_idx": journal.last_index + 1} if reply["success"] else reply
 
-    with cautious_leader(), patched(following, take_append=broken):
+    with cautious_leader(), patched(follower, take_append=broken):
         yield
 
 
@@ -67,7 +66,7 @@ def commit_past_match() -> Iterator[None]:
             journal.commit_index = max(journal.commit_index, min(body["commit_index"], journal.last_index))
         return reply
 
-    with cautious_leader(), patched(following, take_append=broken):
+    with cautious_leader(), patched(follower, take_append=broken):
         yield
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from broken.registry import patched, variant
-from raftcoord.objects.schedule import compat_handle as released_handle
+from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.schedule.state import Schedules
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.state import Variables
@@ -17,7 +17,7 @@ from raftcoord.objects.variable.state import Variables
 @variant
 def released_schedule_without_condition() -> Iterator[None]:
     """A program of release 0.2.0 puts the item that is due also if another one was faster."""
-    with patched(released_handle, Commit=lambda conditions, changes: Commit([], changes)):
+    with patched(compat_handle, Commit=lambda conditions, changes: Commit([], changes)):
         yield
 
 

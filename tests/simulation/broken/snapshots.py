@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from broken.cautious import leader_that_sends_again
+from broken.deep_backtrack import leader_that_sends_again
 from broken.registry import Unsynced, patched, variant
 from raftcoord.machine.machine import Machine
 from raftcoord.machine.session import Session
@@ -17,7 +17,7 @@ from raftcoord.raft.compaction import Compaction
 from raftcoord.raft.follower import Follower
 from raftcoord.raft.interface import Role
 from raftcoord.storage.journal.journal import Journal
-from raftcoord.storage.snapshot import store as snapshot_store
+from raftcoord.storage.snapshot import store
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.storage.snapshot.transfer import SnapshotMeta, SnapshotReceiver
 
@@ -27,12 +27,12 @@ from raftcoord.storage.snapshot.transfer import SnapshotMeta, SnapshotReceiver
 @variant
 def snapshot_named_before_synced() -> Iterator[None]:
     """A snapshot gets its name before its contents are synced."""
-    make = snapshot_store._Output.__init__
+    make = store._Output.__init__
 
     def broken(self: Any, file: Any, header: Any) -> None:
         make(self, Unsynced(file), header)
 
-    with patched(snapshot_store._Output, __init__=broken):
+    with patched(store._Output, __init__=broken):
         yield
 
 

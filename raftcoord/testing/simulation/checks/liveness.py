@@ -26,7 +26,7 @@ from raftcoord.client.session.send_queue import BUSY_PAUSE_LAST_S
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
 from raftcoord.testing.raft_checks.probe import requests_to_answer
 from raftcoord.testing.simulation.checked_host import JudgedHost
-from raftcoord.testing.simulation.checks import disk as disk_checks
+from raftcoord.testing.simulation.checks import disk
 from raftcoord.testing.simulation.checks.oracle import Oracle
 from raftcoord.testing.simulation.checks.status import check_metrics, wrong_status
 from raftcoord.testing.simulation.clients import ClientHost
@@ -115,7 +115,7 @@ class Overdue:
             yield from (Due((host.name, what), f"{host.name} {what}", self._bound_s) for what in wrong)
             # A slow disk may hold it up for longer than that: with one sync after the other, too.
             if host.process.busy_until <= now and host.disk.slow_factor == 1:
-                for path in disk_checks.left_half(host.disk.store):
+                for path in disk.left_half(host.disk.store):
                     what = f"{host.name} leaves {path} behind"
                     yield Due((host.name, host.incarnation, path), what, HALF_FILE_S)
             for request in requests_to_answer(host.server):

@@ -25,14 +25,14 @@ from raftcoord.testing.simulation.kinds import (
     blocks,
     commands,
     dask_objects,
+    multi_change,
     outages,
+    read_only_clients,
     recipes,
     schedule,
     services,
+    stale_reads,
 )
-from raftcoord.testing.simulation.kinds import multi_change as together
-from raftcoord.testing.simulation.kinds import read_only_clients as guests
-from raftcoord.testing.simulation.kinds import stale_reads as looking
 from raftcoord.testing.simulation.model.store import ObjectKind
 
 _FOLDERS: Final = tuple(dict.fromkeys(state.__module__.split(".")[2] for state in STATES))
@@ -48,13 +48,13 @@ FURTHER: Final = (
     blocks,
     commands,
     dask_objects,
-    guests,
-    looking,
+    read_only_clients,
+    stale_reads,
     outages,
     recipes,
     schedule,
     services,
-    together,
+    multi_change,
 )
 CALLS: Final[dict[str, Call]] = {
     call.name: call

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftcoord import aio
 from raftcoord.client.deadline import Deadline
-from raftcoord.objects.limit import compat_handle as released_handle
+from raftcoord.objects.limit import compat_handle
 from raftcoord.objects.limit import operations as ops
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
@@ -227,7 +227,7 @@ async def _take_turn_as_released(caller: Caller, step: Step, value: str) -> None
 
     def acquire() -> Awaitable[bool]:
         deadline = Deadline(seconds(step), caller.objects.client.clock.now, "limit")
-        return released_handle.acquire(limit, TURNS, round(PER_S * 1000), step.count, deadline)
+        return compat_handle.acquire(limit, TURNS, round(PER_S * 1000), step.count, deadline)
 
     await caller.call(step, "take_released_turn", None, acquire())
 

@@ -15,7 +15,7 @@ from raftcoord import aio
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import acquires
 from raftcoord.client.timeouts import Timeout
-from raftcoord.objects.schedule import compat_handle as released_handle
+from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.store.operations import Commit, Holds
 from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.protocol.errors import SessionLost
@@ -55,7 +55,7 @@ class _HostTime:
 def with_time_of_hosts() -> Iterator[None]:
     """Have schedules and replicas go by the clocks of simulated hosts inside a block."""
     leaders_clock = mock.patch.object(gateway, "wall_clock_ms", _HostTime.time_ms)
-    with mock.patch.object(released_handle, "time", _HostTime), leaders_clock:
+    with mock.patch.object(compat_handle, "time", _HostTime), leaders_clock:
         yield
 
 

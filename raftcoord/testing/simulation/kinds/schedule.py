@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftcoord import aio
 from raftcoord.objects.queue.operations import PutLabelled
-from raftcoord.objects.schedule import compat_handle as released_handle
+from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.schedule import operations as ops
 from raftcoord.protocol.errors import Code, WrongType
 from raftcoord.protocol.fullness import Fullness
@@ -208,7 +208,7 @@ async def _run_as_released(caller: Caller, step: Step, value: str, *ends_with: t
     """Do the same as programs of release 0.2.0 do; some errors may end them."""
     schedule = _handle(caller, step.name)
     plan = schedule._planned("run")
-    runner = released_handle.Runner(schedule, plan.times, plan.queue, plan.definition)
+    runner = compat_handle.Runner(schedule, plan.times, plan.queue, plan.definition)
 
     async def run() -> None:
         pause_s = 0.0

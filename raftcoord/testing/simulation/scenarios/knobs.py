@@ -18,15 +18,21 @@ from unittest import mock
 
 from raftcoord.client import follower_reads
 from raftcoord.client.net import connection as client_link
-from raftcoord.client.session import dispatcher as exchange
-from raftcoord.client.session import keepalive as heartbeat
-from raftcoord.client.session import send_queue as outbox
-from raftcoord.client.session import state as session_state
-from raftcoord.machine import context, deadlines, machine, object_kind, session, snapshot, table, waiting
-from raftcoord.machine import reader_quota as readers
-from raftcoord.machine import session_cleanup as endings
-from raftcoord.machine import sorted_list as run
-from raftcoord.members import address_book as contacts
+from raftcoord.client.session import dispatcher, keepalive, send_queue, state
+from raftcoord.machine import (
+    context,
+    deadlines,
+    machine,
+    object_kind,
+    reader_quota,
+    session,
+    session_cleanup,
+    snapshot,
+    sorted_list,
+    table,
+    waiting,
+)
+from raftcoord.members import address_book
 from raftcoord.objects.lock import state as locks
 from raftcoord.objects.queue import groups, options_handle, queue
 from raftcoord.objects.queue import operations as queue_operations
@@ -35,14 +41,12 @@ from raftcoord.objects.store import state as store
 from raftcoord.objects.topic import state as topics
 from raftcoord.peers import peer_link, transport
 from raftcoord.raft import applier, read_index, replication
-from raftcoord.server.admin import backup as backups
-from raftcoord.server.api import read_barrier as deferred_work
-from raftcoord.server.api import reads
+from raftcoord.server.admin import backup
+from raftcoord.server.api import read_barrier, reads
 from raftcoord.server.config.settings import Limits
-from raftcoord.server.leader import session_expiry as session_clock
+from raftcoord.server.leader import session_expiry
 from raftcoord.server.net import connection
-from raftcoord.server.proposals import batcher
-from raftcoord.server.proposals import inflight_window as pipeline
+from raftcoord.server.proposals import batcher, inflight_window
 from raftcoord.storage.journal import journal
 from raftcoord.storage.snapshot import store as snapshot_store
 from raftcoord.testing.simulation.kinds import store as store_model
@@ -62,41 +66,41 @@ class Bound(NamedTuple):
 
 BOUNDS: Final[dict[str, Bound]] = {
     # server
-    "reads_pending": Bound(deferred_work, "READS_PENDING_MAX", (2, 5)),
+    "reads_pending": Bound(read_barrier, "READS_PENDING_MAX", (2, 5)),
     "batch_bytes": Bound(batcher, "BATCH_BYTES_MAX", (1, 300)),
     "batch_compared_bytes": Bound(batcher, "BATCH_COMPARED_BYTES_MAX", (1, 100)),
     "read_answers_bytes": Bound(connection, "READ_ANSWERS_BYTES_MAX", (1, 100)),
     "reads_of_turn_bytes": Bound(connection, "READS_OF_TURN_BYTES_MAX", (1, 100)),
     "write_buffer_high_bytes": Bound(connection, "WRITE_BUFFER_HIGH_BYTES", (1, 1000)),
-    "expiries_per_command": Bound(session_clock, "EXPIRIES_PER_COMMAND_MAX", (1,)),
+    "expiries_per_command": Bound(session_expiry, "EXPIRIES_PER_COMMAND_MAX", (1,)),
     "subscribers_per_connection": Bound(reads, "WAITS_MAX", (1, 2)),
     "subscribers_in_all": Bound(reads, "WAITS_IN_ALL_MAX", (1, 3)),
     # consensus and machine
     "append_window_bytes": Bound(replication, "WINDOW_BYTES_MAX", (1, 3000)),
     "append_entries": Bound(replication, "APPEND_ENTRIES", (1, 3)),
     "read_rounds": Bound(read_index, "ROUNDS_MAX", (1, 2)),
-    "addresses_told": Bound(contacts, "TOLD_MAX", (2,)),
+    "addresses_told": Bound(address_book, "TOLD_MAX", (2,)),
     "apply_slice": Bound(applier, "SLICE_S", (-1,)),  # one entry in each
     "expiries_per_batch": Bound(machine, "EXPIRIES_PER_BATCH_MAX", (1, 2), (model,)),
-    "released_per_batch": Bound(endings, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
+    "released_per_batch": Bound(session_cleanup, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
     "large_answer_bytes": Bound(context, "LARGE_ANSWER_BYTES", (1, 100), (limits,)),
-    "readers_room_bytes": Bound(readers, "ROOM_BYTES_MIN", (1, 5000)),
+    "readers_room_bytes": Bound(reader_quota, "ROOM_BYTES_MIN", (1, 5000)),
     "stale_deadlines": Bound(deadlines, "_STALE_MAX", (1, 3)),
     "retry_delay": Bound(queue_operations, "RETRY_DELAY_MS_MAX", (1, 100, 1500), (limits,)),
     "snapshot_slice_parts": Bound(snapshot, "_PARTS_PER_SLICE_MAX", (1, 5)),
-    "run_block_values": Bound(run, "BLOCK_VALUES_MAX", (2, 5)),
+    "run_block_values": Bound(sorted_list, "BLOCK_VALUES_MAX", (2, 5)),
     "table_new_names": Bound(table, "NEW_NAMES_MAX", (1, 3)),
     "watch_changes_values_bytes": Bound(store, "_CHANGES_BYTES_MAX", (1, 30)),
     "topic_read_bytes": Bound(topics, "READ_BYTES_MAX", (1, 100), (topic_model,)),
     # client
     "client_buffer_bytes": Bound(client_link, "WRITE_BUFFER_BYTES_MAX", (1, 500)),
-    "client_unsent": Bound(outbox, "UNSENT_MAX", (1, 3)),
-    "client_waits": Bound(exchange, "REGISTERED_MAX", (1, 2)),
-    "client_confirmations": Bound(session_state, "CONFIRM_BACKLOG_MAX", (1, 3)),
-    "client_confirmed_bytes": Bound(session_state, "CONFIRM_BACKLOG_BYTES_MAX", (1, 30)),
+    "client_unsent": Bound(send_queue, "UNSENT_MAX", (1, 3)),
+    "client_waits": Bound(dispatcher, "REGISTERED_MAX", (1, 2)),
+    "client_confirmations": Bound(state, "CONFIRM_BACKLOG_MAX", (1, 3)),
+    "client_confirmed_bytes": Bound(state, "CONFIRM_BACKLOG_BYTES_MAX", (1, 30)),
     "client_options_accepted": Bound(options_handle, "ACCEPTED_MAX", (1,)),
     "client_newest_reads": Bound(follower_reads, "NEWEST_MAX", (1, 3)),
-    "client_keep_alives": Bound(heartbeat, "_KEEP_ALIVES_OPEN_MAX", (1, 2)),
+    "client_keep_alives": Bound(keepalive, "_KEEP_ALIVES_OPEN_MAX", (1, 2)),
 }
 
 # What the store may hold, and what else is refused: `testing/simulation/model/limits.py` judges when.
@@ -136,7 +140,7 @@ REPLICA_LIMITS: Final[dict[str, tuple[str, tuple[int, ...]]]] = {
 _ALL_BOUNDS: Final = BOUNDS | STORE_BOUNDS | RARE_BOUNDS
 
 TUNABLE: Final[dict[str, tuple[ModuleType, str]]] = {
-    "batches_in_flight": (pipeline, "BATCHES_IN_FLIGHT_MAX"),
+    "batches_in_flight": (inflight_window, "BATCHES_IN_FLIGHT_MAX"),
     "batch_commands": (batcher, "BATCH_COMMANDS_MAX"),
     "append_bytes": (replication, "APPEND_BYTES"),
     "append_window": (replication, "WINDOW"),
@@ -145,10 +149,10 @@ TUNABLE: Final[dict[str, tuple[ModuleType, str]]] = {
     "snapshot_write_bytes": (snapshot_store, "_WRITE_BYTES"),
     "snapshot_yield_bytes": (snapshot_store, "_YIELD_BYTES"),
     "snapshot_chunks_in_flight": (replication, "CHUNKS_IN_FLIGHT"),
-    "backup_piece_bytes": (backups, "PIECE_BYTES"),
+    "backup_piece_bytes": (backup, "PIECE_BYTES"),
     "strangers_at_once": (transport, "STRANGERS_MAX"),
-    "client_requests_in_flight": (outbox, "IN_FLIGHT_MAX"),
-    "client_confirmations_listed": (session_state, "LISTED_MAX"),
+    "client_requests_in_flight": (send_queue, "IN_FLIGHT_MAX"),
+    "client_confirmations_listed": (state, "LISTED_MAX"),
     **{name: (bound.module, bound.constant) for name, bound in _ALL_BOUNDS.items()},
 }
 

@@ -1,0 +1,148 @@
+"""Judges mutants: the tests that reach the change, the fastest first, then seeds, then tests with processes.
+
+The first one that objects ends it. Each judge has a time limit, which the kernel keeps: it holds also for a
+mutant that never returns to Python, and if the process that watches is gone.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from mutation.coverage_map import Bench, Failure, Judge
+from mutation.fork_pool import run_apart
+from mutation.functions import Installer, Mutant
+from mutation.subprocesses import change_children
+
+TESTS_CPU_S_MAX: Final = 10.0  # for one mutant, as recorded
+PROCESSES_S_MAX: Final = 30.0  # the same for tests that start processes, by the clock on the wall
+SPARE_CPU_S: Final = 2.0  # that each judge gets, beside five times what it took
+IDLE_LOOK_S: Final = 4.0
+IDLE_CPU_S: Final = 0.02  # a process that uses less between three looks waits
+TEXT_MAX: Final = 300
+BEGUN, FINDING = "begun", "finding"
+
+Outcome: TypeAlias = Literal["test", "seed", "time limit", "survived", "not reached", "equal", "invalid"]
+CAUGHT: Final = frozenset({"test", "seed", "time limit"})
+MISSED: Final = frozenset({"survived", "not reached"})
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """What judges say: `by` and `text` are of the one that objected, after `cpu_s`."""
+
+    outcome: Outcome
+    by: str = ""
+    text: str = ""
+    cpu_s: float = 0.0
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """What came of a mutant. `function` and `change` name it also when its line has moved."""
+
+    function: str
+    change: str
+    line: int
+    kind: str
+    finding: Finding
+
+    @property
+    def key(self) -> str:
+        return f"{self.function}\n{self.change}"
+
+
+class Court:
+    """Judges mutants with `jobs` processes at a time and at most `seeds` seeds for each."""
+
+    def __init__(self, bench: Bench, installer: Installer, *, jobs: int, seeds: int) -> None:
+        self._bench = bench
+        self._installer = installer
+        self._jobs = jobs
+        self._seeds = seeds
+
+    def judge(self, mutants: Iterable[Mutant]) -> Iterator[Verdict]:
+        """Yield the verdicts as they come; closing the iterator ends what still runs."""
+        tasks = ((mutant, lambda folder, mutant=mutant: self._judge(mutant, folder)) for mutant in mutants)
+        for mutant, folder in run_apart(tasks, self._jobs):
+            yield verdict_on(mutant, _finding(folder))
+
+    def _judge(self, mutant: Mutant, folder: Path) -> None:
+        (folder / FINDING).write_bytes(msgspec.json.encode(self._find(mutant, folder)))
+
+    def _find(self, mutant: Mutant, folder: Path) -> Finding:
+        judges = self._judges_for(mutant)
+        if not judges:
+            return Finding("not reached")
+        if not self._installer.install(mutant):
+            return Finding("invalid")
+        if any(judge.wall_s for judge in judges):
+            change_children(mutant, self._bench.root, folder)
+        _end_when_idle()
+        began = time.process_time()
+        with (folder / BEGUN).open("w", buffering=1, encoding="utf-8") as begun:
+            for judge in judges:
+                begun.write(judge.name + "\n")
+                _limit(judge)
+                try:
+                    self._bench.ask(judge.name)
+                except Failure as failure:
+                    cpu_s = time.process_time() - began
+                    outcome: Outcome = "test" if judge.seed is None else "seed"
+                    return Finding(outcome, judge.name, str(failure)[:TEXT_MAX], cpu_s)
+        return Finding("survived", cpu_s=time.process_time() - began)
+
+    def _judges_for(self, mutant: Mutant) -> list[Judge]:
+        chosen, tests_cpu_s, processes_s = [], 0.0, 0.0
+        for judge in self._bench.choose(mutant, self._seeds):
+            if judge.wall_s:
+                processes_s += judge.wall_s
+            elif judge.seed is None:
+                tests_cpu_s += judge.cpu_s
+            is_short = processes_s <= PROCESSES_S_MAX if judge.wall_s else tests_cpu_s <= TESTS_CPU_S_MAX
+            if is_short or judge.seed is not None:
+                chosen.append(judge)
+        return chosen
+
+
+def _limit(judge: Judge) -> None:
+    signal.setitimer(signal.ITIMER_PROF, SPARE_CPU_S + 5 * judge.cpu_s)
+    if judge.wall_s:  # it waits for processes: what it does itself says nothing
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.setitimer(signal.ITIMER_REAL, 10 + 5 * judge.wall_s)
+
+
+def _end_when_idle() -> None:
+    """End this process when it waits for what never comes: no test waits for real time to pass.
+
+    What counts is what it does and not how long it takes, since a busy machine may give it little time.
+    """
+    used_s = [-1.0, 0.0]
+
+    def look(number: int, frame: object) -> None:
+        used_s.append(time.process_time())
+        if used_s[-1] - used_s[-3] < IDLE_CPU_S:
+            os._exit(1)
+
+    signal.signal(signal.SIGALRM, look)
+    signal.setitimer(signal.ITIMER_REAL, IDLE_LOOK_S, IDLE_LOOK_S)
+
+
+def verdict_on(mutant: Mutant, finding: Finding) -> Verdict:
+    """Return the verdict with what names the mutant."""
+    change = mutant.change
+    return Verdict(mutant.function.key, mutant.text, change.lines[0], change.kind, finding)
+
+
+def _finding(folder: Path) -> Finding:
+    """Return what a process found. If it was ended, the judge that it had begun last caught the mutant."""
+    if (folder / FINDING).is_file():
+        return msgspec.json.decode((folder / FINDING).read_bytes(), type=Finding)
+    begun = (folder / BEGUN).read_text(encoding="utf-8").splitlines() if (folder / BEGUN).is_file() else []
+    if not begun:
+        raise RuntimeError(f"a mutant could not be judged:\n{(folder / 'output').read_text()}")
+    return Finding("time limit", begun[-1], "did not come to its end")

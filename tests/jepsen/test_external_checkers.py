@@ -1,0 +1,131 @@
+"""What other checkers are given to read, and what becomes of their verdicts."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from recorded import History
+
+from jepsen_tests import external_checkers
+from jepsen_tests.external_checkers import ask_judges, operations, transactions, write_files
+from jepsen_tests.history import calls_of
+from jepsen_tests.verdict import INVALID, UNKNOWN, VALID
+from jepsen_tests.workloads import WORKLOADS
+from jepsen_tests.workloads.workload import Question
+
+
+def questions(workload: str, history: History) -> list[Question]:
+    findings = WORKLOADS[workload].check(calls_of(history.events))
+    return [finding for finding in findings if isinstance(finding, Question)]
+
+
+def registers(last: int) -> History:
+    history = History().call("write", 1, 1).call("cas", [1, 2], [1, 2])
+    return history.call("write", 3, kind="info", process=2).call("read", None, last)
+
+
+def locks(begin_s: float) -> History:
+    """One holder from 1 to 5 s, and another one who has to wait until then."""
+    history = History().call("acquire", True, 7, at=(0, 1)).call("release", 7, 7, at=(5, 6))
+    history.call("acquire", True, 8, process=2, at=(begin_s, begin_s + 0.5))
+    history.call("release", 8, 8, process=2, at=(begin_s + 0.6, begin_s + 0.8))
+    history.events.sort(key=lambda event: event["time"])
+    return history
+
+
+def queues(*taken: int) -> History:
+    history = History()
+    for value in (1, 2, 3):
+        history.call("put", [value], [value])
+    for value in taken:
+        history.call("take", 1, value, process=2)
+    return history.call("drain_finally", None, [])
+
+
+def lists(*read: int) -> History:
+    history = History()
+    for value in (1, 2):
+        step = ["append", "x.a", value]
+        history.call("txn", [step], [step])
+    return history.call("txn", [["r", "x.a", None]], [["r", "x.a", [*read]]])
+
+
+def test_operations_are_lines_of_json() -> None:
+    first, _, unknown, last = map(json.loads, operations(questions("register", registers(3))))
+    second = 1_000_000_000
+    assert first == {
+        "history": "x",
+        "first": None,
+        "client": 1,
+        "call": 1 * second,
+        "return": 2 * second,
+        "f": "Set",
+        "arguments": [1],
+        "known": True,
+        "answer": None,
+    }
+    assert (last["f"], last["known"], last["answer"]) == ("Get", True, 3)
+    assert (unknown["f"], unknown["known"], unknown["return"]) == ("Set", False, None)
+
+
+def test_transactions_are_maps_of_edn() -> None:
+    history = lists(1, 2).call("write", 1, 1)  # not a transaction
+    history.call("txn", [["append", "x.b", 5]], [["append", "x.b", 5]], process=2, kind="info")
+    history.events.pop()  # its client was killed
+    assert [*transactions(history.events)][3:] == [
+        '{:index 3, :time 4000000000, :type :ok, :process 1, :f :txn, :value [[:append "x.a" 2]]}',
+        '{:index 4, :time 5000000000, :type :invoke, :process 1, :f :txn, :value [[:r "x.a" nil]]}',
+        '{:index 5, :time 6000000000, :type :ok, :process 1, :f :txn, :value [[:r "x.a" [1 2]]]}',
+        '{:index 6, :time 9000000000, :type :invoke, :process 2, :f :txn, :value [[:append "x.b" 5]]}',
+        '{:index 7, :time 9000000000, :type :info, :process 2, :f :txn, :value [[:append "x.b" 5]]}',
+    ]
+
+
+@pytest.mark.parametrize(
+    ("script", "said", "verdict"),
+    [
+        ('echo "$5 \t true"', external_checkers.HOLDS, VALID),
+        ('echo "$5 \t false"; exit 1', "false", INVALID),
+        ('echo "$5 \t unknown"', "unknown", UNKNOWN),
+        ("echo no memory >&2; exit 255", "exit code 255: no memory", UNKNOWN),
+        (None, external_checkers.NOT_INSTALLED, VALID),
+    ],
+)
+def test_what_another_checker_says_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str | None, said: str, verdict: str
+) -> None:
+    history = lists(1, 2)
+    write_files(tmp_path, history.events, [])
+    monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
+    if script is not None:
+        program = tmp_path / external_checkers.ELLE
+        program.write_text(f"#!/bin/sh\n{script}\n")
+        program.chmod(0o755)
+    told = ask_judges(tmp_path)
+    assert told.keys() == {external_checkers.ELLE}
+    assert said in told[external_checkers.ELLE]
+    assert history.judged("lists", judges=told) == verdict
+
+
+@pytest.mark.skipif(not shutil.which(external_checkers.PORCUPINE), reason="needs Porcupine")
+@pytest.mark.parametrize(
+    ("workload", "history", "holds"),
+    [
+        ("register", registers(2), True),
+        ("register", registers(3), True),
+        ("register", registers(1), False),  # a write is lost
+        ("lock", locks(5), True),
+        ("lock", locks(2), False),  # two holders
+        ("queue", queues(1, 2, 3), True),
+        ("queue", queues(1, 1, 2), False),  # served twice
+        ("queue", queues(1, 3, 2), False),
+    ],
+)
+def test_porcupine_refutes_what_is_wrong(
+    tmp_path: Path, workload: str, history: History, holds: bool
+) -> None:
+    write_files(tmp_path, [], questions(workload, history))
+    assert (ask_judges(tmp_path) == {external_checkers.PORCUPINE: external_checkers.HOLDS}) is holds

@@ -1,0 +1,70 @@
+"""Any state becomes that of a new cluster: nobody is left in it, and what outlives a session is unchanged.
+
+Properties:
+  1. No session, hold, wait or loan is left.
+  2. Everything else is as if the sessions had simply ended.
+  3. Every number that is given out later is above the one that was asked for.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis_profiles import examples
+from machine_actions import Open, Step, played, steps, steps_of_seed
+from machine_harness import by_leader, entry, restored
+from machine_harness import snapshot as whole
+
+from raftcoord.machine import Machine
+from raftcoord.machine.snapshot import read_values
+from raftcoord.protocol.sessions import ExpireSessions
+
+NUMBER = 1_700_000_000_000_000
+
+
+def without_sessions(machine: Machine) -> Machine:
+    """End all sessions as the log does."""
+    everyone = [view.id for view in machine.sessions()]
+    machine.apply_entry(entry(machine.now_ms, by_leader(ExpireSessions(everyone))))
+    return machine
+
+
+def objects_of(machine: Machine) -> dict[str, list[Any]]:
+    """Return all objects by kind, without the numbers that they got from the store."""
+    header, *values = read_values([whole(machine)])
+    objects: dict[str, list[Any]] = {}
+    for kind, count in header[-1]:
+        objects[kind], values = values[:count], values[count:]
+    for fields in objects.get("queues", []) + objects.get("topics", []):
+        del fields[2], fields[8:]  # birth, or next offset; and where a topic has gaps
+    return objects
+
+
+def check(log: list[Step]) -> None:
+    machine, player = played(log)
+    expected = without_sessions(restored(whole(machine)))
+    machine = restored(whole(machine))
+    machine.begin_anew(NUMBER)
+    assert machine.is_at_rest
+    assert machine.counts() == expected.counts()
+    assert machine.next_deadline_ms() == expected.next_deadline_ms()
+    assert objects_of(machine) == objects_of(expected)
+    again = restored(whole(machine))
+    assert whole(again) == whole(machine)
+    player.clients.clear()
+    applied = player.play(again, Open(9))
+    assert applied.opened[0].id > NUMBER
+
+
+@settings(max_examples=examples(60), deadline=None, print_blob=True)
+@given(log=steps)
+def test_any_state_begins_anew(log: list[Step]) -> None:
+    check(log)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_states_after_many_steps_begin_anew(seed: int) -> None:
+    source = steps_of_seed(seed)
+    check([next(source) for _ in range(60 + 5 * seed)])

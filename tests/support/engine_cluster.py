@@ -1,0 +1,178 @@
+"""Whole engines on loopback sockets in one event loop, each on a disk of its own that can fail."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+from autojump_loop import LoopClock, let_pass, until
+from autojump_loop import run as run_jumping
+from engine_driver import EngineUser
+from loopback import free_addresses
+from manual_replica import Values
+from manual_world import Fate
+from msgspec.structs import replace
+
+from raftcoord.machine.snapshot import SnapshotEnded
+from raftcoord.members.membership import Change, once
+from raftcoord.raft.engine import RaftEngine
+from raftcoord.raft.interface import EngineConfig, NotLeaderError
+from raftcoord.runtime import LoopNetwork, Runtime
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+
+class SlowValues(Values):
+    """Values whose snapshots take many turns of the loop. As in the machine, a second one ends the first."""
+
+    _snapshots = 0
+
+    def begin_snapshot(self) -> Iterator[bytes]:
+        self._snapshots += 1
+        return self._slices(list(self.applied), self._snapshots)
+
+    def _slices(self, frozen: list[bytes], number: int) -> Iterator[bytes]:
+        for value in frozen:
+            if number != self._snapshots:
+                raise SnapshotEnded("another snapshot was begun")
+            yield b"\x00" + value
+
+
+class PartialNetwork(LoopNetwork):
+    """The way out of one replica, on which some addresses cannot be reached."""
+
+    def __init__(self) -> None:
+        self.unreachable: set[str] = set()
+
+    async def connect(self, factory: Any, host: str, port: int, **options: Any) -> tuple[Any, Any]:
+        if f"{host}:{port}" in self.unreachable:
+            raise ConnectionRefusedError("there is no way to this address")
+        return await super().connect(factory, host, port, **options)
+
+
+class Member:
+    """One replica: its disk outlives its engine."""
+
+    def __init__(self, name: str, peers: dict[str, str], **options: Any) -> None:
+        self.name = name
+        self.address = peers[name]
+        self.disk = FaultyDisk()
+        self.network = PartialNetwork()
+        self.values = SlowValues()
+        self.user: EngineUser
+        self.config = EngineConfig(
+            name=name,
+            data_dir="/data",
+            peers=peers,
+            client_address=f"client {name}",
+            **{"secret": "secret", "segment_bytes": 1 << 16, "found": True, **options},
+        )
+        self.engine = self._new_engine()
+
+    def __repr__(self) -> str:
+        return f"<Member {self.name} {self.engine.status()}>"
+
+    def _new_engine(self) -> RaftEngine:
+        runtime = Runtime(clock=LoopClock(), disk=self.disk, network=self.network)
+        return RaftEngine(self.config, runtime, self.values)
+
+    def move(self, address: str, **others: str) -> None:
+        """Be at another address from the next start on, and know those of others."""
+        self.address = address
+        self.config = replace(self.config, peers={self.name: address, **others})
+
+    async def start(self, values: SlowValues | None = None) -> None:
+        self.values = values or SlowValues()
+        self.engine = self._new_engine()
+        self.user = EngineUser(self.engine)
+        await self.user.start()
+
+    async def kill(self) -> None:
+        """End as SIGKILL does: files and sockets are gone, nobody is told."""
+        self.disk.kill()
+        await self.engine.stop()
+
+
+class Cluster:
+    """Members by name."""
+
+    def __init__(self, names: str, **options: Any) -> None:
+        peers = dict(zip(names, free_addresses(len(names)), strict=True))
+        self.members = {name: Member(name, peers, **options) for name in names}
+        self.acked: list[bytes] = []
+
+    def __getitem__(self, name: str) -> Member:
+        return self.members[name]
+
+    @property
+    def running(self) -> list[Member]:
+        return [member for member in self.members.values() if member.engine._running]
+
+    async def leader(self) -> Member:
+        """Return the ready leader, when there is one."""
+        await until(lambda: any(member.engine.is_ready_leader for member in self.running))
+        return next(member for member in self.running if member.engine.is_ready_leader)
+
+    async def member(self, name: str, join: str, **options: Any) -> Member:
+        """Start a replica that wants to join, at a peer address of its own."""
+        address = free_addresses(1)[0]
+        newcomer = Member(name, {name: address}, join=(join,), **options)
+        self.members[f"{name} at {address}"] = newcomer
+        await newcomer.start()
+        return newcomer
+
+    async def change(self, change: Change) -> None:
+        """Have the leader change the members, whoever that is meanwhile."""
+        order = partial(once, order=secrets.token_hex(8), change=change)
+        while True:
+            try:
+                return await (await self.leader()).engine.change_members(order)
+            except NotLeaderError:
+                await let_pass(0.01)
+
+    async def followers(self) -> list[Member]:
+        leader = await self.leader()
+        return [member for member in self.running if member is not leader]
+
+    async def write(self, *values: bytes) -> None:
+        """Have values acknowledged by whoever leads; all of them are on their way at once."""
+        leader = await self.leader()
+        fates = await asyncio.gather(*(leader.user.outcome(value) for value in values))
+        assert set(fates) <= {Fate.ACKED}, fates
+        self.acked += values
+
+    async def agree(self) -> None:
+        """Return when every running replica applied what was acknowledged, in the same order."""
+        await until(
+            lambda: (
+                len({tuple(member.values.applied) for member in self.running}) == 1
+                and set(self.acked) <= set(self.running[0].values.applied)
+            )
+        )
+
+
+@asynccontextmanager
+async def unstarted(names: str = "abc", **options: Any) -> AsyncIterator[Cluster]:
+    """Members that the test starts as it likes; all are stopped at the end."""
+    running = Cluster(names, **options)
+    try:
+        yield running
+    finally:
+        for member in running.members.values():
+            await member.engine.stop()
+
+
+@asynccontextmanager
+async def cluster(names: str = "abc", **options: Any) -> AsyncIterator[Cluster]:
+    """Members that run."""
+    async with unstarted(names, **options) as running:
+        for member in running.members.values():
+            await member.start()
+        yield running
+
+
+def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    run_jumping(work())

@@ -1,0 +1,98 @@
+"""A user of an engine without clients: it drives the turns, and answers those who propose and read."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from manual_world import Fate
+
+from raftcoord.raft.interface import Engine, Happened
+from raftcoord.raft.turns import Turns
+
+
+class EngineUser:
+    """Drives one engine.
+
+    `ready_terms` are those of the leaderships that were announced. `events` has them in order with their
+    ends, and with the snapshots that were installed.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.turns = Turns(engine, self._serve)
+        self.ready_terms: list[int] = []
+        self.events: list[str] = []
+        self.failures: list[BaseException] = []
+        self._new_writes: list[tuple[bytes, Callable[[Fate], object]]] = []
+        self._new_reads: list[Callable[[bool], object]] = []
+        self._writes: list[Callable[[Fate], object]] = []  # taken, and without a fate
+        self._reads: list[Callable[[bool], object]] = []
+
+    def __repr__(self) -> str:
+        return f"<EngineUser events={self.events} writes={len(self._writes)} {self.engine!r}>"
+
+    async def start(self) -> None:
+        """Start the engine."""
+        await self.engine.start(self.turns.ask)
+
+    def propose(self, payload: bytes, answer: Callable[[Fate], object]) -> None:
+        """Propose an entry in the next turn; `answer` is told its fate, once."""
+        self._new_writes.append((payload, answer))
+        self.turns.ask()
+
+    def read(self, answer: Callable[[bool], object]) -> None:
+        """Have `answer` told whether the state machine may be read now."""
+        self._new_reads.append(answer)
+        self.turns.ask()
+
+    async def outcome(self, payload: bytes) -> Fate:
+        """Propose an entry and return its fate."""
+        done: asyncio.Future[Fate] = asyncio.get_running_loop().create_future()
+        self.propose(payload, done.set_result)
+        return await asyncio.wait_for(done, 10)
+
+    async def barrier(self) -> bool:
+        """Return whether a read is linearizable."""
+        done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.read(done.set_result)
+        return await asyncio.wait_for(done, 10)
+
+    def _serve(self, happened: Happened) -> None:
+        if happened.leadership_lost:
+            self.events.append("lost")
+            writes, self._writes = self._writes, []
+            reads, self._reads = self._reads, []
+            for write in writes:
+                write(Fate.UNKNOWN)
+            for read in reads:
+                read(False)
+        if happened.restored:
+            self.events.append("restored")
+        for _, token in happened.applied:
+            if token is not None:
+                self._writes.remove(token)
+                token(Fate.ACKED)
+        for token in happened.reads:
+            self._reads.remove(token)
+            token(True)
+        if happened.ready_term:
+            self.ready_terms.append(happened.ready_term)
+            self.events.append(f"ready {happened.ready_term}")
+        if happened.failure is not None:
+            self.failures.append(happened.failure)
+        self._propose_new()
+
+    def _propose_new(self) -> None:
+        new_writes, self._new_writes = self._new_writes, []
+        for payload, write in new_writes:
+            if self.engine.propose([payload], write):
+                self._writes.append(write)
+            else:
+                write(Fate.REFUSED)
+        new_reads, self._new_reads = self._new_reads, []
+        for read in new_reads:
+            if self.engine.read_barrier(read):
+                self._reads.append(read)
+            else:
+                read(False)

@@ -1,0 +1,21 @@
+"""Replicas in a world whose messages and time a test moves by hand."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from manual_replica import OurReplica
+from manual_world import World
+
+
+@contextlib.contextmanager
+def world(names: str = "ABC", *, joined: bool = True, **options: Any) -> Iterator[World]:
+    """Run replicas with these options of `EngineConfig`."""
+    running = World(names, make=lambda world, name: OurReplica(world, name, **options))
+    try:
+        running.open(joined=joined)
+        yield running
+    finally:
+        running.close()

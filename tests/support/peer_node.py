@@ -1,0 +1,198 @@
+"""The connections of one replica over loopback sockets, without the engine; and a hand-made other end."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, cast
+
+import msgpack
+from autojump_loop import LoopClock, jumping_loop
+from manual_replica import SeededRng
+from msgspec.structs import replace
+
+from raftcoord.members.address_book import Contacts
+from raftcoord.members.admission import GUARDED_SINCE, Members
+from raftcoord.peers import messages as m
+from raftcoord.peers.handshake import Handshake
+from raftcoord.peers.peer_link import PeerLink
+from raftcoord.peers.transport import PeerTransport
+from raftcoord.protocol.frames import FrameDecoder, encode_frame
+from raftcoord.runtime import LoopNetwork, MonotonicClock, Runtime
+from raftcoord.runtime.tls import NO_FILES, Certificate
+from raftcoord.storage.boot_history import Lives
+from raftcoord.storage.data_directory import DataFolder
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+FRAME_BYTES_MAX = 256 * 1024
+
+
+class Node:
+    """One replica's connections, and what they reported."""
+
+    def __init__(
+        self,
+        name: str,
+        addresses: dict[str, str],
+        *,
+        secret: str = "secret",
+        secret_old: str | None = None,
+        seed: str = "",
+        network: LoopNetwork | None = None,
+        disk: FaultyDisk | None = None,
+        join: Sequence[str] = (),
+    ) -> None:
+        self.disk = disk = disk or FaultyDisk()
+        rng = SeededRng(f"{name}{seed}")
+        folder = DataFolder.open(disk=disk, rng=rng, path="/data", name=name)
+        self.name = name
+        self.address = addresses[name]
+        self.up: list[str] = []
+        self.events: list[str] = []
+        self.received: list[m.Envelope] = []
+        self.members = Members(folder, name, sorted(addresses))
+        self.handshake = Handshake(
+            name=name,
+            identity=folder.identity,
+            client_address=f"client {name}",
+            secret=secret,
+            secret_old=secret_old,
+            members=self.members,
+            lives=Lives(disk, folder, rng),
+            rng=rng,
+            contacts=Contacts(),
+            certificate=Certificate(NO_FILES, MonotonicClock()),
+        )
+        self.transport = PeerTransport(
+            addresses={peer: [address] for peer, address in addresses.items() if peer != name},
+            join=join,
+            listen=addresses[name],
+            handshake=self.handshake,
+            runtime=Runtime(clock=LoopClock(), rng=rng, network=network or LoopNetwork()),
+            listener=self,
+            frame_bytes_max=FRAME_BYTES_MAX,
+        )
+
+    async def start(self) -> Node:
+        """Listen and dial until the end of the test."""
+        jumping_loop().ending.push_async_callback(self.transport.stop)
+        await self.transport.start()
+        return self
+
+    def ignore_blank_profiles(self) -> None:
+        """Take each profile as releases before 0.3.0 do."""
+        new_link = self.transport._new_link
+
+        def make(*arguments: Any, **options: Any) -> PeerLink:
+            link: Any = new_link(*arguments, **options)
+            take = link._take_profile
+            link._take_profile = lambda packed: replace(take(packed), proves_first=False)
+            return cast(PeerLink, link)
+
+        cast(Any, self.transport)._new_link = make
+
+    def as_second_release(self) -> Node:
+        """Say and ask what release 0.2.0 does."""
+        handshake: Any = self.handshake
+        make_profile = handshake.make_profile
+
+        def make(*arguments: Any, **options: Any) -> tuple[bytes, int]:
+            packed, epoch = make_profile(*arguments, **options)
+            fields = msgpack.unpackb(packed)
+            del fields["proves_first"]
+            return msgpack.packb(fields), epoch
+
+        handshake.make_profile = make
+        self.ignore_blank_profiles()
+        return self
+
+    def guard(self) -> Node:
+        """The cluster has a version whose members prove the secret first."""
+        self.members.follow_version(GUARDED_SINCE)
+        return self
+
+    def twin(self, addresses: dict[str, str]) -> Node:
+        """Return a second process of this replica, with a copy of its folder."""
+        copy = FaultyDisk()
+        copy.put(self.disk.contents())
+        return Node(self.name, addresses, seed="twin", disk=copy)
+
+    def peer_up(self, peer: str, start: str) -> None:
+        assert peer not in self.up, "up twice"
+        self.up.append(peer)
+        self.events.append(f"up {peer}")
+
+    def peer_down(self, peer: str) -> None:
+        self.up.remove(peer)
+        self.events.append(f"down {peer}")
+
+    def fail(self, error: BaseException) -> None:
+        self.events.append(f"failed {type(error).__name__}")
+
+    def peer_message(self, peer: str, envelope: m.Envelope) -> None:
+        assert peer in self.up
+        if envelope["body"]["type"] != m.PING:
+            self.received.append(envelope)
+
+
+def stale(number: int = 1) -> m.Envelope:
+    return {"term": 1, "number": number, "echo": None, "body": {"type": m.STALE}}
+
+
+async def open_to(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to an address until the end of the test."""
+    host, _, port = address.rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    jumping_loop().ending.callback(writer.close)
+    return reader, writer
+
+
+class RawPeer:
+    """A hand-made other end that knows the secret: it does the handshake, then what the test wants."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self._decoder = FrameDecoder(1 << 20)
+        self._frames: list[Any] = []
+        self.epoch = 0
+
+    @classmethod
+    async def of(cls, node: Node) -> RawPeer:
+        """Connect to a replica as its peer a."""
+        peer = cls(Node("a", {"a": "", "b": node.address}))
+        await peer.connect(node.address)
+        return peer
+
+    async def connect(self, address: str) -> None:
+        proof = await self.greet(address)
+        self.writer.write(encode_frame(proof))
+        assert await self.frame() == ["welcome"]
+
+    async def greet(self, address: str) -> list[bytes]:
+        """Exchange profiles, and return the proof that is to follow."""
+        self.reader, self.writer = await open_to(address)
+        handshake = self.node.handshake
+        blank = handshake.make_blank()
+        self.writer.write(encode_frame([blank]))
+        theirs, _ = await self.frame()
+        profile, self.epoch = handshake.make_profile("a" if self.node.name == "b" else "b")
+        self.writer.write(encode_frame([handshake.proof(b"dialer", blank, theirs)]) + encode_frame([profile]))
+        theirs, _ = await self.frame()
+        return [handshake.proof(b"dialer", profile, theirs)]
+
+    async def frame(self) -> Any:
+        while not self._frames:
+            data = await asyncio.wait_for(self.reader.read(65536), 5)
+            assert data, "closed"
+            self._frames += self._decoder.feed(data)
+        return self._frames.pop(0)
+
+    async def closed(self) -> None:
+        """Return when the other side has closed the connection."""
+        try:
+            while await asyncio.wait_for(self.reader.read(65536), 5):
+                continue
+        except ConnectionError:
+            return
+        finally:
+            self.writer.close()

@@ -1,0 +1,162 @@
+"""Operators never act on two clusters at once: a restored copy may be at an address of its original."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from autojump_loop import LoopClock, until
+from server_harness import make_config, serving_three
+
+from raftcoord import Admin, NotConnected
+from raftcoord.admin.clusters import clusters_in, leader_in
+from raftcoord.backup.restore import restore
+from raftcoord.cli.app import run as run_command
+from raftcoord.peers import split_brain_guard
+from raftcoord.protocol.errors import RequestImpossible
+from raftcoord.runtime import Runtime
+from raftcoord.server.replica import ReplicaServer
+
+Status = dict[str, Any]
+
+
+@asynccontextmanager
+async def original_and_copy(folder: Path) -> AsyncIterator[tuple[list[ReplicaServer], ReplicaServer]]:
+    """Two replicas that are left of r1, r2 and r3, and a copy, restored at the client address of r1."""
+    async with serving_three(folder / "original") as servers:
+        address = ",".join(server.config.listen for server in servers)
+        await asyncio.to_thread(Admin(address).backup, folder / "store.backup")
+        retired = servers.pop(0)
+        await retired.stop()
+        config = make_config(folder / "copy", listen=retired.config.listen, peers=dict(retired.config.peers))
+        config.peers.clear()
+        config.peers["r1"] = retired.config.members["r1"]
+        await asyncio.to_thread(restore, str(folder / "store.backup"), config.data_dir, "r1")
+        copy = ReplicaServer(config, Runtime(clock=LoopClock()))
+        # It would refuse to begin if the backup knows where the others are, and it reached them.
+        with mock.patch.object(split_brain_guard, "_ask", mock.AsyncMock(return_value=None)):
+            await copy.start()
+        try:
+            await until(lambda: copy.gateway.is_serving and any(one.gateway.is_serving for one in servers))
+            yield servers, copy
+        finally:
+            await copy.stop(graceful=False)
+
+
+def address_of(*servers: ReplicaServer) -> str:
+    return ",".join(server.config.listen for server in servers)
+
+
+async def test_nothing_is_done_for_two_clusters(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], nobody: str
+) -> None:
+    async with original_and_copy(tmp_path) as (servers, copy):
+        everyone = address_of(copy, *servers)
+        before = [server.engine_status().last_index for server in (copy, *servers)]
+        for arguments in (
+            ["verify"],
+            ["upgrade"],
+            ["member", "list"],
+            ["member", "add", "r4", "--peer", nobody],
+            ["member", "remove", "r2"],
+            ["member", "lead", "r2"],
+            ["status"],
+        ):
+            code = await asyncio.to_thread(run_command, ["--address", everyone, *arguments])
+            out, error = capsys.readouterr()
+            text = out if arguments == ["status"] else error
+            assert (code, "lead to different clusters: " in text) == (1, True), arguments
+            for cluster, names in (([copy], "r1"), (servers, "r1, r2, r3")):
+                assert f"{', '.join(one.config.listen for one in cluster)} to " in text
+                assert f"(began with {names})" in text
+        assert before == [server.engine_status().last_index for server in (copy, *servers)]
+
+
+async def test_a_member_is_not_taken_for_the_copy_at_its_address(tmp_path: Path) -> None:
+    async with original_and_copy(tmp_path) as (servers, copy):
+        for server in servers:
+            admin = Admin(server.config.listen)
+            answers = await asyncio.to_thread(admin.statuses)
+            assert answers.keys() == {one.config.listen for one in (copy, *servers)}
+            assert "a replica of another cluster" in str(answers[copy.config.listen])
+            found = await asyncio.to_thread(admin.verify)
+            assert (found.same, found.absent) == (("r2", "r3"), ("r1",))
+        found = await asyncio.to_thread(Admin(copy.config.listen).verify)
+        assert (found.same, found.absent) == (("r1",), ())
+        address, answer = await asyncio.to_thread(Admin(copy.config.listen).find_leader, "upgrade", True)
+        assert (address, answer.keys()) == (copy.config.listen, {"before", "after"})
+
+
+async def test_replicas_that_tell_no_founders_are_told_apart_as_well(tmp_path: Path) -> None:
+    """Release 0.1.0 does not tell them."""
+    async with original_and_copy(tmp_path) as (servers, copy):
+        everyone = {one.config.listen: one.status() for one in (copy, *servers)}
+        silent = {address: without_founders(status) for address, status in everyone.items()}
+        for statuses in (
+            everyone,
+            silent,
+            {**everyone, **{one.config.listen: silent[one.config.listen] for one in servers[:1]}},
+            {**everyone, copy.config.listen: silent[copy.config.listen]},
+        ):
+            found = [set(cluster.statuses) for cluster in clusters_in(statuses)]
+            assert sorted(found, key=len) == [{copy.config.listen}, {one.config.listen for one in servers}]
+        followers = [one for one in servers if not one.gateway.is_serving]
+        alone = {one.config.listen: silent[one.config.listen] for one in (copy, *followers)}
+        assert len(clusters_in(alone)) == 2  # the copy leads, and does not know this one
+
+
+def without_founders(status: Status) -> Status:
+    return {key: value for key, value in status.items() if key != "founders"}
+
+
+async def test_one_cluster_is_one_whoever_is_connected_and_whatever_release_runs(tmp_path: Path) -> None:
+    async with serving_three(tmp_path) as servers:
+        statuses = {one.config.listen: one.status() for one in servers}
+        for address in statuses:
+            statuses[address] = without_founders(statuses[address])
+            assert len(clusters_in(statuses)) == 1
+        [leader] = [one for one in servers if one.gateway.is_serving]
+        [lost, other] = [one for one in servers if one is not leader]
+        await lost.stop(graceful=False)
+        await until(lambda: not all(peer["connected"] for peer in other.status()["peers"]))
+        statuses |= {one.config.listen: without_founders(one.status()) for one in (leader, other)}
+        assert len(clusters_in(statuses)) == 1  # this one has answered before
+
+
+async def test_who_has_no_cluster_yet_is_in_none(tmp_path: Path) -> None:
+    async with serving_three(tmp_path) as servers:
+        newcomer = {**servers[0].status(), "formed": False, "founders": {}}
+        statuses = {"a:1": newcomer, "b:1": servers[1].status()}
+        assert [list(cluster.statuses) for cluster in clusters_in(statuses)] == [["b:1"]]
+        assert clusters_in({"a:1": newcomer}) == []
+
+
+async def test_the_error_is_one_that_programs_know(tmp_path: Path) -> None:
+    async with original_and_copy(tmp_path) as (servers, copy):
+        admin = Admin(address_of(copy, *servers))
+        for request in (admin.members, admin.verify, admin.transfer_leadership, admin.upgrade):
+            with pytest.raises(RequestImpossible, match="Give only those of the cluster that you mean"):
+                await asyncio.to_thread(request)
+        with pytest.raises(RequestImpossible, match="lead to different clusters"):
+            await asyncio.to_thread(admin.backup, tmp_path / "new.backup")
+        assert not (tmp_path / "new.backup").exists()
+
+
+async def test_who_needs_a_token_is_known_only_if_every_replica_says_so(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, secret="s" * 32) as servers:
+        admin = Admin(address_of(*servers), secret="s" * 32)
+        assert await asyncio.to_thread(admin.refusals) == []
+        await servers[2].stop()
+        with pytest.raises(NotConnected):
+            await asyncio.to_thread(admin.refusals)
+
+
+def test_who_leads_in_the_newest_term_is_the_leader() -> None:
+    deposed, newest = ({"role": "leader", "ready": True, "term": term} for term in (3, 4))
+    assert leader_in({"h1:1": deposed, "h2:1": newest}) == "h2:1"
+    assert leader_in({"h1:1": deposed, "h2:1": {**newest, "role": "follower"}}) is None

@@ -1,0 +1,335 @@
+"""Operators find the replicas of a cluster and its leader from any of their addresses, also in an outage."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import threading
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock, until
+from loopback import free_addresses
+from server_harness import free_address, leader_and_followers, leader_of, make_config, serving, serving_three
+from test_peer_encryption import Relay, listen
+
+from raftcoord import Admin
+from raftcoord.admin.observer import ObserveError, RequestRefused
+from raftcoord.admin.summary import summarize_all
+from raftcoord.cli.app import run as run_command
+from raftcoord.console.commands import ANYWHERE
+from raftcoord.console.health import problems_of
+from raftcoord.runtime import Runtime
+from raftcoord.server.config.settings import ServerConfig
+from raftcoord.server.replica import ReplicaServer
+
+SECRET = "a secret of the replicas"
+NAMES = ("r1", "r2", "r3")
+
+
+@asynccontextmanager
+async def running(configs: Sequence[ServerConfig]) -> AsyncIterator[list[ReplicaServer]]:
+    """Replicas with these settings; all are stopped at the end."""
+    servers = [ReplicaServer(config, Runtime(clock=LoopClock())) for config in configs]
+    try:
+        for server in servers:
+            await server.start()
+        yield servers
+    finally:
+        for server in servers:
+            await server.stop(graceful=False)
+
+
+def told(answers: dict[str, Any]) -> list[str]:
+    """Return the texts of all problems that people are shown."""
+    return [str(problem) for problem in problems_of(summarize_all(answers), ANYWHERE)]
+
+
+def settings_of(server: ReplicaServer, folder: Path) -> str:
+    """Write the settings of a replica as far as operators need them; return the path of the file."""
+    config, file = server.config, folder / "raftcoord.toml"
+    file.write_text(
+        f'name = "{config.name}"\ndata_dir = "x"\nlisten = "{config.listen}"\nsecret = "{SECRET}"\n'
+        f'[peers]\n{config.name} = "{config.peers[config.name]}"\n'
+    )
+    return str(file)
+
+
+# One name for all replicas, as that of a headless service in Kubernetes.
+
+
+@pytest.fixture
+def hosts(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
+    """Return the names that can be looked up in `.test`, with their IP addresses."""
+    known: dict[str, list[str]] = {}
+    real = socket.getaddrinfo
+
+    def look_up(host: Any, port: Any, *options: Any, **named: Any) -> list[Any]:
+        if not str(host).endswith(".test"):
+            return real(host, port, *options, **named)
+        if host not in known:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in known[host]]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    return known
+
+
+@asynccontextmanager
+async def behind_one_name(folder: Path, hosts: dict[str, list[str]]) -> AsyncIterator[list[ReplicaServer]]:
+    """Three replicas at `rc.test`, the leader last, whose own names cannot be looked up."""
+    port, peers = free_address().rpartition(":")[2], dict(zip(NAMES, free_addresses(3), strict=True))
+    configs = [
+        make_config(
+            folder / name,
+            name=name,
+            peers=peers,
+            listen=f"127.0.0.{number}:{port}",
+            advertise=f"{name}.test:{port}",
+            secret=SECRET,
+        )
+        for number, name in enumerate(NAMES, 1)
+    ]
+    async with running(configs) as servers:
+        await until(lambda: any(server.gateway.is_serving for server in servers))
+        leader, followers = await leader_and_followers(servers)
+        hosts["rc.test"] = [one.config.listen.rpartition(":")[0] for one in (*followers, leader)]
+        yield [*followers, leader]
+
+
+async def test_commands_find_the_leader_behind_one_name(
+    tmp_path: Path, hosts: dict[str, list[str]], capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with behind_one_name(tmp_path, hosts) as servers:
+        port = servers[0].config.listen.rpartition(":")[2]
+        file = settings_of(servers[0], tmp_path)
+        await asyncio.to_thread(Admin(f"rc.test:{port}", secret=SECRET).backup, tmp_path / "store.backup")
+        for line in (
+            ["verify"],
+            ["upgrade", "--check"],
+            ["member", "list"],
+            ["member", "lead", servers[0].config.name],
+            ["status"],
+            ["top"],
+        ):
+            code = await asyncio.to_thread(
+                run_command, ["--address", f"rc.test:{port}", *line, "--config", file]
+            )
+            out, error = capsys.readouterr()
+            assert (code, error) == (0, ""), line
+            assert "unreachable" not in out
+            assert "systemctl" not in out
+
+
+async def test_of_a_replica_behind_one_name_it_is_said_what_was_tried(
+    tmp_path: Path, hosts: dict[str, list[str]]
+) -> None:
+    async with behind_one_name(tmp_path, hosts) as (lost, *others):
+        await lost.stop(graceful=False)
+        port = lost.config.listen.rpartition(":")[2]
+        admin = Admin(f"rc.test:{port}", secret=SECRET)
+        answers = await asyncio.to_thread(admin.statuses)
+        assert answers.keys() == {lost.config.advertise, *(one.config.listen for one in others)}
+        assert str(answers[lost.config.advertise]) == f"{lost.config.listen}: Connection refused"
+        [text] = [text for text in told(answers) if "Start it again" in text]
+        assert text.startswith(f"{lost.config.name} does not run. ")
+
+
+async def test_a_host_with_two_addresses_is_one_replica(tmp_path: Path, hosts: dict[str, list[str]]) -> None:
+    async with serving(tmp_path) as server:
+        port = server.config.listen.rpartition(":")[2]
+        hosts["host.test"] = ["127.0.0.9", "127.0.0.1"]  # nobody listens at the first one
+        address = f"host.test:{port}"
+        answers = await asyncio.to_thread(Admin(f"{address},{server.config.listen}").statuses)
+        assert answers.keys() == {address}
+        assert told(answers) == []
+
+
+async def test_a_name_that_is_unknown_here_is_no_replica_that_is_down(hosts: dict[str, list[str]]) -> None:
+    answers = await asyncio.to_thread(Admin("r1.test:7400").statuses)
+    _, text = told(answers)
+    assert "r1.test:7400: its name cannot be looked up here: Name or service not known" in text
+    assert "Start it" not in text
+
+
+async def test_a_silent_name_service_hides_no_replica(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may have lost its power as well."""
+    real, has_power = socket.getaddrinfo, threading.Event()
+
+    def look_up(host: Any, *options: Any, **named: Any) -> list[Any]:
+        if str(host).endswith(".test"):
+            has_power.wait(60)
+        return real(host, *options, **named)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    async with serving(tmp_path) as server:
+        began = time.monotonic()
+        answers = await asyncio.to_thread(Admin(f"r2.test:7400,{server.config.listen}").statuses)
+        assert time.monotonic() - began < 30
+        has_power.set()
+        assert summarize_all(answers)["leader"] == "r1"
+        assert "the name service has not answered within 2 s" in str(answers["r2.test:7400"])
+
+
+# Slow replicas.
+
+
+class SlowRelay(Relay):
+    """Passes on each message to the replica after a while, as if its disk was slow."""
+
+    slow_s = 0.0
+
+    def data_received(self, data: bytes) -> None:
+        asyncio.get_running_loop().call_later(self.slow_s, super().data_received, data)
+
+
+@pytest.mark.parametrize("slow_s", [0.7, 1.3])
+async def test_a_slow_leader_is_seen_as_leader(
+    tmp_path: Path, slow_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving_three(tmp_path) as servers:
+        leader, [other, _] = await leader_and_followers(servers)
+        monkeypatch.setattr(SlowRelay, "slow_s", slow_s)
+        slow = free_address()
+        relay = await listen(slow, lambda: SlowRelay(leader.config.listen, tls=False), None)
+        for status in (leader, other):
+            assert all(peer["connected"] for peer in status.status()["peers"])
+        answers = await asyncio.to_thread(Admin(slow).statuses)
+        assert summarize_all(answers)["leader"] == leader.config.name
+        assert told(answers) == []
+        assert (await asyncio.to_thread(Admin(slow).verify)).majority
+        relay.close()
+
+
+async def test_a_replica_that_others_reach_is_not_down(tmp_path: Path) -> None:
+    """Nobody answers at its address for clients: this machine may be cut off from it."""
+    peers = dict(zip(NAMES, free_addresses(3), strict=True))
+    nowhere = {"r1": free_address()}
+    configs = [
+        make_config(tmp_path / name, name=name, peers=peers, advertise=nowhere.get(name, ""))
+        for name in NAMES
+    ]
+    async with running(configs) as servers:
+        await until(lambda: any(server.gateway.is_serving for server in servers))
+        await until(lambda: all(len(server.status()["peers"]) == 2 for server in servers))
+        await until(lambda: all(peer["connected"] for one in servers for peer in one.status()["peers"]))
+        answers = await asyncio.to_thread(Admin(servers[1].config.listen).statuses)
+        assert isinstance(answers[nowhere["r1"]], ObserveError)
+        [text] = told(answers)
+        assert text.startswith("r1 runs: r2 and r3 can reach it. ")
+
+
+async def test_top_shows_what_is_held_although_a_replica_is_silent(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Somebody accepts connections there, and never answers: the client may come there first."""
+    async with serving(tmp_path, secret=SECRET) as server:
+        silent, file = free_address(), settings_of(server, tmp_path)
+        line = ["--address", f"{silent},{server.config.listen}", "top", "--config", file]
+        with socket.create_server(("127.0.0.1", int(silent.rpartition(":")[2]))):
+            for _ in range(3):
+                assert await asyncio.to_thread(run_command, line) == 0
+                assert "Nothing is held, and nobody waits." in capsys.readouterr().out
+
+
+# After a power failure.
+
+
+@asynccontextmanager
+async def one_came_back(folder: Path, *, has_snapshot: bool) -> AsyncIterator[tuple[ReplicaServer, str]]:
+    """The one replica of three that runs again, and the token of an administrator."""
+    async with serving_three(folder, secret=SECRET) as servers:
+        leader = leader_of(servers)
+        admin = Admin(leader.config.listen, secret=SECRET)
+        token = await asyncio.to_thread(lambda: admin.add_token("me", admin=True, write=["*"]))
+        if has_snapshot:
+            await leader._engine.snapshot()
+        for server in servers:
+            await server.stop(graceful=False)
+        async with running([leader.config]) as [alone]:
+            yield alone, token
+
+
+async def test_who_proves_the_secret_sees_what_a_replica_waits_for(tmp_path: Path) -> None:
+    async with one_came_back(tmp_path, has_snapshot=False) as (alone, token):
+        address, name = alone.config.listen, alone.config.name
+        answers = await asyncio.to_thread(Admin(address, secret=SECRET).statuses)
+        absent = [each for each in NAMES if each != name]
+        [waits] = [text for text in told(answers) if text.startswith(f"{name} waits for ")]
+        assert all(f"{each}: " in waits for each in absent)
+        summary = summarize_all(answers)
+        assert (summary["leader"], summary["is_applied"]) == (None, False)
+        assert (summary["access"], summary["cluster_version"]) == (None, None)
+
+        [refusal] = (await asyncio.to_thread(Admin(address, token=token).statuses)).values()
+        assert isinstance(refusal, RequestRefused)
+        assert "this replica waits for a leader, and does not know the token 'me' yet" in str(refusal)
+        assert not any(each in str(refusal) for each in absent)
+        _, text = told({address: refusal})
+        assert text.endswith("raftcoord status --config /etc/raftcoord.toml")
+
+
+async def test_a_token_in_a_snapshot_is_known_without_a_leader(tmp_path: Path) -> None:
+    async with one_came_back(tmp_path, has_snapshot=True) as (alone, token):
+        answers = await asyncio.to_thread(Admin(alone.config.listen, token=token).statuses)
+        assert any(text.startswith(f"{alone.config.name} waits for ") for text in told(answers))
+
+
+async def test_the_settings_of_a_replica_are_enough_for_every_operator(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTCOORD_ADDRESS", "127.0.0.1:1")  # of another cluster
+    async with serving(tmp_path, secret=SECRET) as server:
+        file = settings_of(server, tmp_path)
+        for line in (
+            ["token", "add", "me", "--read", "jobs/"],
+            ["status"],
+            ["top", "--json"],
+            ["member", "list"],
+            ["verify"],
+            ["upgrade"],
+            ["auth", "show"],
+        ):
+            code = await asyncio.to_thread(run_command, [*line, "--config", file])
+            out, error = capsys.readouterr()
+            assert (code, error) == (0, ""), line
+            assert "refuses you" not in out
+
+
+async def test_in_a_container_the_environment_is_enough(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, secret=SECRET) as server:
+        config = server.config
+        port = config.listen.rpartition(":")[2]
+        for name, value in {
+            "NAME": config.name,
+            "DATA_DIR": config.data_dir,
+            "LISTEN": f"0.0.0.0:{port}",
+            "ADVERTISE": config.listen,
+            "PEERS": f"{config.name}={config.peers[config.name]}",
+            "SECRET": SECRET,
+            "ADDRESS": f"localhost:{port}",  # of the same replica
+        }.items():
+            monkeypatch.setenv(f"RAFTCOORD_{name}", value)
+        await asyncio.to_thread(Admin(config.listen, secret=SECRET).add_token, "me")
+        for line in (["status"], ["token", "list"], ["member", "list"]):
+            code = await asyncio.to_thread(run_command, line)
+            out, error = capsys.readouterr()
+            assert (code, error) == (0, ""), (line, out)
+            assert "unreachable" not in out
+
+
+async def test_status_names_what_a_replica_has_set_aside(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        os.mkdir(f"{server.config.data_dir}/given_up")
+        answers = await asyncio.to_thread(Admin(server.config.listen).statuses)
+        [text] = told(answers)
+        assert text.startswith("r1: its data folder has `given_up`. ")

@@ -1,0 +1,240 @@
+"""Folders whose replica does not run are read as far as they are whole, and never changed.
+
+The replica under test is a journal and a snapshot store that work as its engine drives them, with entries
+that say their own number. Copies of its folder are made while it works, as `cp` makes them: file by file,
+each from its beginning to its end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import re
+from collections.abc import Iterator
+
+import pytest
+from hypothesis_profiles import examples
+
+from raftcoord.backup.offline_reader import Survivor, SurvivorError, surviving_folder
+from raftcoord.backup.restore import found_cluster
+from raftcoord.members.membership import founding
+from raftcoord.members.membership_log import members_command
+from raftcoord.runtime import Runtime
+from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.memory_log import COMMAND
+from raftcoord.storage.snapshot.store import SnapshotStore
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+PATH = "/data"
+PIECE_BYTES = 1000
+
+
+class Replica:
+    """Writes entries 1, 2, 3, …; `synced` is the last one that it may have acknowledged."""
+
+    def __init__(self, seed: int = 0) -> None:
+        self.rng = random.Random(seed)
+        self.disk = FaultyDisk()
+        self.folder = DataFolder.open(disk=self.disk, rng=Runtime().rng, path=PATH, name="a")
+        self.folder.record_members({"a": self.folder.identity})
+        self.store = SnapshotStore.open(disk=self.disk, directory=self.folder.snapshot_directory)
+        self.journal = Journal.open(
+            disk=self.disk, directory=self.folder.journal_directory, segment_bytes=8192, snapshot=None
+        )
+        self.last = self.synced = 0
+
+    def add(self, count: int = 1) -> None:
+        for _ in range(count):
+            self.last += 1
+            payload = b"%d." % self.last
+            self.journal.add(COMMAND + payload * self.rng.randint(1, 150), self.last, 1)
+        self.journal.sync()
+        self.synced = self.last
+
+    def snapshot(self) -> None:
+        asyncio.run(self.store.write(self.last, 1, iter([b"up to %d" % self.last])))
+        self.journal.compact_to(max(self.journal.first_index, self.last - self.rng.randint(0, 5)))
+        self.journal.collect_garbage()
+
+    def work(self) -> None:
+        self.rng.choice(
+            [self.add, self.add, self.add, self.add, self.snapshot, self.journal.prepare_segment]
+        )()
+
+    def copy(self) -> Iterator[dict[str, bytes]]:
+        """Copy the folder piece by piece; the last value is the copy."""
+        copied = {}
+        for folder in (PATH, self.folder.journal_directory, self.folder.snapshot_directory):
+            paths = [f"{folder}/{name}" for name in self.disk.list_directory(folder)]
+            self.rng.shuffle(paths)
+            for path in paths:
+                if path in self.disk.files:  # else it is a folder, or was removed meanwhile
+                    inode, data = self.disk.files[path], b""
+                    while piece := bytes(inode.current[len(data) : len(data) + PIECE_BYTES]):
+                        data += piece
+                        yield {}
+                    copied[path] = data
+        yield copied
+
+
+def reached(survivor: Survivor) -> int:
+    """Return the last entry of the state, which must have all entries before it."""
+    known = 0
+    if survivor.snapshots.latest is not None:
+        (state,) = survivor.snapshots.read()
+        known = int(state.removeprefix(b"up to "))
+    for index, payload in survivor.payloads():
+        assert index == int(payload.partition(b".")[0]) == known + 1
+        known = index
+    assert survivor.last[1] == known
+    return known
+
+
+def read(disk: FaultyDisk) -> tuple[int, tuple[str, ...]]:
+    """Return how far a folder goes, and its flaws."""
+    before, operations = disk.contents(), len(disk.operations)
+    with surviving_folder(disk, PATH) as survivor:
+        result = reached(survivor), survivor.flaws
+    assert disk.contents() == before
+    assert {kind for kind, _ in disk.operations[operations:]} <= {"lock"}
+    return result
+
+
+def copied(contents: dict[str, bytes]) -> FaultyDisk:
+    disk = FaultyDisk()
+    disk.put(contents)
+    return disk
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_after_a_crash_all_that_was_synced_is_there(seed: int) -> None:
+    replica = Replica(seed)
+    for _ in range(replica.rng.randint(0, 60)):
+        replica.work()
+    replica.journal.add(COMMAND + b"%d." % (replica.last + 1) * 3000, replica.last + 1, 1)  # never synced
+    replica.disk.lose_power(replica.rng)
+    assert read(replica.disk) == (replica.synced, ())
+
+
+def test_a_copy_of_a_running_folder_is_read_as_far_as_it_is_whole() -> None:
+    flawed = 0
+    for seed in range(examples(150)):
+        replica = Replica(seed)
+        for _ in range(replica.rng.randint(5, 40)):
+            replica.work()
+        before, copying = replica.synced, replica.copy()
+        while not (contents := next(copying)):
+            for _ in range(replica.rng.choice([0, 0, 0, 1, 3])):
+                replica.work()
+        known, flaws = read(copied(contents))
+        assert known <= replica.synced
+        assert flaws or known >= before, f"seed {seed}: {before - known} entries are missing without a word"
+        flawed += bool(flaws)
+    assert flawed
+
+
+def test_each_damage_is_named_and_costs_no_more_than_it_must() -> None:
+    replica = Replica()
+    for _ in range(40):
+        replica.add()
+    replica.snapshot()
+    for _ in range(60):
+        replica.add()
+    contents = copied(replica.disk.contents()).contents()
+    files = sorted(path for path in contents if path.endswith(".log"))
+    assert len(files) > 3
+
+    def without(path: str) -> tuple[int, tuple[str, ...]]:
+        return read(copied({name: data for name, data in contents.items() if name != path}))
+
+    def flipped(path: str, at: int) -> tuple[int, tuple[str, ...]]:
+        data = bytearray(contents[path])
+        data[at] ^= 1
+        return read(copied({**contents, path: bytes(data)}))
+
+    known, flaws = without(files[2])
+    assert 40 < known < 100
+    assert flaws[0] == f"{files[2]}: the file is missing"
+    assert re.fullmatch(
+        rf"entries {known + 1} to (\d+) are missing, so entries \d+ to 100 cannot be used", flaws[1]
+    )
+    known, flaws = flipped(files[2], 5000)
+    assert 40 < known < 100
+    assert re.match(rf"{files[2]}: what was written at byte \d+ does not verify", flaws[0])
+    known, flaws = flipped(files[1], 8)
+    assert (known >= 40, flaws[0]) == (True, f"{files[1]}: the header does not verify")
+    snapshot = next(path for path in contents if path.endswith(".snap"))
+    known, flaws = flipped(snapshot, 40)
+    assert known == 0
+    assert flaws[0] == f"{snapshot}: chunk 0 does not verify"
+    assert "entries 1 to" in flaws[1]
+    known, flaws = flipped(f"{PATH}/identity", 40)
+    assert known == 100
+    assert flaws == (f"{PATH}/identity: the file is damaged: its checksum is wrong",)
+
+
+def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
+    """Those of the newest entry about them, else of the snapshot, else those with whom the cluster began."""
+
+    def voters(disk: FaultyDisk) -> list[str]:
+        with surviving_folder(disk, PATH) as survivor:
+            return survivor.voters
+
+    new = FaultyDisk()
+    folder = DataFolder.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
+    new.kill()
+    assert voters(new) == [], "it has not met the others yet"
+
+    folder = DataFolder.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
+    folder.record_members({"b": "2", "a": folder.identity})
+    new.kill()
+    assert voters(new) == ["a", "b"]
+
+    replica = Replica()
+    replica.add(3)
+    contents = copied(replica.disk.contents()).contents()
+    assert voters(copied(contents)) == ["a"]
+    assert voters(copied({**contents, f"{PATH}/identity": b"?"})) == []
+
+    for names in ("abc", "bcd"):
+        replica.last += 1
+        now = founding({name: f"identity of {name}" for name in names})
+        replica.journal.add(members_command(now), replica.last, 1)
+        replica.add(2)
+        assert voters(copied(replica.disk.contents())) == list(names)
+    asyncio.run(replica.store.write(replica.last, 1, iter([b"state"]), now.encode()))
+    replica.journal.compact_to(replica.last)
+    replica.add()
+    assert voters(copied(replica.disk.contents())) == ["b", "c", "d"]
+
+
+def test_entries_that_a_snapshot_replaced_are_not_used() -> None:
+    replica = Replica()
+    replica.add(10)
+    asyncio.run(replica.store.write(8, 2, iter([b"up to 8"])))  # of a later leader; then the power failed
+    assert read(copied(replica.disk.contents())) == (8, ())
+
+
+def test_a_folder_that_a_new_cluster_began_with_is_read() -> None:
+    disk = FaultyDisk()
+    state = iter([b"up to 7"])
+    asyncio.run(found_cluster(runtime=Runtime(disk=disk), path=PATH, name="a", index=7, term=3, slices=state))
+    assert read(disk) == (7, ())
+
+
+def test_a_folder_in_use_and_what_is_no_data_folder_are_refused() -> None:
+    for disk, path, reason in (
+        (Replica().disk, f"{PATH}/", "data folder /data is in use: stop its replica first"),
+        (FaultyDisk(), "/x", "/x is not the data folder of a replica: it has no folder 'journal'"),
+    ):
+        with pytest.raises(SurvivorError, match=reason), surviving_folder(disk, path):
+            pass
+
+
+def test_a_replica_does_not_start_while_its_folder_is_read() -> None:
+    replica = Replica()
+    replica.disk.kill()
+    with surviving_folder(replica.disk, PATH), pytest.raises(Exception, match="is in use by another process"):
+        DataFolder.open(disk=replica.disk, rng=Runtime().rng, path=PATH, name="a")
+    DataFolder.open(disk=replica.disk, rng=Runtime().rng, path=PATH, name="a")

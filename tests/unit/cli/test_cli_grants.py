@@ -1,0 +1,91 @@
+"""Commands that wait for a grant, or cannot give it back as usual."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import click
+import pytest
+from fake_replica import Answers, Peer, Request, answer, nothing, ok, refusal, scripted, welcome
+
+import raftcoord
+from raftcoord.cli.exits import CommandError, Exit
+from raftcoord.cli.guarded_command import Acquire, Grant, grant_of, run_while_held
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.protocol.errors import Code, LockLost
+from raftcoord.sync.loop_thread import call
+
+
+def test_a_command_whose_lock_cannot_be_released_now_keeps_its_status() -> None:
+    peer = Peer(answers=scripted({locks.Release: nothing}))
+    call(peer.__aenter__())
+    with raftcoord.Client(peer.address, set_as_default=False, timeout="20ms") as client:
+        lock = raftcoord.Lock("n", client)
+        assert lock.acquire()
+        grant_of(lock).give_back(0)
+        assert len(peer.of(locks.Release)) == 1
+    call(peer.__aexit__(None, None, None))
+
+
+def test_a_command_whose_semaphore_was_closed_has_lost_its_lease() -> None:
+    peer = Peer(answers=scripted({semaphores.Release: lambda request: answer(request, Code.NOT_HOLDER)}))
+    call(peer.__aenter__())
+    with raftcoord.Client(peer.address, set_as_default=False) as client:
+        semaphore = raftcoord.Semaphore(1, "n", client)
+        assert semaphore.acquire()
+        with pytest.raises(CommandError, match="was closed, and its leases are invalid") as lost:
+            grant_of(semaphore).give_back(0)
+        assert lost.value.code is Exit.LOCK_LOST
+    call(peer.__aexit__(None, None, None))
+
+
+def ask(client: raftcoord.Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
+    lock = raftcoord.Lock("n", client, on_lost=on_lost)
+    return grant_of(lock) if lock.acquire(timeout=timeout) else None
+
+
+def run_at(peer: Peer, acquire: Acquire, *command: str) -> int:
+    """Run a command that this replica grants a lock."""
+    context = click.Context(click.Command("lock"))
+    context.params["address"] = peer.address
+    with context.scope():
+        return run_while_held(
+            acquire,
+            command,
+            what="lock 'n'",
+            variables="RAFTCOORD_LOCK",
+            timeout=20.0,
+            ttl=10.0,
+            kill_after=1.0,
+        )
+
+
+def test_a_loss_that_shows_only_at_the_release_is_told() -> None:
+    def give_back(status: int) -> None:
+        raise LockLost("the session has ended")
+
+    peer = Peer()
+    call(peer.__aenter__())
+    with pytest.raises(CommandError, match="lock 'n' was lost") as lost:
+        run_at(peer, lambda *_: Grant({}, give_back), "true")
+    assert lost.value.code is Exit.LOCK_LOST
+    call(peer.__aexit__(None, None, None))
+
+
+def test_a_command_waits_for_its_lock_through_an_outage() -> None:
+    def hello(number: int, options: dict[str, Any]) -> list[Any]:
+        return refusal(Code.SESSION_LOST) if options["session"] == 7 else welcome(session=6 + number)
+
+    def acquire(request: Request) -> Answers:
+        if request.connection > 1:
+            return ok(request, [5, [b"n"]])
+        peer.connections[-1].transport.abort()  # and the session ends before a replica answers again
+        return []
+
+    peer = Peer(hello=hello, answers=scripted({locks.Acquire: acquire}))
+    call(peer.__aenter__())
+    assert run_at(peer, ask, "sh", "-c", "exit 3") == 3
+    assert len(peer.of(locks.Acquire)) == 2
+    call(peer.__aexit__(None, None, None))

@@ -1,0 +1,146 @@
+"""Lines on standard input: from any system, and never half of what came together."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import click
+import pytest
+
+from raftcoord.cli import stdin_lines
+from raftcoord.cli.stdin_lines import put_lines, read_text
+from raftcoord.protocol.errors import CallTimeout, ValueTooLarge
+
+Feed = Callable[[bytes], None]
+
+
+@pytest.fixture
+def feed(monkeypatch: pytest.MonkeyPatch) -> Feed:
+    """Make some bytes standard input."""
+
+    def write(descriptor: int, content: bytes) -> None:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
+
+    def feed_bytes(content: bytes) -> None:
+        reader, writer = os.pipe()
+        monkeypatch.setattr(stdin_lines, "STDIN", reader)
+        threading.Thread(target=write, args=(writer, content)).start()
+
+    return feed_bytes
+
+
+def values_of(encoding: str | None = None, *, raw: bool = False) -> list[Any]:
+    put: list[Any] = []
+    put_lines(put.extend, encoding, raw=raw)
+    return put
+
+
+@pytest.mark.parametrize(
+    ("content", "encoding", "values"),
+    [
+        (b"1\n--raw\ncaf\xc3\xa9\n", None, [1, "--raw", "café"]),
+        (b"1\r\n--raw\r\ncaf\xc3\xa9\r\n", None, [1, "--raw", "café"]),
+        (b"1\r\n\r\nlast", None, [1, "", "last"]),
+        (codecs.BOM_UTF8 + b"1\n2\n", None, [1, 2]),
+        (codecs.BOM_UTF8 + b"1\n" + codecs.BOM_UTF8 + b"2\n", None, [1, 2]),
+        (codecs.BOM_UTF8, None, []),
+        ("1\r\ncafé\r\n".encode("utf-16"), None, [1, "café"]),
+        (codecs.BOM_UTF16_BE + "1\ncafé".encode("utf-16-be"), None, [1, "café"]),
+        ("1\ncafé\n".encode("utf-32"), None, [1, "café"]),
+        ("1\ncafé\n".encode("utf-16-le"), "utf-16-le", [1, "café"]),
+        (b"1\ncaf\xe9\n", "latin-1", [1, "café"]),
+        ("a\u2028b\x0bc\x85d\n".encode(), None, ["a\u2028b\x0bc\x85d"]),
+        (b"", None, []),
+        (b"\n", None, [""]),
+        (b"x" * 200_000 + b"\n" + b"1\n" * 50_000, None, ["x" * 200_000, *[1] * 50_000]),
+    ],
+    ids=lambda value: repr(value)[:30],
+)
+def test_lines_of_any_system(feed: Feed, content: bytes, encoding: str | None, values: list[Any]) -> None:
+    feed(content)
+    assert values_of(encoding) == values
+
+
+@pytest.mark.parametrize(
+    ("content", "encoding", "text"),
+    [
+        (b"1\n2\ncaf\xe9 noir\n", None, r"line 3 .* not utf-8: after 'caf' .* 0xe9; .* --encoding latin-1"),
+        (b"1\ncaf\xc3", None, "line 2 .* not utf-8"),
+        ("1\n2\n".encode("utf-16-le"), None, "line 1 .* zero byte; .* --encoding utf-16-le"),
+        (b"1\n\xe9", "ascii", r"line 2 .* not ascii: after '' comes the byte 0xe9$"),
+        (b"1\n99999999999999999999\n", None, "line 2 .* 64 bits"),
+        (b"1\n2\n" + b"x" * 1_100_000, None, "line 3 .* over the limit"),
+        (b"x" * 4_000_000, None, "more than 3,145,728 characters"),
+    ],
+    ids=lambda value: repr(value)[:30],
+)
+def test_what_cannot_be_read_is_named(feed: Feed, content: bytes, encoding: str | None, text: str) -> None:
+    feed(content)
+    put: list[Any] = []
+    with pytest.raises(click.UsageError, match=text):
+        put_lines(put.extend, encoding, raw=False)
+    assert put == []
+
+
+def test_text_that_looks_like_json_stays_text_if_it_is_raw(feed: Feed) -> None:
+    feed(b"1\r\n[2]\r\n")
+    assert values_of(raw=True) == ["1", "[2]"]
+
+
+def test_an_error_tells_what_was_put_before(feed: Feed) -> None:
+    put: list[Any] = []
+
+    def put_some(values: list[Any]) -> None:
+        if len(put) == 20_000:
+            raise CallTimeout("queue 'q' is full")
+        put.extend(values)
+
+    feed(b"1\n" * 25_000)
+    with pytest.raises(CallTimeout) as raised:
+        put_lines(put_some, None, raw=False)
+    assert raised.value.__notes__ == ["The first 20,000 lines were put"]
+
+
+@pytest.mark.parametrize("may_split", [True, False])
+def test_lines_that_never_fit_together_are_put_apart(feed: Feed, may_split: bool) -> None:
+    put: list[Any] = []
+
+    def put_few(values: list[Any]) -> None:
+        if len(values) > 3:
+            raise ValueTooLarge("more items than the queue's maxsize")
+        put.extend(values)
+
+    feed(b"".join(b"%d\n" % number for number in range(50)))
+    if may_split:
+        put_lines(put_few, None, raw=False)
+        assert put == list(range(50))
+    else:
+        with pytest.raises(ValueTooLarge):
+            put_lines(put_few, None, raw=False, may_split=False)
+        assert put == []
+
+
+@pytest.mark.parametrize(
+    ("content", "text"),
+    [
+        (b'{"a": 1}\n', '{"a": 1}'),
+        (codecs.BOM_UTF8 + b"a\r\nb\r\n", "a\r\nb"),
+        ("é\r\n".encode("utf-16"), "é"),
+        (b"", ""),
+        (b"\n\n", "\n"),
+    ],
+)
+def test_one_value_is_all_of_the_text(feed: Feed, content: bytes, text: str) -> None:
+    feed(content)
+    assert read_text(None) == text
+
+
+def test_a_value_that_never_ends_is_refused(feed: Feed) -> None:
+    feed(b"x" * 3_200_000)
+    with pytest.raises(click.UsageError, match="more than 3,145,728 bytes"):
+        read_text(None)

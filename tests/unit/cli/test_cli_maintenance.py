@@ -1,0 +1,99 @@
+"""What `raftcoord verify` and `raftcoord status` say about versions and states."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import until
+from server_harness import serving_three
+
+from raftcoord.admin.admin import Comparison
+from raftcoord.admin.observer import ObserveError, RequestRefused
+from raftcoord.admin.summary import summarize, upgrade_of
+from raftcoord.cli.exits import CommandError
+from raftcoord.cli.maintenance_commands import verdict_on
+from raftcoord.cli.status_command import _print_summary
+from raftcoord.protocol.errors import Code
+
+
+def test_equal_replicas_are_named() -> None:
+    assert verdict_on(Comparison(True, ("r1",), (), ())) == "r1 has the same state."
+    assert (
+        verdict_on(Comparison(True, ("r1", "r2"), (), ("r3",)))
+        == "r1 and r2 have the same state. Not compared: r3; repeat the command later."
+    )
+
+
+@pytest.mark.parametrize(
+    ("found", "text"),
+    [
+        (
+            Comparison(True, ("r1", "r2"), ("r3",), ()),
+            "r3 differed from r1 and r2, and stopped .* `raftcoord member replace r3 --peer HOST:PORT`",
+        ),
+        (Comparison(False, ("r1",), ("r2",), ("r3",)), "r1 and r2 differ, and no majority agrees"),
+        (Comparison(False, ("r1",), (), ("r2", "r3")), "too few .* Not compared: r2 and r3"),
+        (
+            Comparison(True, ("r1", "r2"), (), (), ("r3",)),
+            "r1 and r2 have the same state. Not connected: r3;",
+        ),
+    ],
+)
+def test_whatever_needs_an_operator_is_an_error(found: Comparison, text: str) -> None:
+    with pytest.raises(CommandError, match=text):
+        verdict_on(found)
+
+
+def status(name: str, knows: int, version: int = 1) -> dict[str, Any]:
+    return {"name": name, "version": f"0.{knows}.0", "cluster_version": version, "cluster_version_max": knows}
+
+
+@pytest.mark.parametrize(
+    ("answers", "text"),
+    [
+        ([], None),
+        ([status("r1", 1), status("r2", 1)], None),
+        ([status("r1", 2, 2), status("r2", 2, 1)], None),  # r2 has not applied the rise yet
+        ([status("r1", 2), status("r2", 1)], "version 2 needs a newer release on r2 (0.1.0)"),
+        ([status("r1", 2), ObserveError("no answer")], "version 2 needs an answer from 1"),
+        ([status("r1", 2), status("r2", 2)], "`raftcoord upgrade` raises it to 2"),
+    ],
+)
+def test_status_says_what_holds_the_version_back(
+    answers: list[dict[str, Any] | ObserveError], text: str | None
+) -> None:
+    assert upgrade_of({str(number): answer for number, answer in enumerate(answers)}) == text
+
+
+@pytest.mark.parametrize(
+    ("error", "what"),
+    [
+        (ObserveError(f"127.0.0.1:7400: {'a long path/' * 40}"), "unreachable"),
+        (RequestRefused(Code.BUSY, "this replica is starting"), "runs"),
+        (RequestRefused(Code.DENIED, "it needs a token " * 20), "refuses you"),
+    ],
+)
+def test_a_program_reads_each_line_of_status_whole(
+    error: ObserveError, what: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    _print_summary(summarize({"127.0.0.1:7400": error}))
+    _, row, *problems = capsys.readouterr().out.splitlines()
+    assert row.split()[:2] == ["?", "127.0.0.1:7400"]
+    assert what in row
+    assert any(str(error) in line for line in problems)
+
+
+async def test_status_names_a_leader_that_was_not_asked(tmp_path: Path) -> None:
+    async with serving_three(tmp_path) as servers:
+        [leader] = [server for server in servers if server.gateway.is_serving]
+        followers = [server for server in servers if server is not leader]
+        await until(lambda: all(follower.status()["leader_address"] for follower in followers))
+        answers: dict[str, dict[str, Any] | ObserveError] = {
+            follower.config.listen: follower.status() for follower in followers
+        }
+        summary = summarize(answers)
+        assert (summary["leader"], summary["leader_address"]) == (leader.config.name, leader.config.listen)
+        unready = {**leader.status(), "ready": False}
+        assert summarize({**answers, leader.config.listen: unready})["leader"] is None

@@ -1,0 +1,346 @@
+"""What people are shown of a cluster: text that obeys nobody, what a token covers, and what is wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import shlex
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import until
+from server_harness import serving
+
+from raftcoord import Admin, ClientInfo, ObjectInfo, aio
+from raftcoord.admin.admin import LastRefusal
+from raftcoord.console.api import NAMES_MAX, Api
+from raftcoord.console.commands import ANYWHERE, Commands
+from raftcoord.console.health import problems_of
+from raftcoord.console.overview import in_order
+from raftcoord.console.texts import json_text, name_text
+from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, scope_of
+from raftcoord.objects.store.names_handle import Area
+from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.sanitize import visible
+
+HOSTILE = ["\x1b[2J", "\x9b31m", "a\nb", "\x7f", "rtl\u202egpj.exe", "\u2066x", "\ud800", "\u2028"]
+
+
+@pytest.mark.parametrize("text", HOSTILE)
+def test_a_terminal_obeys_no_text_of_users(text: str) -> None:
+    for shown in (visible(text), name_text(text), json_text({text: [text]})):
+        assert shown.isprintable()
+    assert json.loads(json_text({text: [text]})) == {text: [text]}
+    assert json.loads(name_text(text)) == text
+
+
+@pytest.mark.parametrize("text", ["workers/1", "é 日本\u3000語 👩‍💻", "<b>[bold]x[/]</b>"])
+def test_other_text_is_shown_as_it_is(text: str) -> None:
+    assert visible(text) == name_text(text) == text
+    assert name_text(("shop", 1)) == '["shop", 1]'
+
+
+@pytest.mark.parametrize(
+    ("grants", "namespace", "begin", "areas", "names"),
+    [
+        (["*"], None, "", [Area(None)], []),
+        (["*"], None, "a/b", [Area(None, "a/b"), Area("a", "b")], []),
+        (["*"], "shop", "b", [Area("shop", "b")], []),
+        ([], None, "", [], []),
+        (["jobs/"], None, "", [Area(None, "jobs/"), Area("jobs")], []),
+        (["jobs/"], None, "jo", [Area(None, "jobs/"), Area("jobs")], []),
+        (["jobs/"], None, "jobs/x", [Area(None, "jobs/x"), Area("jobs", "x")], []),
+        (["jobs/"], None, "other", [], []),
+        (["jobs/", "jobs/a/"], None, "", [Area(None, "jobs/"), Area("jobs")], []),
+        (["jobs/", "jobs/a", "limit", "x"], None, "", [Area(None, "jobs/"), Area("jobs")], ["limit", "x"]),
+        (["shop/"], "shop", "", [Area("shop")], []),
+        (["shop/a/", "shop/b"], "shop", "", [Area("shop", "a/")], ["b"]),
+        (["jobs/"], "shop", "", [], []),
+    ],
+)
+def test_a_token_decides_where_to_look(
+    grants: list[str], namespace: str | None, begin: str, areas: list[Area], names: list[str]
+) -> None:
+    assert scope_of(Rights(reads=tuple(grants)), namespace, begin) == Scope(areas, names)
+    assert scope_of(Rights(writes=tuple(grants)), namespace, begin) == Scope(areas, names)
+
+
+def replica(**changes: Any) -> dict[str, Any]:
+    return {
+        "name": "r1",
+        "reachable": True,
+        "problem": None,
+        "disk_has_room": True,
+        "lag": 0,
+        "address": "h:0",
+        "formed": True,
+        "standing": "voter",
+        "peers": [],
+        "missing": [],
+        **changes,
+    }
+
+
+def voter(number: int) -> dict[str, Any]:
+    """Return what others say of a replica."""
+    return {
+        "name": f"r{number}",
+        "standing": "voter",
+        "client_address": f"h:{number}",
+        "address": f"p:{number}",
+    }
+
+
+SILENT: dict[str, Any] = {
+    "reachable": False,
+    "error": "h:1: refused",
+    "address": "h:1",
+    "refused": False,
+    "name": "r1",
+    "peer_address": "p:1",
+    "runs": False,
+    "reached_by": [],
+}
+WELL: dict[str, Any] = {
+    "problem": None,
+    "clusters": [],
+    "leader": "r1",
+    "replicas": [replica()],
+    "fullness": "has_room",
+    "store_bytes": 1,
+    "store_bytes_max": 100,
+    "upgrade": None,
+    "access": "closed",
+    "reachable": 1,
+    "store_outgrown": {},
+}
+
+
+@pytest.mark.parametrize(
+    ("changes", "text", "command"),
+    [
+        ({"leader": None}, "No replica leads", ""),
+        (
+            {"replicas": [SILENT, replica()]},
+            "r1 does not run. Start it again on its machine (h:1: refused)",
+            "systemctl start",
+        ),
+        (
+            {"replicas": [{**SILENT, "runs": None}, replica()]},
+            "Nobody reaches r1. Look on its machine whether it runs (h:1: refused)",
+            "systemctl status",
+        ),
+        (
+            {"replicas": [{**SILENT, "runs": None}], "reachable": 0, "leader": None},
+            "Nobody says whether one leads: 0 of 1",
+            "",
+        ),
+        ({"replicas": [{**SILENT, "refused": True}, replica()]}, "r1 refuses you (h:1: refused)", ""),
+        ({"leader": None, "replicas": [{**SILENT, "refused": True}]}, "You are refused", ""),
+        ({"access": "observed"}, "Everybody is let in", "raftcoord auth on"),
+        ({"access": "observed", "observed_for_s": 7300.0}, "That ends in 2 h", "raftcoord auth on"),
+        ({"replicas": [replica(secret_flaw="is not set")]}, "the secret of r1 is not set", "openssl rand"),
+        ({"replicas": [replica(problem="its disk is broken")]}, "r1 waits: its disk", "journalctl"),
+        ({"replicas": [replica(missing=["r2 (p:2): refused"])]}, "r1 waits for r2 (p:2): refused", ""),
+        ({"replicas": [replica(warnings=["its clock is wrong"])]}, "r1: its clock is wrong", ""),
+        ({"store_outgrown": {"r1": 5000}}, "r1: the store is larger than fits", ""),
+        ({"replicas": [replica(disk_has_room=False)]}, "The disk of r1 has no room", "df -h"),
+        ({"replicas": [replica(lag=50_000)]}, "r1 lacks 50,000 entries", "raftcoord member list"),
+        ({"fullness": "full"}, "The store is full", "raftcoord ls"),
+        ({"store_bytes": 90}, "more than 80 % full", "raftcoord ls"),
+        ({"upgrade": "`raftcoord upgrade` raises it to 2"}, "new release", "raftcoord upgrade"),
+        ({"problem": "two clusters", "clusters": [{**WELL, "leader": None}]}, "two clusters", ""),
+    ],
+)
+def test_each_fault_names_what_helps(changes: dict[str, Any], text: str, command: str) -> None:
+    assert problems_of(WELL, ANYWHERE) == []
+    found = problems_of({**WELL, **changes}, ANYWHERE)
+    assert text in found[0].text
+    assert command in found[0].command
+
+
+def test_of_a_replica_that_does_not_run_it_is_known_how_to_replace_it() -> None:
+    seen = {**WELL, "replicas": [SILENT, replica()]}
+    assert [each.command for each in problems_of(seen, ANYWHERE) if "of no use" in each.text] == [
+        "raftcoord member replace r1 --peer p:1"
+    ]
+    without_leader = problems_of(
+        {**seen, "leader": None}, ANYWHERE
+    )  # then nobody could carry the command out
+    assert not [each for each in without_leader if "member replace" in each.command]
+
+
+@pytest.mark.parametrize("changes", [{"reached_by": ["r2"]}, {}])
+def test_nobody_is_told_to_start_or_replace_a_replica_that_runs(changes: dict[str, Any]) -> None:
+    silent = {**SILENT, "runs": True, **changes, "error": "h:1: no answer within 1 s"}
+    for leader in ("r2", None):
+        found = problems_of({**WELL, "leader": leader, "replicas": [silent, replica()]}, ANYWHERE)
+        assert any("no answer within 1 s" in problem.text for problem in found)
+        assert not [
+            problem for problem in found if "systemctl" in problem.command or "replace" in problem.command
+        ]
+
+
+def test_nobody_is_told_to_start_a_service_of_a_cluster_that_a_program_runs() -> None:
+    local = {"ends_with_owner": True, "peers": [voter(1)]}
+    ended = {**SILENT, "address": "127.0.0.1:1"}
+    broken = replica(**local, problem="its disk is broken")
+    for changes in (
+        {"replicas": [SILENT, replica(**local)]},
+        {"replicas": [broken]},
+        {"replicas": [ended, ended], "leader": None, "reachable": 0},
+    ):
+        found = problems_of({**WELL, **changes}, ANYWHERE)
+        assert found
+        assert {problem.command for problem in found} <= {"", "raftcoord status"}, found
+
+
+def test_a_command_names_a_cluster_that_another_shell_would_not_find() -> None:
+    assert Commands()("status") == "raftcoord status"
+    assert Commands("127.0.0.1:1,127.0.0.1:2")("status") == (
+        "raftcoord --address 127.0.0.1:1,127.0.0.1:2 status"
+    )
+
+
+@pytest.mark.parametrize(
+    "word", ["x; echo a >b #", "$(id)", "`id`", "a'b", "a b", "", "a\\", "é 日本", "&", "*"]
+)
+def test_a_shell_takes_names_of_others_as_single_words(word: str) -> None:
+    words = ["token", "grant", "guest", "--read", word]
+    assert shlex.split(Commands(word)(*words))[-5:] == words
+    said = subprocess.run(
+        ["bash", "-c", f"raftcoord() {{ printf '%s\\0' \"$@\"; }}; {Commands()(*words)}"],
+        capture_output=True,
+        check=True,
+    )
+    assert said.stdout.decode().split("\0")[:-1] == words
+
+
+@pytest.mark.parametrize("text", HOSTILE)
+def test_what_a_terminal_would_obey_is_in_no_command(text: str) -> None:
+    assert Commands()("token", "grant", "guest", "--read", text) == ""
+
+
+class Refused(Admin):
+    """Stands for a cluster that has refused these."""
+
+    refused: Sequence[tuple[str, str]] = ()
+
+    def tokens(self, timeout: float = 0) -> list[dict[str, Any]]:
+        return [{"name": "guest"}]
+
+    def last_refusals(self, timeout: float = 0) -> list[LastRefusal]:
+        return [LastRefusal(1.0, token, "", "connect", missing, 1) for token, missing in self.refused]
+
+
+async def test_only_a_grant_of_a_known_token_is_offered() -> None:
+    refusals = {
+        ("guest", "--read jobs/"): "raftcoord token grant guest --read jobs/",
+        ("guest", "--write '$(id)'"): "raftcoord token grant guest --write '$(id)'",
+        ("guest", "--read ';id'; id"): "",
+        ("guest", "--read it's"): "",
+        ("guest", "--admin"): "raftcoord token grant guest --admin",
+        ("guest", "the secret of this token"): "",
+        ("guest; id", "--admin"): "",
+        ("stranger", "a token of this cluster"): "",
+        ("", "a token"): "",
+    }
+    admin = Refused("h:1")
+    admin.refused = list(refusals)
+    seen = await Api(Viewer(aio.Client("h:1", set_as_default=False), admin)).questions["access"]()
+    assert [row["command"] for row in seen["refusals"]] == list(refusals.values())
+
+
+@pytest.mark.parametrize(("empty", "is_lost"), [((), False), ((1,), False), ((1, 2), True)])
+def test_nobody_gives_places_back_if_most_folders_are_empty(empty: tuple[int, ...], is_lost: bool) -> None:
+    others = [replica(name=f"r{number}", formed=number not in empty, standing=None) for number in (1, 2)]
+    summary = {**WELL, "leader": None, "replicas": [replica(name="r0", peers=[voter(1), voter(2)]), *others]}
+    assert any("raftcoord recover" in each.command for each in problems_of(summary, ANYWHERE)) == is_lost
+
+
+def test_what_is_waited_for_longest_comes_first() -> None:
+    def held(name: str, fence: int, *, waiting: int = 0, by: int = 1) -> ObjectInfo:
+        holders = tuple(ClientInfo(number, "") for number in range(by))
+        return ObjectInfo(name, "lock", 1, holders, waiting, fence)
+
+    queues = [ObjectInfo(str(length), "queue", 1, (), 0, 0, length=length) for length in (3, 9)]
+    objects = [*queues, held("new", 9), held("old", 2), held("new, wanted", 8, waiting=1)]
+    objects.append(held("old, wanted", 3, waiting=5))
+    found = [info.name for info in in_order(objects)]
+    assert found == ["old, wanted", "new, wanted", "old", "new", "9", "3"]
+
+
+# From a replica inside this process.
+
+
+async def test_what_is_waited_for_and_dead_letters_are_found_among_many_names(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        address = server.config.listen
+        async with (
+            aio.Client(address, name="holder", set_as_default=False) as client,
+            aio.Client(address, name="next", set_as_default=False) as other,
+        ):
+            names = [f"m/{number:04}" for number in range(ROWS_MAX)]
+            await asyncio.gather(*(aio.Queue(name, client=client).put(1) for name in names))
+            await asyncio.gather(*(aio.Lock(name, client=client).acquire() for name in names))
+            await aio.Queue("a", client=client, deliveries_max=2, dead_letter="z").put(1)
+            await aio.Queue("z", client=client).put_many([1, 2, 3])
+            await aio.Lock("z", client=client).acquire()
+            waiting = asyncio.ensure_future(aio.Lock("z", client=other).acquire())
+            await until(lambda: server._machine.counts()["waiters"] == 1)
+            seen = await Api(Viewer(client, Admin(address))).questions["overview"]()
+            assert (seen["is_whole"], seen["held"]["count"]) == (False, ROWS_MAX + 1)
+            first = seen["held"]["rows"][0]
+            assert (first["name"], [one["name"] for one in first["waiters"]]) == ("z", ["next"])
+            assert seen["queues"]["rows"][0]["dead_letters"]["length"] == 3
+            waiting.cancel()
+
+
+async def test_a_client_holds_its_ephemeral_variables(tmp_path: Path) -> None:
+    async with (
+        serving(tmp_path) as server,
+        aio.Client(server.config.listen, name="worker", set_as_default=False) as client,
+    ):
+        names = [f"a/{number:04}" for number in range(ROWS_MAX)]
+        await asyncio.gather(*(aio.Variable(name, client=client).set(1) for name in names))
+        await aio.Variable("workers/1", client=client).set("here", ephemeral=True)
+        await aio.Lock("l", client=client).acquire()
+        many = [f"z/{number:02}" for number in range(NAMES_MAX)]
+        await asyncio.gather(*(aio.Semaphore(2, name, client=client).acquire() for name in many))
+        api = Api(Viewer(client, Admin(server.config.listen)))
+        clients, seen = await api.questions["clients"](), await api.questions["overview"]()
+    (worker,) = clients["rows"]
+    assert (worker["name"], worker["holds"][:2]) == ("worker", ["workers/1", "l"])
+    assert (len(worker["holds"]), worker["holds_count"]) == (NAMES_MAX, NAMES_MAX + 2)
+    assert (clients["is_whole"], seen["held"]["count"]) == (True, NAMES_MAX + 1)
+
+
+class SlowVariables(Viewer):
+    """Stands for a store with so many variables that a look at all of them takes long."""
+
+    async def objects(self, begin: str = "", *, kind: str | None = None, **more: Any) -> Listing:
+        if kind == "variable":
+            await asyncio.Event().wait()
+        return await super().objects(begin, kind=kind, **more)
+
+
+async def test_whether_the_cluster_is_well_does_not_wait_for_many_variables(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server, aio.Client(server.config.listen, set_as_default=False) as client:
+        api = Api(SlowVariables(client, Admin(server.config.listen)))
+        seen = await asyncio.wait_for(api.questions["overview"](), 60)
+        assert seen["problems"] == []
+
+
+async def test_a_refusal_is_asked_for_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "raftcoord.audit")
+    async with serving(tmp_path, secret="a secret of replicas") as server:
+        async with aio.Client(server.config.listen, set_as_default=False) as client:
+            api = Api(Viewer(client, Admin(server.config.listen)))
+            answers = [await api.questions["access"]() for _ in range(3)]
+        assert answers[0]["refusal"] == "Nobody needs a token here."
+        assert answers[0] == answers[1] == answers[2]
+    assert caplog.text.count("token_list") == 1

@@ -1,0 +1,124 @@
+"""What people see of schedules and rate limits: by name, in `top`, on the page and in metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import until
+from server_harness import serving
+
+from raftcoord import Admin, ScheduleStatus, aio
+from raftcoord.console.api import Api
+from raftcoord.console.commands import ANYWHERE
+from raftcoord.console.overview import overview_of
+from raftcoord.console.schedules import SeenSchedule, problems_of_schedules, removing
+from raftcoord.console.viewer import SCHEDULES_MAX, Viewer
+
+
+@contextlib.asynccontextmanager
+async def connected(folder: Path) -> AsyncIterator[tuple[Any, aio.Client]]:
+    async with serving(folder) as server, aio.Client(server.config.listen, set_as_default=False) as client:
+        yield server, client
+
+
+async def test_a_schedule_is_seen_and_stopped_by_its_name(tmp_path: Path) -> None:
+    async with connected(tmp_path) as (server, client):
+        await aio.Schedule("report", "jobs", every="90m", client=client).start()
+        by_name = aio.Schedule("report", client=client)
+        await planned(server)
+        status = await by_name.status()
+        assert status is not None
+        assert (status.into, status.times, status.is_kept, status.last) == ("jobs", "every 90m", True, None)
+        assert await by_name.stop()
+        assert await by_name.status() is None
+        assert not await by_name.stop()
+
+
+async def planned(server: Any) -> None:
+    """Wait until the leader has looked at all schedules."""
+    await until(lambda: all(one.next_ms for one in server._machine.schedules.table.values()))
+
+
+async def test_what_is_prevented_or_due_soon_comes_first(tmp_path: Path) -> None:
+    async with connected(tmp_path) as (server, client):
+        await aio.Queue("full", client=client, maxsize=1).put(1)
+        into = aio.Queue("full", client=client, maxsize=1)
+        await aio.Schedule("prevented", into, every="1s", client=client).start()
+        await aio.Schedule("weekly", "jobs", every="7d", client=client).start()
+        await aio.Schedule("a day", "jobs", every="1d", client=client).start()
+        await asyncio.sleep(3)
+        viewer = Viewer(client, Admin(server.config.listen))
+        seen = await overview_of(viewer)
+        assert [one.name for one in seen.schedules] == ["prevented", "a day", "weekly"]
+        assert seen.schedules[0].notes == "puts nothing: its queue is full"
+        assert seen.as_json()["schedules"][0]["obstacle"] == "its queue is full"
+        api = Api(viewer)
+        assert not seen.problems
+        table = (await api.questions["overview"]())["schedules"]
+        assert (table["count"], [row["is_prevented"] for row in table["rows"]]) == (3, [True, False, False])
+        [opened, _] = (await api.questions["object"](table["rows"][0]["key"]))["rows"]
+        assert opened["schedule"]["removing"] == "raftcoord schedule rm prevented"
+        assert opened["schedule"]["into"]["name"] == "full"
+
+
+def test_who_looks_learns_that_schedules_are_late() -> None:
+    def seen(name: str, minutes: int, obstacle: str | None = "its queue is full") -> SeenSchedule:
+        due = datetime.now(UTC) - timedelta(minutes=minutes)
+        return SeenSchedule(name, ScheduleStatus("jobs", "every 1s", True, 0, None, due, 0, obstacle))
+
+    assert problems_of_schedules([seen("a", 0), seen("b", 5, None)], ANYWHERE) == []
+    [problem] = problems_of_schedules([seen("a", 0), seen("b", 5), seen("c", 5)], ANYWHERE)
+    assert problem.text == "The schedule b puts nothing: its queue is full. 1 more is late, too"
+    assert problem.command == "raftcoord schedule ls"
+
+
+async def test_a_look_at_many_schedules_is_bounded(tmp_path: Path) -> None:
+    async with connected(tmp_path) as (server, client):
+        many = SCHEDULES_MAX + 20
+        made = (aio.Schedule(number, "jobs", every="1d", client=client) for number in range(many))
+        await asyncio.gather(*(schedule.start() for schedule in made))
+        seen = await overview_of(Viewer(client, Admin(server.config.listen)))
+        assert (len(seen.schedules), seen.schedule_count) == (SCHEDULES_MAX, many)
+
+
+async def test_who_runs_a_schedule_holds_it_and_does_not_wait(tmp_path: Path) -> None:
+    async with connected(tmp_path) as (server, client):
+        running = asyncio.ensure_future(aio.Schedule("s", "jobs", every="1d", client=client).run())
+        await until(lambda: len(server._machine.schedules.table) == 1)
+        [info] = [info async for info in client.names(kind="schedule")]
+        assert (len(info.holders), info.waiting) == (1, 0)
+        running.cancel()
+
+
+async def test_the_line_of_a_rate_limit_is_shown(tmp_path: Path) -> None:
+    async with connected(tmp_path) as (server, client):
+        for name in ("api", "idle"):
+            await aio.RateLimit(name, 1, "1h", client=client).acquire()
+        waiting = asyncio.ensure_future(aio.RateLimit("api", 1, "1h", client=client).acquire())
+        await until(lambda: server._machine.counts()["waiters"] == 1)
+        held = (await Api(Viewer(client, Admin(server.config.listen))).questions["overview"]())["held"]
+        [row] = held["rows"]
+        assert (row["name"], row["kind"], row["waiting"], len(row["waiters"])) == ("api", "limit", 1, 1)
+        waiting.cancel()
+
+
+@pytest.mark.parametrize(
+    ("name", "namespace", "command"),
+    [
+        ("report", None, "raftcoord schedule rm report"),
+        ("it's $(id)", None, "raftcoord schedule rm 'it'\"'\"'s $(id)'"),
+        ("--yes", None, "raftcoord schedule rm -- --yes"),
+        ("report", "shop", "raftcoord --namespace shop schedule rm report"),
+        (("shop", "report"), None, "raftcoord --namespace shop schedule rm report"),
+        (("shop", 5), None, ""),
+        (5, None, ""),
+    ],
+)
+def test_the_command_that_removes_a_schedule(name: Any, namespace: str | None, command: str) -> None:
+    assert removing(name, namespace, ANYWHERE) == command

@@ -1,0 +1,89 @@
+"""Parties that give up: the others must learn of it, whatever became of the request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from fake_replica import Peer, connected, lose_session, nothing, scripted, unconnected, waiting, welcome
+
+from raftcoord import aio
+from raftcoord.objects.barrier.operations import Arrive, Break, Leave, Reset
+from raftcoord.protocol.errors import CallTimeout, NotConnected, OutcomeUnknown
+
+_KEY = b"\xa1b"
+
+
+async def _cut_off(peer: Peer, client: aio.Client) -> Callable[[], None]:
+    """End the connection, and accept no other one until the returned function is called."""
+    hello, peer.hello = peer.hello, lambda number, options: None
+    suspended = asyncio.Event()
+    client.add_listener(lambda state: suspended.set())
+    peer.connections[-1].transport.abort()
+    await suspended.wait()
+
+    def reconnect() -> None:
+        peer.hello = hello
+        for connection in peer.connections:
+            connection.transport.abort()
+
+    return reconnect
+
+
+@pytest.mark.parametrize("answer", [nothing, waiting])
+@connected()
+async def test_a_cancelled_party_leaves_the_barrier(peer: Peer, client: aio.Client, answer: Any) -> None:
+    peer.answers = scripted({Arrive: answer, Leave: nothing})
+    call = await peer.begun(aio.Barrier(2, "b", client).wait())
+    call.cancel()
+    await peer.until(lambda peer: len(peer.requests) == 2)
+    assert peer.asked() == [Arrive(_KEY, 2), Leave(_KEY, 1)]
+
+
+@connected(answers=scripted({Arrive: nothing}))
+async def test_a_party_that_gives_up_tells_the_next_leader(peer: Peer, client: aio.Client) -> None:
+    call = await peer.begun(aio.Barrier(2, "b", client).wait("50ms"))
+    reconnect = await _cut_off(peer, client)
+    with pytest.raises(OutcomeUnknown):
+        await call
+    reconnect()
+    await peer.until(lambda peer: len(peer.requests) == 2)
+    assert peer.asked() == [Arrive(_KEY, 2), Leave(_KEY, 1)]
+
+
+@connected()
+async def test_a_party_whose_call_was_not_sent_breaks_the_barrier(peer: Peer, client: aio.Client) -> None:
+    barrier = aio.Barrier(2, "b", client)
+    reconnect = await _cut_off(peer, client)
+    with pytest.raises(CallTimeout, match="before it was sent"):
+        await barrier.wait("10ms")
+    repair = asyncio.ensure_future(barrier.reset())
+    await asyncio.sleep(0)
+    reconnect()
+    await repair
+    assert peer.asked() == [Break(_KEY), Reset(_KEY)]
+
+
+@connected()
+async def test_a_party_breaks_no_barrier_in_a_later_session(peer: Peer, client: aio.Client) -> None:
+    barrier = aio.Barrier(2, "b", client)
+    await _cut_off(peer, client)
+    with pytest.raises(CallTimeout):
+        await barrier.wait("10ms")
+    await lose_session(peer, client, session=8)
+    await barrier.reset()
+    assert peer.asked() == [Reset(_KEY)]
+
+
+@unconnected(hello=lambda number, options: None)
+async def test_a_client_that_was_never_connected_is_no_party(client: aio.Client, peer: Peer) -> None:
+    barrier = aio.Barrier(2, "b", client)
+    with pytest.raises(NotConnected):
+        await barrier.wait("10ms")
+    peer.hello = lambda number, options: welcome()
+    for connection in peer.connections:
+        connection.transport.abort()
+    await barrier.reset()
+    assert peer.asked() == [Reset(_KEY)]

@@ -1,0 +1,360 @@
+"""The client's calls against the real machine, over a network that loses, delays and doubles what it likes.
+
+One client under test runs tasks that are cancelled at random; a second, perfect client feeds it. The network
+keeps a copy of everything ever sent and may deliver any copy again, on whatever connection; answers reach the
+client only on the connection that is attached at that moment. In the end the network heals, and nothing may
+be lost, doubled, stuck or left behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, cast
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from hypothesis_profiles import examples
+from machine_harness import by_leader, entry
+
+from raftcoord.client.net.connection import ClientLink
+from raftcoord.client.session import send_queue
+from raftcoord.client.session.dispatcher import Exchange
+from raftcoord.client.session.state import ClientSession
+from raftcoord.machine import Machine
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.objects.topic import operations as topics
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol import sessions
+from raftcoord.protocol.errors import ClientClosed, Code, RaftcoordError, SessionLost
+from raftcoord.protocol.frames import FrameDecoder, encode_frame
+from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.requests import Command, Request, request_decoder
+from raftcoord.protocol.values import pack_value, unpack_value
+from raftcoord.runtime import Runtime
+
+STEPS = 120
+QUEUE, LOCK, SUM, TOPIC = pack_value("q"), pack_value("l"), pack_value("n"), pack_value("t")
+# Of either kind, one is granted at a time.
+HOLDS = (locks.Acquire([LOCK]), locks.Acquire([LOCK, SUM], 2), semaphores.Acquire(LOCK, 1))
+
+
+class Wire:
+    """A connection as the exchange sees it: takes frames, and is writable now and then."""
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._decoder = FrameDecoder(decode=request_decoder(network.machine.requests))
+        self.frame_bytes_max = 1 << 23
+        self.writable = network.dice.random() < 0.7
+        self.on_writable: Callable[[], None] = lambda: None
+
+    def send(self, frame: bytes, *, others_follow: bool = False) -> None:
+        requests = self._decoder.feed(frame)
+        self._network.sent += requests
+        self._network.in_flight += requests
+        self.writable = self._network.dice.random() > 0.1
+
+    def drain(self) -> None:
+        """What was sent is written."""
+        self.writable = True
+        self.on_writable()
+
+
+class Network:
+    """Carries requests to the machine and answers back, as badly as its dice say."""
+
+    def __init__(self, dice: random.Random) -> None:
+        self.dice = dice
+        self.machine = Machine(KINDS)
+        self.sent: list[Request[Any]] = []
+        self.in_flight: deque[Request[Any]] = deque()
+        self.answers: deque[list[Any]] = deque()
+        self.feeder_sequence = 0
+        self.is_closing = False
+        self.client = self._open(b"c")
+        self.feeder = self._open(b"f")
+        session = ClientSession(b"c" * 16, 10.0)
+        session.id, session.expires_at = self.client, math.inf
+        # Connections come and go by themselves here.
+        self.exchange = Exchange(session, 30.0, Runtime(), lambda: None, lambda: "the dice", lambda: None)
+        self.wire = Wire(self)
+        self.attached = False
+
+    def _open(self, letter: bytes) -> int:
+        opening = by_leader(sessions.OpenSession(letter * 16, 10_000, "test"))
+        return int(self.machine.apply_entry(entry(0, opening)).results[0][1])
+
+    # The world.
+
+    def connect(self) -> None:
+        self.disconnect()
+        self.attached = True
+        self.wire = Wire(self)
+        self.exchange.attach(cast(ClientLink, self.wire))
+
+    def disconnect(self) -> None:
+        if self.attached:
+            self.attached = False
+            self.answers.clear()
+            self.exchange.detach()
+            # What was sent may be lost, or still arrive at any time.
+            self.in_flight = deque(request for request in self.in_flight if self.dice.random() < 0.3)
+
+    def deliver(self, request: Request[Any]) -> None:
+        """Let one request arrive."""
+        if self.dice.random() < 0.05:
+            self._answer([request.sequence, int(Code.BUSY), "the dice say so"])
+            return
+        if request.operation.is_read:
+            result = self.machine.query(request.operation)
+            if result is not None:
+                self._answer([request.sequence, *result])
+                return
+        self.apply(self.client, request)
+
+    def apply(self, session: int, request: Request[Any]) -> Any:
+        command = Command(session, request.sequence, request.acked, request.operation)
+        applied = self.machine.apply_entry(entry(0, command))
+        result = applied.results[0]
+        if session == self.client:
+            self._answer([request.sequence, *result])
+        for completed in applied.completed:
+            if completed.session == self.client:
+                self._answer([completed.sequence, completed.code, completed.payload])
+        return result
+
+    def feed(self, operation: Operation[Any]) -> Any:
+        self.feeder_sequence += 1
+        return self.apply(self.feeder, Request(self.feeder_sequence, self.feeder_sequence - 1, operation))
+
+    def _answer(self, message: list[Any]) -> None:
+        if self.attached:
+            self.answers.extend(FrameDecoder().feed(encode_frame(message)))
+
+    def answer_one(self) -> None:
+        if not self.answers:
+            return
+        sequence, code, payload = self.answers.popleft()
+        if code == Code.SESSION_LOST:  # which is no matter of the exchange
+            assert self.is_closing, "the session is lost"
+            self.exchange.replace_session(ClientSession(b"n" * 16, 10.0), SessionLost("it was closed"))
+        else:
+            self.exchange.on_answer(sequence, code, payload)
+
+    def step(self) -> None:
+        """Let something happen."""
+        dice = self.dice
+        chance = dice.random()
+        if chance < 0.08:
+            self.connect()
+        elif chance < 0.12:
+            self.disconnect()
+        elif chance < 0.50 and self.in_flight:
+            self.deliver(self.in_flight.popleft())
+        elif chance < 0.58 and self.sent:
+            self.deliver(dice.choice(self.sent))  # a copy that was thought lost
+        elif chance < 0.92:
+            self.answer_one()
+        elif chance < 0.96 and self.attached:
+            self.wire.drain()
+
+    async def heal(self) -> None:
+        """From here on nothing is lost, until all is quiet."""
+        self.dice = random.Random(0)
+        self.dice.random = lambda: 1.0  # type: ignore[method-assign]
+        self.connect()
+        self.wire.drain()
+        for _ in range(20_000):
+            if self.in_flight:
+                self.deliver(self.in_flight.popleft())
+            elif self.answers:
+                self.answer_one()
+            state = self.exchange.session.state
+            await asyncio.sleep(0)
+            if not (self.in_flight or self.answers or state.blocking or state.needs_confirm()):
+                return
+        raise AssertionError(f"it does not come to rest: {self.exchange!r} {state.open_calls()}")
+
+
+class Player:
+    """The tasks of the client under test, and what they were told."""
+
+    def __init__(self, network: Network) -> None:
+        self.network = network
+        self.tasks: list[asyncio.Task[None]] = []
+        self.got: list[Any] = []
+        self.claimed: set[Any] = set()
+        self.put = 0
+        self.sums: list[int] = []
+        self.adds = 0
+        self.fences: dict[type[Operation[Any]], list[int]] = defaultdict(list)
+        self.nacks = 0
+
+    async def _request(self, operation: Operation[Any]) -> Any:
+        code, payload = await self.network.exchange.request(operation, None)
+        assert code not in (Code.STALE, Code.SESSION_LOST), f"{operation} was answered {code}"
+        return payload if code == Code.OK else None
+
+    async def get(self) -> None:
+        wait = self.network.dice.random() < 0.7
+        count = self.network.dice.choice((1, 1, 2))
+        items = await self._request(queues.Get(QUEUE, count, wait=wait))
+        self.got += [unpack_value(blob) for blob in items or ()]
+
+    async def claim(self) -> None:
+        wait = self.network.dice.random() < 0.7
+        claimed = await self._request(queues.Claim(QUEUE, wait=wait))
+        if claimed is None:
+            return
+        fence, blob, deliveries = claimed
+        assert deliveries <= self.nacks + 1, "what nobody got counts as delivered"
+        if self.network.dice.random() < 0.3:
+            self.nacks += 1
+            await self._request(queues.Nack(QUEUE, fence, 0))
+        else:
+            self.claimed.add(unpack_value(blob))
+            self.got.append(unpack_value(blob))  # an ack reaches the store also when this task is cancelled
+            await self._request(queues.Ack(QUEUE, fence))
+
+    async def hold(self) -> None:
+        acquire: Operation[Any] = self.network.dice.choice(HOLDS)
+        granted = await self._request(acquire)
+        self.fences[type(acquire)].append(granted[0] if isinstance(granted, list) else granted)
+        await self._request(acquire.undo(0, granted))
+
+    async def add(self) -> None:
+        self.adds += 1
+        blob, _ = await self._request(variables.Add(SUM, pack_value(1)))
+        self.sums.append(unpack_value(blob))
+
+    async def read(self) -> None:
+        if self.network.dice.random() < 0.5:
+            await self._request(variables.Get(SUM))
+        else:
+            status = self.network.machine.query(topics.Status(TOPIC))
+            assert status is not None
+            await self._request(topics.Read(TOPIC, status[1][1], 5))
+
+    def feed_item(self) -> None:
+        self.network.feed(queues.Put(QUEUE, [pack_value(self.put)], wait=False))
+        self.put += 1
+
+    def act(self) -> None:
+        dice = self.network.dice
+        chance = dice.random()
+        if chance < 0.30:
+            action: Callable[[], Awaitable[None]] = dice.choice(
+                (self.get, self.claim, self.hold, self.hold, self.add, self.read)
+            )
+            self.tasks.append(asyncio.ensure_future(action()))
+        elif chance < 0.45:
+            self.feed_item()
+        elif chance < 0.47:
+            self.network.feed(topics.Publish(TOPIC, 9, 999, 0, [b"\x01"]))
+        elif chance < 0.57 and self.tasks:
+            dice.choice(self.tasks).cancel()
+
+
+async def play(seed: int) -> None:
+    dice = random.Random(seed)
+    network = Network(dice)
+    player = Player(network)
+    for _ in range(STEPS):
+        player.act()
+        network.step()
+        if dice.random() < 0.7:
+            await asyncio.sleep(0)
+    for task in player.tasks:  # whoever still waits gives up, so that all comes to an end
+        if dice.random() < 0.5:
+            task.cancel()
+    await network.heal()
+    for task in player.tasks:
+        task.cancel()
+    outcomes = await asyncio.gather(*player.tasks, return_exceptions=True)
+    await network.heal()
+    for outcome in outcomes:
+        assert outcome is None or isinstance(outcome, asyncio.CancelledError), repr(outcome)
+    check(network, player)
+
+
+def check(network: Network, player: Player) -> None:
+    left = []
+    while (result := network.feed(queues.Get(QUEUE, queues.ALL, wait=False)))[1]:
+        left += [unpack_value(blob) for blob in result[1]]
+    assert sorted(player.got + left) == list(range(player.put)), "items were lost or doubled"
+    for fences in player.fences.values():
+        assert fences == sorted(set(fences)), "a grant was told twice, or out of turn"
+    for name in (LOCK, SUM):
+        assert network.machine.query(locks.Status(name)) == (Code.OK, None), "a lock stayed behind"
+    leases = network.machine.query(semaphores.Status(LOCK))
+    assert leases in ((Code.OK, [1, 0, 0]), (Code.OK, None)), f"a lease stayed behind: {leases}"
+    assert not network.machine._context.sessions[network.client].holds, "something is held and nobody knows"
+    total = network.machine.query(variables.Get(SUM, wait=False))
+    assert total is not None
+    value = unpack_value(total[1][0]) if total[0] == Code.OK else 0
+    assert len(set(player.sums)) == len(player.sums) <= value <= player.adds, "an add counted twice, or not"
+    # One more command confirms all the rest; only its own answer, and the feeder's last, may be stored then.
+    network.exchange._start_internal(sessions.Confirm(), None)
+    network.deliver(network.in_flight.popleft())
+    counts = network.machine.counts()
+    assert counts["waiters"] == 0
+    assert counts["answers"] <= 2, f"answers stay stored: {counts}"
+
+
+async def play_and_close(seed: int) -> None:
+    """Close the client amid everything, on a network that is as bad as before for a while."""
+    dice = random.Random(seed)
+    network = Network(dice)
+    player = Player(network)
+    for step in range(STEPS):
+        if step == STEPS // 2:  # more than there are items, so that some still wait in the end
+            player.tasks += [asyncio.ensure_future(player.get()) for _ in range(40)]
+        player.act()
+        network.step()
+        await asyncio.sleep(0)
+    network.is_closing = True
+    closing = asyncio.ensure_future(network.exchange.close(3600.0))
+    for _ in range(10 * STEPS):
+        if closing.done():
+            break
+        if network.sent and isinstance(network.sent[-1].operation, sessions.CloseSession):  # too late
+            player.feed_item()
+        network.step()
+        await asyncio.sleep(0)
+    await network.heal()
+    await closing
+    network.exchange.replace_session(ClientSession(b"n" * 16, 10.0), SessionLost("it was closed"))
+    for outcome in await asyncio.gather(*player.tasks, return_exceptions=True):
+        expected = (asyncio.CancelledError, SessionLost, ClientClosed)
+        assert outcome is None or isinstance(outcome, expected), repr(outcome)
+    assert network.client not in network.machine._context.sessions, "the session was not ended"
+    left = []
+    while (result := network.feed(queues.Get(QUEUE, queues.ALL, wait=False)))[1]:
+        left += [unpack_value(blob) for blob in result[1]]
+    unsure = player.claimed  # an item whose claim was not acknowledged any more is delivered again
+    assert set(player.got + left) == set(range(player.put)), "items were lost"
+    assert sorted(set(player.got + left) - unsure) == sorted(
+        number for number in player.got + left if number not in unsure
+    ), "items were doubled"
+
+
+@pytest.mark.parametrize("scenario", [play, play_and_close])
+@settings(max_examples=examples(150), deadline=None)
+@given(seed=st.integers(0, 2**32 - 1))
+def test_nothing_is_lost_doubled_stuck_or_left_behind(
+    scenario: Callable[[int], Coroutine[Any, Any, None]], seed: int
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(send_queue, "BUSY_PAUSE_FIRST_S", 0.0)
+        try:
+            asyncio.run(scenario(seed))
+        except (AssertionError, RaftcoordError, KeyError, IndexError) as error:
+            raise AssertionError(f"seed={seed}: {error}") from error

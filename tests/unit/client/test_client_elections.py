@@ -1,0 +1,227 @@
+"""Elections: who leads, what the others are told, and what becomes of a variable with another use."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from fake_replica import Peer, connected, lose_session, nothing, ok, scripted
+from server_harness import serving
+
+from raftcoord import aio
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.store.operations import Commit
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol.errors import Code, LockLost, SessionLost, StoreFull
+from raftcoord.runtime import Runtime
+from raftcoord.server import gateway
+from raftcoord.server.replica import ReplicaServer
+from raftcoord.testing.simulation.kinds.recipes import ReleasedElection
+
+BEGIN_S = 1_790_000_000
+GRANT = scripted({locks.Acquire: lambda request: ok(request, [17, [b"\xa1n"]]), Commit: nothing})
+
+
+def kind_of(server: ReplicaServer, tag: str) -> Any:
+    return server._machine._context.kinds[tag]
+
+
+def client_of(server: ReplicaServer, name: str = "anna") -> aio.Client:
+    return aio.Client(
+        server.config.listen, name=name, set_as_default=False, runtime=Runtime(clock=LoopClock())
+    )
+
+
+@contextlib.asynccontextmanager
+async def two(server: ReplicaServer) -> AsyncIterator[tuple[aio.Client, aio.Client]]:
+    async with client_of(server) as anna, client_of(server, "ben") as ben:
+        yield anna, ben
+
+
+async def test_a_program_without_a_value_leads_under_the_name_of_its_client(server: ReplicaServer) -> None:
+    async with two(server) as (anna, ben):
+        observer = aio.Election("n", client=ben)
+        assert await observer.leader() is None
+        async with aio.Election("n", client=anna):
+            assert await observer.leader() == await aio.Variable("n", ben).get() == "anna"
+        assert await observer.leader() is None
+        async with aio.Lock("n", anna):
+            assert await observer.leader() is None
+
+
+@pytest.mark.parametrize("value", [None, "http://host1"])
+@pytest.mark.parametrize("ephemeral", [False, True])
+async def test_a_variable_with_another_use_is_left_alone(
+    server: ReplicaServer, value: str | None, ephemeral: bool
+) -> None:
+    async with two(server) as (anna, ben):
+        report, election = aio.Variable("n", ben), aio.Election("n", value, anna)
+        await report.set("the newest report", ephemeral=ephemeral)
+        for _ in range(2):
+            async with election:
+                assert await election.leader() == (None if ephemeral else "anna")
+                assert (await election.holder()).name == "anna"  # type: ignore[union-attr]
+                await let_pass(10)
+                assert await report.get() == "the newest report"
+        async with election:
+            await report.delete()
+            await until(lambda: anna.core.background.is_at_rest)
+            assert await election.leader() == await report.get() == (value or "anna")
+            await report.set("again")
+        assert await report.get() == "again"
+
+
+async def test_a_variable_that_changes_all_the_time_does_not_keep_the_leader_busy(
+    server: ReplicaServer,
+) -> None:
+    async with two(server) as (anna, ben):
+        count = aio.Variable("n", ben)
+        await count.add()
+        async with aio.Election("n", client=anna):
+            for _ in range(500):
+                await count.add()
+                await let_pass(0.02)
+            assert anna.core.session.state.last_sequence < 60
+
+
+async def test_beside_programs_of_release_020_each_leader_is_known(server: ReplicaServer) -> None:
+    async with two(server) as (anna, ben):
+        old, new = ReleasedElection("n", "old", anna), aio.Election("n", "new", ben)
+        for _ in range(3):
+            await old.acquire()
+            assert await new.leader() == await old.leader() == "old"
+            standing = asyncio.ensure_future(new.acquire())
+            await until(lambda: bool(kind_of(server, "locks")._requests))
+            await old.release()
+            assert await standing
+            assert await new.leader() == await old.leader() == "new"
+            standing = asyncio.ensure_future(old.acquire())
+            await let_pass(1)
+            await new.release()
+            assert await standing
+            assert await new.leader() == await old.leader() == "old"
+            await old.release()
+        assert await new.leader() is None
+
+
+async def test_whoever_follows_a_leader_of_020_that_stands_still_leads_and_says_so_later(
+    server: ReplicaServer,
+) -> None:
+    async with two(server) as (anna, ben):
+        old, new = ReleasedElection("n", "old", anna), aio.Election("n", "new", ben)
+        await old.acquire()
+        hold = old._holdings.remove(None)
+        await anna.request(locks.Release(hold.fence), None)  # and stands still before it removes its value
+        began = asyncio.get_running_loop().time()
+        async with new:
+            assert 0.9 < asyncio.get_running_loop().time() - began < 3
+            assert await new.leader() is None
+            assert await old.leader() == "old"
+            await anna.request(variables.Delete(old._key, old._revisions.pop(hold)), None)
+            await until(lambda: ben.core.background.is_at_rest)
+            assert await new.leader() == "new"
+
+
+async def test_in_a_full_store_somebody_leads_and_says_so_once_there_is_room(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"store_bytes_max": 50_000}) as server, two(server) as (anna, ben):
+        election, observer = aio.Election("n", "a", anna), aio.Election("n", "b", ben)
+        for number in range(100):
+            with contextlib.suppress(StoreFull):
+                await aio.Variable(f"v{number}", ben).set("x" * 1000)
+        async with election:
+            assert await observer.leader() is None
+            assert not await observer.acquire(timeout=1)
+            for number in range(100):
+                await aio.Variable(f"v{number}", ben).delete()
+            await let_pass(5)
+            assert await observer.leader() == "a"
+        assert await observer.leader() is None
+
+
+@pytest.mark.parametrize("is_first", ["schedule", "election"])
+async def test_an_election_and_a_schedule_may_have_one_name(tmp_path: Path, is_first: str) -> None:
+    now_ms = lambda: round((BEGIN_S + asyncio.get_running_loop().time()) * 1000)  # noqa: E731
+    with mock.patch.object(gateway, "wall_clock_ms", now_ms):
+        async with serving(tmp_path) as server, two(server) as (anna, ben):
+            await _lead_beside_a_schedule(anna, ben, is_first == "schedule")
+
+
+async def _lead_beside_a_schedule(anna: aio.Client, ben: aio.Client, schedule_is_first: bool) -> None:
+    schedule, due = aio.Schedule("n", "due", every=1, missed="all", client=ben), aio.Queue("due", client=ben)
+    election, noted = aio.Election("n", "http://host1", anna), aio.Variable("n", ben)
+    running = asyncio.ensure_future(schedule.run())
+    items: list[Any] = []
+    if schedule_is_first:
+        items.append(await due.get("3s"))
+        assert type(await noted.get()) is int
+    for _ in range(5):
+        async with election:
+            assert await election.leader() == await noted.get() == "http://host1"
+            items += [await due.get("3s"), await due.get("3s")]
+            assert await election.leader() == await noted.get() == "http://host1"
+        await let_pass(0.7)
+    running.cancel()
+    items += await due.get(batch=True)
+    times = [item["due"].timestamp() for item in items]
+    assert times == [times[0] + number for number in range(len(times))]
+
+
+@connected(answers=GRANT)
+async def test_an_election_that_loses_its_session_before_its_caller_knows_stands_again(
+    peer: Peer, client: aio.Client
+) -> None:
+    losses: list[str] = []
+    election = aio.Election("n", client=client, on_lost=lambda: losses.append("lost"))
+    standing = asyncio.ensure_future(election.acquire())
+    for session in (8, 9):
+        await peer.until(lambda peer, count=session - 7: len(peer.of(Commit)) == count)  # type: ignore[misc]
+        await lose_session(peer, client, session=session)
+    await peer.until(lambda peer: len(peer.of(Commit)) == 3)
+    assert not standing.done()
+    client.core.exchange.on_answer(peer.requests[-1].sequence, Code.OK, [5])
+    assert await standing
+    assert not losses
+    assert len(list(election._holdings)) == len(election._announcements) == 1
+
+
+@connected(answers=GRANT)
+async def test_an_election_inside_a_lock_that_is_lost_with_it_does_not_go_on(
+    peer: Peer, client: aio.Client
+) -> None:
+    async def program() -> None:
+        async with aio.Lock("outer", client), aio.Election("n", client=client):
+            pytest.fail("it leads without the outer lock")
+
+    task = asyncio.ensure_future(program())
+    await peer.until(lambda peer: bool(peer.of(Commit)))
+    await lose_session(peer, client, session=8)
+    with pytest.raises((SessionLost, LockLost)):
+        await task
+    assert len(peer.of(Commit)) == 1
+
+
+@connected(answers=GRANT)
+async def test_an_election_that_does_not_wait_or_has_no_time_left_does_not_stand_again(
+    peer: Peer, client: aio.Client
+) -> None:
+    election: Any = aio.Election("n", client=client)
+    for session, options in ((8, {"blocking": False}), (9, {"timeout": 0})):
+        standing = asyncio.ensure_future(election.acquire(**options))
+        await peer.until(lambda peer, count=session - 7: len(peer.of(Commit)) == count)  # type: ignore[misc]
+        await lose_session(peer, client, session=session)
+        with pytest.raises(SessionLost):
+            await standing
+
+
+@connected(answers=scripted({Commit: lambda request: ok(request, [5])}))
+async def test_the_value_of_a_leader_goes_before_its_lock(peer: Peer, client: aio.Client) -> None:
+    async with aio.Election("n", client=client):
+        peer.requests.clear()
+    assert [type(operation) for operation in peer.asked()] == [variables.Delete, locks.Release]
+    assert peer.asked()[0].revision == 5

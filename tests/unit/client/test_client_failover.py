@@ -1,0 +1,570 @@
+"""A client among replicas that refuse, name each other or fall silent, without any, and after a sleep."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock, jumping_loop
+from fake_replica import (
+    Answers,
+    Network,
+    Peer,
+    Request,
+    answer,
+    elapsed,
+    granted,
+    lose_session,
+    nothing,
+    ok,
+    refusal,
+    scripted,
+    unconnected,
+    waiting,
+    welcome,
+)
+
+from raftcoord import aio
+from raftcoord.client.session.grant_handoff import IsThere, accepted_by
+from raftcoord.client.states import ClientState
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol import sessions
+from raftcoord.protocol.errors import (
+    CallTimeout,
+    Code,
+    LockLost,
+    NotConnected,
+    OutcomeUnknown,
+    SessionLost,
+    UnsupportedVersion,
+)
+from raftcoord.protocol.frames import encode_frame
+from raftcoord.protocol.values import pack_value
+
+
+@unconnected()
+async def test_a_hint_is_followed_to_an_unknown_address(client: aio.Client, first: Peer) -> None:
+    async with Peer() as leader:
+        first.hello = lambda number, options: refusal(Code.NOT_LEADER, leader.address)
+        await aio.Variable("x", client).set(1)
+        assert [request.sequence for request in leader.requests] == [1]
+        assert len(first.hellos) == 1
+
+
+@unconnected()
+async def test_replicas_that_name_each_other(client: aio.Client, first: Peer, second: Peer) -> None:
+    first.hello = lambda number, options: refusal(Code.NOT_LEADER, second.address)
+    second.hello = lambda number, options: refusal(Code.NOT_LEADER, first.address)
+    with pytest.raises(NotConnected, match="the leader is"):
+        await client.connect(timeout="300ms")
+    assert len(first.hellos) + len(second.hellos) < 200
+
+
+@unconnected()
+async def test_a_replica_that_says_nothing_is_left(client: aio.Client, silent: Peer, leader: Peer) -> None:
+    silent.hello = lambda number, options: None
+    took = elapsed()
+    await client.connect()
+    assert took() < 2
+    assert leader.hellos
+    assert client.state is ClientState.CONNECTED
+
+
+@pytest.mark.parametrize(
+    "garbage", [b"\x00\x00\x00\x09half", encode_frame("what?"), b"\xff" * 9, encode_frame([1])]
+)
+@unconnected()
+async def test_nonsense_ends_only_the_connection(client: aio.Client, peer: Peer, garbage: bytes) -> None:
+    def break_off_once(request: Request) -> Answers:
+        if request.connection > 1:
+            return ok(request, 1)
+        transport = peer.connections[-1].transport
+        transport.write(garbage)
+        transport.close()
+        return []
+
+    peer.answers = break_off_once
+    await aio.Variable("x", client).set(1)
+    assert [request.sequence for request in peer.requests] == [1, 1]
+    assert client.state is ClientState.CONNECTED
+
+
+@pytest.mark.parametrize(
+    "hello",
+    [
+        ["raftcoord", 1, 0],
+        ["who", 1, 0, {}],
+        ["raftcoord", 1, 0, {"session": "x"}],
+        ["raftcoord", 1, 0, {"session": 0, "ttl_ms": 10, "frame_bytes_max": 1}],
+        ["raftcoord", 1, 0, {"session": 7, "ttl_ms": float("inf"), "frame_bytes_max": 1, "server": "r1"}],
+        [],
+    ],
+)
+@unconnected()
+async def test_a_malformed_welcome_is_no_welcome(client: aio.Client, peer: Peer, hello: list[Any]) -> None:
+    peer.take = lambda connection, message: connection.send(hello)  # type: ignore[method-assign]
+    with pytest.raises(NotConnected):
+        await client.connect("100ms")
+    assert client.state is ClientState.NEW
+    await peer.until(lambda peer: len(peer.connections) > 4)
+    await peer.until(lambda peer: sum(connection.open for connection in peer.connections) <= 1)
+
+
+@unconnected(session_ttl="1500ms")
+async def test_a_silent_leader_is_left_within_the_session(client: aio.Client, old: Peer, new: Peer) -> None:
+    old.hello = lambda number, options: welcome(ttl_ms=1500)
+    new.hello = lambda number, options: refusal(Code.NOT_LEADER, old.address)
+    states: list[ClientState] = []
+    await client.connect()
+    client.add_listener(states.append)
+    old.keep_alive, old.answers = False, nothing
+    old.hello, new.hello = lambda number, options: None, old.hello
+    await aio.Variable("x", client).set(1)
+    assert new.hellos[-1]["session"] == 7
+    assert [request.sequence for request in new.requests] == [1]
+    assert states == [ClientState.SUSPENDED, ClientState.CONNECTED]
+
+
+@unconnected()
+async def test_hints_on_the_way_lead_on(client: aio.Client, one: Peer, two: Peer) -> None:
+    await client.connect()
+    old, new = (one, two) if one.connections else (two, one)
+    variable = aio.Variable("x", client)
+    old.answers = nothing
+    old.hello = lambda number, options: refusal(Code.NOT_LEADER, new.address)
+    setting = asyncio.ensure_future(variable.set(1))
+    await old.until(lambda peer: bool(peer.requests))
+    old.send([0, int(Code.NOT_LEADER), new.address])
+    await setting
+    assert [request.sequence for request in new.requests] == [1]
+    new.answers = lambda request: answer(request, Code.NOT_LEADER, old.address)
+    new.hello = lambda number, options: refusal(Code.NOT_LEADER, old.address)
+    old.hello, old.answers = lambda number, options: welcome(), granted
+    await variable.set(2)
+    assert [request.sequence for request in old.requests] == [1, 2]
+
+
+@unconnected(hello=lambda number, options: refusal(Code.UNSUPPORTED_VERSION, "I speak version 9"))
+async def test_a_refusal_for_good_is_told_at_once(client: aio.Client, peer: Peer) -> None:
+    took = elapsed()
+    with pytest.raises(UnsupportedVersion, match="version 9"):
+        await client.connect()
+    with pytest.raises(UnsupportedVersion):
+        await aio.Variable("x", client).set(1)
+    assert took() < 3
+
+
+@unconnected(answers=waiting)
+async def test_a_sent_wait_is_bounded_without_replicas(client: aio.Client, peer: Peer) -> None:
+    getting = await peer.begun(aio.Queue("q", client=client).get("150ms"))
+    peer.hello = lambda number, options: refusal(Code.NOT_LEADER)
+    peer.connections[-1].transport.abort()
+    with pytest.raises(CallTimeout):
+        await getting
+    # When a replica is back it learns first of all that the call was given up.
+    peer.hello = lambda number, options: welcome()
+    peer.answers = granted
+    await aio.Variable("x", client).set(1)
+    assert peer.asked()[1:3] == [sessions.Cancel(1), variables.Set(b"\xa1x", b"\x01")]
+
+
+@unconnected(answers=scripted({queues.Get: waiting}))
+async def test_a_lost_session_fails_its_calls_and_a_new_one_follows(client: aio.Client, peer: Peer) -> None:
+    events: list[object] = []
+    client.add_listener(events.append)
+    lock = aio.Lock("l", client, on_lost=lambda: events.append("lock lost"))
+    unused = aio.Lock("l", client, on_lost=lambda: events.append("never"))
+    await lock.acquire()
+    getting = await peer.begun(aio.Queue("q", client=client).get())
+    peer.hello = lambda number, options: (
+        refusal(Code.SESSION_LOST, "unknown") if options["session"] == 7 else welcome(session=8)
+    )
+    peer.connections[-1].transport.abort()
+    with pytest.raises(SessionLost):
+        await getting
+    assert await unused.acquire()
+    assert events == [
+        ClientState.CONNECTED,
+        ClientState.SUSPENDED,
+        "lock lost",
+        ClientState.LOST,
+        ClientState.CONNECTED,
+    ]
+    assert peer.hellos[0]["nonce"] != peer.hellos[-1]["nonce"]
+    with pytest.raises(LockLost):
+        _ = lock.fence
+    with pytest.raises(LockLost):
+        await lock.release()
+    assert await lock.acquire(), "after LockLost was told the handle can be used again"
+    await lock.release()
+
+
+@pytest.mark.parametrize("sequence", [0, -1, 1], ids=["message", "keep-alive", "call"])
+@unconnected()
+async def test_a_session_that_the_replicas_end_is_followed_by_one_on_a_new_connection(
+    client: aio.Client, peer: Peer, sequence: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    await client.connect()
+    peer.hello = lambda number, options: welcome(session=8)
+    peer.send([sequence, int(Code.SESSION_LOST), "it has expired"])
+    await peer.until(lambda peer: len(peer.hellos) == 2)
+    await aio.Variable("x", client).set(1)
+    assert (client.session_id, peer.hellos[1]["session"], peer.requests[0].connection) == (8, 0, 2)
+    assert [record.levelname for record in caplog.records if "session_lost" in record.message] == ["WARNING"]
+
+
+@unconnected(busy_until=10**6)
+async def test_what_begins_with_a_loss_is_of_the_next_session(client: aio.Client, peer: Peer) -> None:
+    """The old connection is still open then, and the replicas may still know the old session."""
+    begun, states = [], []
+
+    def begin(state: ClientState) -> None:
+        states.append(state)
+        if state is ClientState.LOST:
+            putting = aio.Queue("q", client=client).put("once")
+            putting.send(None)  # its first step, as a task of `asyncio.eager_task_factory` takes it
+            begun.append(putting)
+
+    client.add_listener(begin)
+    await client.connect()
+    peer.hello = lambda number, options: welcome(session=8)
+    await peer.until(lambda peer: bool(peer.of(queues.Put)), limit_s=30)
+    assert [request.connection for request in peer.of(queues.Put)] == [2]
+    assert states == [ClientState.CONNECTED, ClientState.LOST, ClientState.CONNECTED]
+    client.remove_listener(begin)
+    for putting in begun:
+        putting.close()
+
+
+@unconnected()
+async def test_replicas_that_are_gone_are_last(client: aio.Client, first: Peer, network: Network) -> None:
+    async with Peer() as second:
+        hello = welcome()
+        hello[3]["replicas"] = [second.address]
+        first.hello = second.hello = lambda number, options: hello
+        await client.connect()
+        port = int(first.address.rpartition(":")[2])
+        network.gone.add(port)
+        first.connections[-1].transport.abort()
+        await second.until(lambda peer: len(peer.hellos) == 1)
+        second.connections[-1].transport.abort()  # now it learns that the other one is gone
+        await second.until(lambda peer: len(peer.hellos) == 2)
+        network.tried.clear()
+        second.connections[-1].transport.abort()
+        await second.until(lambda peer: len(peer.hellos) == 3)
+        assert port not in [tried for _, tried in network.tried]
+
+
+@pytest.mark.parametrize(
+    ("handle", "done"),
+    [(lambda client: aio.Latch(1, "x", client), 0), (lambda client: aio.Event("x", client), True)],
+    ids=["latch", "event"],
+)
+@unconnected(answers=nothing)
+async def test_a_wait_of_no_time_is_repeated_in_the_next_session(
+    client: aio.Client, peer: Peer, handle: Callable[[aio.Client], Any], done: object
+) -> None:
+    looking = await peer.begun(handle(client).wait(0))
+    peer.answers = lambda request: ok(request, done)
+    await lose_session(peer, client, session=8)
+    assert await looking is True
+
+
+@unconnected()
+async def test_a_client_that_is_thrown_out_pauses(client: aio.Client, peer: Peer) -> None:
+    def throw_out(request: Request) -> Answers:
+        peer.connections[-1].transport.abort()
+        return []
+
+    peer.answers = throw_out
+    with pytest.raises(OutcomeUnknown):
+        await aio.Variable("x", client).set(1, timeout="500ms")
+    assert 3 < len(peer.connections) < 30
+
+
+@unconnected()
+async def test_an_answer_on_an_old_connection_does_not_count_twice(client: aio.Client, peer: Peer) -> None:
+    variable = aio.Variable("x", client)
+    await variable.set(1)
+    peer.send([1, int(Code.OK), 1], [1, int(Code.WAITING), None], [99, int(Code.OK), None])
+    await variable.set(2)
+    assert client.core.session.state.floor == 2
+    assert len(peer.connections) == 1
+
+
+def test_a_client_follows_to_a_new_loop_and_not_into_a_second_open_one(nobody: str) -> None:
+    client = aio.Client(nobody, set_as_default=False, timeout="20ms")
+
+    async def use() -> None:
+        with pytest.raises(NotConnected):
+            await aio.Variable("x", client).set(1)
+
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(use())
+    with pytest.raises(RuntimeError, match="another event loop"):
+        asyncio.run(use())
+    for task in asyncio.all_tasks(loop):
+        task.cancel()
+        loop.run_until_complete(asyncio.gather(task, return_exceptions=True))
+    loop.close()
+    asyncio.run(use())
+
+
+@unconnected()
+async def test_a_program_that_cancels_all_tasks_of_its_loop_can_go_on(client: aio.Client, peer: Peer) -> None:
+    lock = aio.Lock("l", client)
+    await lock.acquire()
+    for connections in (2, 3):
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:  # type: ignore[arg-type]
+            task.cancel()
+        await asyncio.sleep(0)
+        peer.connections[-1].transport.abort()
+        await peer.until(lambda peer, count=connections: len(peer.hellos) == count)  # type: ignore[misc]
+    await lock.release()
+    assert len(peer.hellos) == 3
+
+
+# Without a replica.
+
+
+CALLS: dict[str, Callable[[aio.Client, Any], Coroutine[Any, Any, Any]]] = {
+    "connect": lambda c, timeout: c.connect(timeout),
+    "Barrier.wait": lambda c, timeout: aio.Barrier(2, "n", c).wait(timeout),
+    "Event.set": lambda c, timeout: aio.Event("n", c).set(timeout),
+    "Event.wait": lambda c, timeout: aio.Event("n", c).wait(timeout),
+    "Lock.acquire": lambda c, timeout: aio.Lock("n", c).acquire(timeout=timeout),
+    "Lock.holder": lambda c, timeout: aio.Lock("n", c).holder(timeout),
+    "Lock.waiters": lambda c, timeout: aio.Lock("n", c).waiters(timeout),
+    "MultiLock.acquire": lambda c, timeout: aio.MultiLock(["n"], c).acquire(timeout=timeout),
+    "MultiLock.holders": lambda c, timeout: aio.MultiLock(["a", "b"], c).holders(timeout),
+    "Pub.put": lambda c, timeout: aio.Pub("n", c).put(1, timeout),
+    "Queue.claim": lambda c, timeout: awaited(aio.Queue("n", client=c).claim(timeout)),
+    "Queue.get": lambda c, timeout: aio.Queue("n", client=c).get(timeout),
+    "Queue.put": lambda c, timeout: aio.Queue("n", client=c).put(1, timeout),
+    "RLock.acquire": lambda c, timeout: aio.RLock("n", c).acquire(timeout=timeout),
+    "RWLock.acquire_read": lambda c, timeout: aio.RWLock("n", c).acquire_read(timeout=timeout),
+    "RWLock.status": lambda c, timeout: aio.RWLock("n", c).status(timeout),
+    "Semaphore.acquire": lambda c, timeout: aio.Semaphore(1, "n", c).acquire(timeout),
+    "Semaphore.get_value": lambda c, timeout: aio.Semaphore(1, "n", c).get_value(timeout),
+    "Sub.get": lambda c, timeout: aio.Sub("n", client=c).get(timeout),
+    "Sub.get at an offset": lambda c, timeout: aio.Sub("n", 4, c).get(timeout),
+    "Sub.get of a follower": lambda c, timeout: aio.Sub("n", 4, c, read_from_followers=True).get(timeout),
+    "Variable.delete": lambda c, timeout: aio.Variable("n", c).delete(timeout),
+    "Variable.get": lambda c, timeout: aio.Variable("n", c).get(timeout),
+    "Variable.get with a default": lambda c, timeout: aio.Variable("n", c).get(timeout, default=1),
+    "Variable.next_change": lambda c, timeout: aio.Variable("n", c).next_change(0, timeout),
+    "Variable.set": lambda c, timeout: aio.Variable("n", c).set(1, timeout, ttl=1),
+    "Variable.update": lambda c, timeout: aio.Variable("n", c).update(lambda old: old, timeout, default=1),
+}
+
+
+async def awaited(awaitable: Awaitable[Any]) -> Any:
+    return await awaitable
+
+
+@pytest.mark.parametrize("timeout", ["100ms", None], ids=["its own timeout", "that of the client"])
+@pytest.mark.parametrize("name", CALLS)
+@unconnected(timeout="200ms")
+async def test_no_call_outlasts_its_timeout(client: aio.Client, name: str, timeout: str | None) -> None:
+    took = elapsed()
+    with pytest.raises(NotConnected, match=r"no replica of 127\.0\.0\.1:\d+ .* Check the addresses"):
+        await CALLS[name](client, timeout)
+    assert took() < (0.15 if timeout else 0.25)
+
+
+@unconnected()
+async def test_a_process_that_stood_still_hears_the_answer(client: aio.Client, peer: Peer) -> None:
+    def answer_late(number: int, options: dict[str, Any]) -> list[Any]:
+        jumping_loop().stall(5)  # as long as it takes this process to do something else
+        return welcome()
+
+    peer.hello = answer_late
+    await client.connect("60s")
+    assert len(peer.connections) == 1
+
+
+async def test_something_else_at_an_address_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    async def answer_in_http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        await writer.drain()
+        writer.close()
+
+    server = await asyncio.start_server(answer_in_http, "127.0.0.1")
+    port = server.sockets[0].getsockname()[1]
+    async with server:
+        client = aio.Client(f"127.0.0.1:{port}", set_as_default=False, timeout="300ms")
+        with pytest.raises(NotConnected, match=f"{port}: sent what no replica sends during the hello"):
+            await aio.Variable("x", client).get()
+        await client.close()
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@unconnected(answers=nothing, timeout="300ms")
+async def test_a_wait_of_a_session_goes_on_through_an_outage(client: aio.Client, peer: Peer) -> None:
+    early = asyncio.ensure_future(aio.Variable("early", client).get())  # before there is a session
+    await client.connect()
+    peer.hello = lambda number, options: refusal(Code.NOT_LEADER)
+    peer.connections[-1].transport.abort()
+    await peer.until(lambda peer: len(peer.hellos) > 1)
+    late = asyncio.ensure_future(aio.Variable("late", client).get())
+    with pytest.raises(CallTimeout):
+        await aio.Variable("x", client).set(1)  # takes as long as the client's timeout
+    await asyncio.sleep(0.1)
+    assert [early.done(), late.done()] == [False, False]
+    peer.hello = lambda number, options: welcome()
+    peer.answers = lambda request: ok(request, [b"\x01", 1])
+    assert list(await asyncio.gather(early, late)) == [1, 1]
+
+
+@unconnected()
+async def test_the_unreachable_leader_is_named(
+    client: aio.Client, first: Peer, second: Peer, nobody: str
+) -> None:
+    for follower in (first, second):
+        follower.hello = lambda number, options: refusal(Code.NOT_LEADER, nobody)
+    for _ in range(3):  # also in later rounds, which leave out who was silent
+        with pytest.raises(NotConnected, match=rf"\({re.escape(nobody)} is the leader: .*failed.*\)"):
+            await client.connect("300ms")
+
+
+# A machine that was suspended: its clock went on, and its timers stood still.
+
+
+@unconnected(hello=lambda number, options: welcome(ttl_ms=60_000))
+async def test_a_suspended_session_is_soon_lost(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+    lost = asyncio.Event()
+    lock = aio.Lock("l", client, on_lost=lost.set)
+    await lock.acquire()
+    peer.keep_alive = False
+    clock.suspended_s = 3600
+    async with asyncio.timeout(3):
+        await lost.wait()
+
+
+@unconnected(hello=lambda number, options: welcome(ttl_ms=500), session_ttl="500ms")
+async def test_a_late_answer_revives_no_session(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+    lock = aio.Lock("l", client)
+    await lock.acquire()
+    clock.suspended_s = 0.6
+    with pytest.raises(LockLost):  # it is not released in the store, which happens with its session
+        await lock.release()
+    # The next keep-alive is answered before a timer tells that the session is over.
+    await peer.until(lambda peer: len(peer.hellos) == 2)
+    assert peer.hellos[1]["session"] == 0
+    assert peer.of(locks.Release) == []
+
+
+async def get(client: aio.Client) -> Any:
+    return await aio.Queue("x", client=client).get()
+
+
+async def claim(client: aio.Client) -> Any:
+    return await aio.Queue("x", client=client).claim()
+
+
+async def lock(client: aio.Client) -> Any:
+    return await aio.Lock("x", client).acquire()
+
+
+async def lease(client: aio.Client) -> Any:
+    return await aio.Semaphore(1, "x", client).acquire()
+
+
+ITEM = pack_value("item")
+GRANTS: list[Any] = [
+    pytest.param(get, queues.Get, [ITEM], id="item"),
+    pytest.param(claim, queues.Claim, [101, ITEM, 1], id="claim"),
+    pytest.param(lock, locks.Acquire, [101, [pack_value("x")]], id="lock"),
+    pytest.param(lease, semaphores.Acquire, 101, id="lease"),
+]
+
+
+@pytest.mark.parametrize(("take", "kind", "payload"), GRANTS)
+@unconnected()
+async def test_a_grant_that_is_read_after_the_end_of_the_session_is_waited_for_again(
+    client: aio.Client,
+    peer: Peer,
+    clock: LoopClock,
+    take: Callable[[aio.Client], Awaitable[Any]],
+    kind: Any,
+    payload: Any,
+) -> None:
+    peer.answers = scripted({kind: waiting})
+    taking = await peer.begun(take(client))
+    clock.suspended_s = 3600
+    peer.hello = lambda number, options: welcome(session=8)
+    peer.answers = scripted({kind: lambda request: ok(request, payload)})
+    peer.send(*ok(peer.of(kind)[0], payload))
+    await taking
+    assert client.session_id == 8
+    assert [request.connection for request in peer.of(kind)] == [1, 2]
+
+
+@unconnected(answers=scripted({queues.Get: lambda request: ok(request, [ITEM])}))
+async def test_another_loop_learns_of_a_lost_grant(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+    told: list[bool] = []
+
+    async def accept(payload: Any, is_there: IsThere) -> None:
+        told.append(is_there())
+        clock.suspended_s = 3600
+        told.append(is_there())
+
+    with accepted_by(accept), pytest.raises(SessionLost):
+        await get(client)
+    assert told == [True, False]
+
+
+@unconnected(answers=scripted({queues.Get: waiting}))
+async def test_an_expired_session_is_not_continued(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+    taking = await peer.begun(get(client))
+    clock.suspended_s = 3600
+    peer.hello = lambda number, options: welcome(session=options["session"] or 8)
+    peer.connections[-1].transport.abort()
+    await peer.until(lambda peer: len(peer.requests) == 2)
+    assert client.session_id == 8
+    taking.cancel()
+
+
+@unconnected()
+async def test_a_replica_that_accepts_an_expired_session_is_left(
+    client: aio.Client, peer: Peer, clock: LoopClock
+) -> None:
+    def accept_late(number: int, options: dict[str, Any]) -> list[Any]:
+        clock.suspended_s = 3600
+        return welcome(session=options["session"] or 8)
+
+    await client.connect()
+    peer.hello = accept_late
+    peer.connections[-1].transport.abort()
+    await peer.until(lambda peer: len(peer.connections) == 3)
+    await client.connect()
+    assert client.session_id == 8
+    await peer.until(lambda peer: [each.open for each in peer.connections] == [False, False, True])
+
+
+@unconnected(answers=scripted({queues.Claim: waiting}))
+async def test_a_guard_ends_a_block_that_noticed(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
+    worked_on = []
+
+    async def work() -> None:
+        async with aio.Lock("leader", client).guard():
+            async for item in aio.Queue("jobs", client=client).claims():
+                async with item:
+                    worked_on.append(item.value)
+
+    working = asyncio.ensure_future(work())
+    await peer.until(lambda peer: bool(peer.of(queues.Claim)))
+    clock.suspended_s = 3600
+    peer.hello = lambda number, options: welcome(session=8)
+    peer.answers = scripted({queues.Claim: lambda request: ok(request, [102, ITEM, 1])})
+    peer.send(*ok(peer.of(queues.Claim)[0], [101, ITEM, 1]))
+    with pytest.raises(LockLost):
+        await working
+    assert worked_on == []

@@ -1,0 +1,222 @@
+"""A thread that is interrupted in a call, wherever that happens: it holds nothing afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import signal
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from fake_replica import Peer, Request, answer, ok, scripted, threaded
+from interrupting import everywhere
+
+import raftcoord
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.objects.store.operations import Commit
+from raftcoord.objects.topic import operations as topics
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol import sessions
+from raftcoord.protocol.errors import Code
+from raftcoord.sync import client as sync_client
+from raftcoord.sync.loop_thread import call
+
+# Python only reports that a destructor was interrupted, or that a coroutine was made and then not used.
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
+]
+
+GRANTS = (locks.Acquire, semaphores.Acquire, queues.Claim, queues.Get)
+BY_FENCE = (locks.Release, semaphores.Release, queues.Ack, queues.Nack)
+
+
+def kept(peer: Peer) -> set[int]:
+    """Return the sequences of the grants that were not given back."""
+    ended = {operation.fence - 100 for operation in peer.asked(*BY_FENCE)}
+    ended |= {operation.target for operation in peer.asked(sessions.Return, sessions.Cancel)}
+    return {request.sequence for request in peer.of(*GRANTS)} - ended
+
+
+def until(condition: Callable[[], bool], client: raftcoord.Client, what: str) -> None:
+    """Let the client go on until the condition holds."""
+    for _ in range(1000):
+        if condition():
+            return
+        client.run(asyncio.sleep(0.001))
+    pytest.fail(what)
+
+
+def items(request: Request) -> Any:
+    return ok(request, [b"\x01"] * max(1, request.operation.count))
+
+
+ITEMS: dict[Any, Any] = {queues.Get: items}
+
+
+def nested(lock: raftcoord.RLock) -> None:
+    with lock, lock:
+        pass
+
+
+def enter(block: Any) -> None:
+    with block:
+        pass
+
+
+def enter_acquired(lock: raftcoord.Lock) -> None:
+    with lock.acquire(timeout=5):  # type: ignore[attr-defined]  # it says that it is a bool
+        pass
+
+
+def calls(client: raftcoord.Client) -> dict[str, Callable[[], object]]:
+    """Return what is interrupted. Objects are made before, because that may import modules."""
+    lock, rlock = raftcoord.Lock("n", client), raftcoord.RLock("n", client)
+    rwlock, multilock = raftcoord.RWLock("n", client), raftcoord.MultiLock(["n"], client)
+    semaphore, queue = raftcoord.Semaphore(9, "n", client), raftcoord.Queue("n", client=client)
+    return {
+        "Lock.acquire": lock.acquire,
+        "RWLock.acquire_read": rwlock.acquire_read,
+        "MultiLock.acquire": multilock.acquire,
+        "Semaphore.acquire": semaphore.acquire,
+        "Queue.get": queue.get,
+        "Queue.get of several": lambda: queue.get(batch=3),
+        "Queue.claim": queue.claim,
+        "Queue.claims": lambda: next(queue.claims()),
+        "a block": lambda: enter(lock),
+        "a block in a block": lambda: nested(rlock),
+        "a block with a timeout": lambda: enter(semaphore.hold(5)),
+        "a block of a claim": lambda: enter(queue.claim()),
+        "a block of what acquire returned": lambda: enter_acquired(lock),
+        "a function that holds a lock": rwlock.write()(bool),
+    }
+
+
+KINDS = [
+    *("Lock.acquire", "RWLock.acquire_read", "MultiLock.acquire", "Semaphore.acquire"),
+    *("Queue.get", "Queue.get of several", "Queue.claim", "Queue.claims", "a block", "a block in a block"),
+    *("a block with a timeout", "a block of a claim", "a block of what acquire returned"),
+    "a function that holds a lock",
+]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@threaded(answers=scripted(ITEMS))
+def test_an_interrupted_call_holds_nothing(client: raftcoord.Client, peer: Peer, kind: str) -> None:
+    returned: set[int] = set()  # what calls have brought that were not interrupted
+    interrupts = 0
+    # These hold something before their block begins, a moment later.
+    begin = {"a block of a claim": "Claim.__enter__", "a block of what acquire returned": "_is_with"}.get(
+        kind, ""
+    )
+    for where in everywhere(calls(client)[kind], begin):
+        if where:
+            interrupts += 1
+            until(lambda: kept(peer) <= returned, client, where)
+        else:
+            returned.update(kept(peer))
+    assert interrupts > 15
+
+
+@pytest.mark.parametrize("kind", ["leads", "offers a service"])
+@threaded(answers=scripted({**ITEMS, Commit: lambda request: ok(request, [request.sequence])}))
+def test_a_program_whose_block_was_interrupted_neither_leads_nor_offers_a_service(
+    client: raftcoord.Client, peer: Peer, kind: str
+) -> None:
+    def announced() -> set[Any]:
+        led = {request.sequence for request in peer.of(Commit)}
+        led -= {operation.revision for operation in peer.asked(variables.Delete)}
+        offered = {operation.name for operation in peer.asked(variables.Set)}
+        return led | (offered - {operation.name for operation in peer.asked(variables.Delete)})
+
+    def nothing_more_than(left: set[Any]) -> bool:
+        return announced() <= left and not kept(peer)
+
+    election, service = raftcoord.Election("n", client=client), raftcoord.Service
+
+    def block() -> None:
+        if kind == "leads":
+            with election:
+                pass
+        else:
+            with service("n", client).register("host:1"):
+                pass
+
+    interrupts, left = 0, set[Any]()
+    for where in everywhere(block):
+        interrupts += bool(where)
+        if "ends_block.__get__ begins" in where:  # before `with` can know what it ends
+            left = announced()
+        until(functools.partial(nothing_more_than, left), client, where)
+    assert interrupts > 15
+
+
+@threaded(answers=scripted(ITEMS))
+def test_a_client_whose_close_was_interrupted_is_closed_at_exit_at_the_latest(
+    client: raftcoord.Client, peer: Peer
+) -> None:
+    clients: list[raftcoord.Client] = []
+
+    def connected() -> raftcoord.Client:
+        clients.append(raftcoord.Client(peer.address, set_as_default=False))
+        clients[-1].connect()
+        return clients[-1]
+
+    connected()
+    for where in everywhere(lambda: clients[-1].close()):
+        client.run(asyncio.sleep(0))
+        assert clients[-1].closed or clients[-1].aio in sync_client._clients, where
+        clients[-1].close()
+        connected()
+    clients[-1].close()
+    client.run(asyncio.sleep(0.01))
+    assert len(peer.asked(sessions.CloseSession)) == len(clients)
+
+
+def test_what_a_thread_acquires_after_an_interrupt_stays_its_own() -> None:
+    has_ended = threading.Event()
+
+    async def slow() -> None:
+        await asyncio.sleep(0.2)  # a signal just before Python begins to wait is only noticed at the end
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+        try:
+            await asyncio.sleep(10)
+        finally:
+            await asyncio.sleep(0.05)
+            has_ended.set()
+
+    def first_refused(request: Request) -> Any:
+        code = Code.HELD if len(peer.of(locks.Acquire)) == 1 else Code.OK
+        return answer(request, code, [100, [b"n"]])
+
+    peer = Peer(answers=scripted({locks.Acquire: first_refused}))
+    call(peer.__aenter__())
+    with raftcoord.Client(peer.address, set_as_default=False) as client:
+        lock = raftcoord.Lock("n", client)
+        with pytest.raises(KeyboardInterrupt):
+            client.run(slow())
+        with pytest.raises(raftcoord.CallTimeout):
+            enter(lock.acquire(blocking=False))
+        assert lock.acquire()
+        assert has_ended.wait(10)
+        client.run(asyncio.sleep(0.01))
+        assert lock.fence == 100
+        assert peer.of(locks.Release) == []
+    call(peer.__aexit__(None, None, None))
+
+
+def messages(request: Request) -> Any:
+    return ok(request, [4, 0, [b"\x01", b"\x02", b"\x03"]])
+
+
+@threaded(answers=scripted({**ITEMS, topics.Read: messages}))
+def test_an_interrupted_subscriber_gets_the_same_message_again(client: raftcoord.Client) -> None:
+    subs = [raftcoord.Sub("n", 1, client)]
+    for where in everywhere(lambda: subs[-1].get()):
+        if where:
+            assert (subs[-1].get(), subs[-1].offset) == (1, 2), where
+        subs.append(raftcoord.Sub("n", 1, client))

@@ -1,0 +1,496 @@
+"""How a client finds its cluster: addresses that are gone, names, hints, and replicas of another cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import pickle
+import socket
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from fake_replica import Network, Peer, elapsed, ok, refusal, unconnected, welcome
+from server_harness import free_address, serving
+
+from raftcoord import aio
+from raftcoord.client.addresses import ADDRESSES_MAX, KnownReplicas, Learned
+from raftcoord.client.net import backoff
+from raftcoord.client.net.backoff import TryLimits
+from raftcoord.client.net.handshake import try_hello
+from raftcoord.client.net.resolver import HostNames, Place
+from raftcoord.client.states import ClientState
+from raftcoord.client.token_source import TokenSource
+from raftcoord.local import shared_cluster
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol.errors import CallTimeout, Code, NotConnected
+from raftcoord.protocol.values import pack_value
+from raftcoord.runtime import LoopNetwork, Runtime
+
+
+class Replicas:
+    """Peers that are the replicas of one cluster, of which one leads."""
+
+    def __init__(self, *peers: Peer, cluster: str = "P", session: int = 7) -> None:
+        self.leader: Peer | None = peers[0]
+        self.cluster, self.session = cluster, session
+        self.peers = peers
+        for peer in peers:
+            peer.hello = lambda number, options, peer=peer: self.answer(peer, options)  # type: ignore[misc]
+
+    def answer(self, peer: Peer, options: dict[str, Any]) -> list[Any]:
+        if options.get("cluster") not in (None, "", self.cluster):
+            return refusal(Code.OTHER_CLUSTER, "this replica belongs to another cluster than before")
+        if options and peer is not self.leader:
+            return refusal(Code.NOT_LEADER, self.leader and self.leader.address)
+        if options and options["session"] not in (0, self.session):
+            return refusal(Code.SESSION_LOST)
+        addresses = [each.address for each in self.peers]
+        return welcome(self.session, options.get("ttl_ms", 0), replicas=addresses, cluster=self.cluster)
+
+    def fail_over(self, to: Peer, after_s: float) -> None:
+        """The leader crashes; later another replica leads."""
+        assert self.leader is not None
+        transport, self.leader = self.leader.connections[-1].transport, None
+        transport.abort()
+        asyncio.get_running_loop().call_later(after_s, setattr, self, "leader", to)
+
+
+# Clusters that were restored.
+
+
+@unconnected()
+async def test_a_client_never_goes_back_to_an_older_cluster(
+    client: aio.Client, follower: Peer, leader: Peer
+) -> None:
+    older, restored = Replicas(follower, session=7), Replicas(leader, session=10**15)
+    older.leader = None
+    await client.connect()
+    older.leader, restored.leader = follower, None
+    leader.connections[-1].transport.abort()
+    await let_pass(5)
+    assert client.state is not ClientState.CONNECTED
+    restored.leader, restored.session = leader, 10**15 + 1
+    await client.connect()
+    assert client.session_id == restored.session
+
+
+# Addresses that are gone.
+
+
+@unconnected()
+async def test_a_failover_takes_as_long_as_the_election_however_many_addresses_are_gone(
+    a: Peer, b: Peer, c: Peer, clock: LoopClock, network: Network
+) -> None:
+    network.gone = {1, 2, 3}
+    replicas = Replicas(a, b, c)
+    given = [a.address, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]
+    runtime = Runtime(clock=clock, network=network)
+    async with aio.Client(given, set_as_default=False, runtime=runtime) as client:
+        took = []
+        for leader in (b, c, a, b, c):
+            time_of = elapsed()
+            replicas.fail_over(leader, 0.3)
+            await client.connect()
+            await leader.until(lambda peer: bool(peer.connections))
+            await until(lambda: client.state is ClientState.CONNECTED)
+            await leader.until(lambda peer: any(each.open for each in peer.connections))
+            took.append(time_of())
+        assert max(took[2:]) < 1.2, took  # by then it knows which ones are gone
+
+
+@unconnected()
+async def test_an_address_that_was_silent_is_tried_again_while_others_answer(
+    client: aio.Client, follower: Peer, leader: Peer, network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcoord.client.session.leader_discovery.SILENT_PAUSE_S", 0.2)
+    follower.hello = lambda number, options: refusal(Code.NOT_LEADER)  # it never learns who leads
+    port = int(leader.address.rpartition(":")[2])
+    network.gone = {port}
+    connecting = asyncio.ensure_future(client.connect())
+    await until(lambda: [each for _, each in network.tried].count(port) == 2)
+    network.gone = set()
+    await connecting
+
+
+@unconnected()
+async def test_an_address_that_answers_again_is_as_good_as_the_others(
+    client: aio.Client, follower: Peer, leader: Peer, network: Network
+) -> None:
+    follower.hello = lambda number, options: refusal(Code.NOT_LEADER)  # it never learns who leads
+    network.gone = {int(leader.address.rpartition(":")[2])}
+    connecting = asyncio.ensure_future(client.connect())
+    await let_pass(2)
+    network.gone = set()
+    await connecting
+    await let_pass(1)  # else it would pause before the next search
+    took = elapsed()
+    leader.connections[-1].transport.abort()
+    await leader.until(lambda peer: len(peer.hellos) == 2)
+    assert took() < 0.5
+
+
+@pytest.mark.parametrize("named", ["the next leader", "itself", "nobody", "nonsense"])
+@unconnected()
+async def test_who_is_sent_away_asks_others(client: aio.Client, old: Peer, new: Peer, named: str) -> None:
+    replicas = Replicas(old, new)
+    await client.connect()
+    replicas.leader = new
+    old.hellos.clear()
+    new.hellos.clear()
+    hints = {"the next leader": new.address, "itself": old.address, "nonsense": "?"}
+    old.send([0, int(Code.NOT_LEADER), hints.get(named)])
+    await new.until(lambda peer: bool(peer.hellos))
+    await client.connect()
+    assert (len(old.hellos), len(new.hellos)) == (0, 1)
+
+
+# Names.
+
+
+@unconnected()
+async def test_a_slow_name_server_only_delays_the_first_connection(peer: Peer) -> None:
+    network = Network()
+
+    async def answer_late() -> list[str]:
+        await asyncio.sleep(1.5)
+        return ["127.0.0.1"]
+
+    network.names["replica.example"] = lambda: asyncio.ensure_future(answer_late())
+    address = peer.address.replace("127.0.0.1", "replica.example")
+    took = elapsed()
+    async with aio.Client(
+        address, set_as_default=False, runtime=Runtime(clock=LoopClock(), network=network)
+    ) as client:
+        assert 1.4 < took() < 2.5
+        peer.connections[-1].transport.abort()
+        await peer.until(lambda peer: len(peer.connections) == 2)
+        assert took() < 3.5
+        assert client.session_id == 7
+        assert {host for host, _ in network.tried} == {"127.0.0.1"}, "a name is looked up only once"
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+async def test_a_name_may_stand_for_silent_hosts_too(replicas: int) -> None:
+    """One name leads to several replicas, by their ports, and to one that serves among several hosts."""
+    network = Network()
+    network.gone = {"127.0.0.2"}
+
+    def look_up() -> asyncio.Future[list[str]]:
+        found: asyncio.Future[list[str]] = asyncio.get_running_loop().create_future()
+        found.set_result(["127.0.0.2", "127.0.0.3", "127.0.0.1"])  # silent, refuses, serves
+        return found
+
+    network.names["gateway"] = look_up
+    async with AsyncExitStack() as stack:
+        peers = [await stack.enter_async_context(Peer()) for _ in range(replicas)]
+        cluster = Replicas(*peers)
+        for peer in peers:
+            peer.address = peer.address.replace("127.0.0.1", "gateway")
+        runtime = Runtime(clock=LoopClock(), network=network)
+        for leader in peers:
+            cluster.leader = leader
+            client = aio.Client([peer.address for peer in peers], set_as_default=False, runtime=runtime)
+            took = elapsed()
+            await client.connect("20s")
+            assert took() < 0.6 * replicas
+            states: list[ClientState] = []
+            client.add_listener(states.append)
+            leader.connections[-1].transport.abort()
+            await until(partial(states.count, ClientState.SUSPENDED))
+            took = elapsed()
+            await client.connect("20s")
+            assert took() < 0.6 * replicas
+            await client.close()
+
+
+# Other clusters.
+
+
+@unconnected()
+async def test_a_client_does_not_move_to_another_cluster_while_its_own_one_elects_a_leader(
+    client: aio.Client, left: Peer, first: Peer, second: Peer
+) -> None:
+    replicas = Replicas(first, second)
+    left.hello = lambda number, options: refusal(Code.NOT_LEADER, first.address)
+    await client.connect()
+    Replicas(left, cluster="Q", session=3)
+    lock = aio.Lock("l", client)
+    await lock.acquire()
+    replicas.fail_over(second, 0.5)
+    await aio.Variable("x", client).set(1)
+    assert (len(second.of(variables.Set)), left.requests) == (1, [])
+    assert lock.fence
+
+
+@unconnected()
+async def test_another_cluster_in_the_place_of_its_own_is_named(client: aio.Client, peer: Peer) -> None:
+    Replicas(peer)
+    await client.connect()
+    Replicas(peer, cluster="Q", session=3)
+    peer.connections[-1].transport.abort()
+    await until(lambda: client.state is ClientState.SUSPENDED)
+    with pytest.raises(NotConnected, match="another cluster than before"):
+        await aio.Variable("x", client).set(1, timeout="20s")
+    with pytest.raises(NotConnected, match=r"another cluster than before$"):
+        await client.connect("20s")
+    Replicas(peer)
+    await aio.Variable("x", client).set(1)
+
+
+async def test_clients_go_on_with_a_cluster_that_has_no_identity(tmp_path: Path) -> None:
+    """`raftcoord up` is started again."""
+    listen = free_address()
+    async with serving(tmp_path / "old", listen=listen, count_from=10**15) as server:
+        client = aio.Client(listen, set_as_default=False, runtime=Runtime(clock=LoopClock()))
+        await aio.Variable("x", client).set("old")
+        assert server._machine.identity == ""
+    async with serving(tmp_path / "new", listen=listen, count_from=10**16):
+        assert await aio.Variable("x", client).get(default="unset") == "unset"
+        await client.close()
+
+
+@unconnected()
+async def test_an_old_pickle_finds_a_new_cluster(client: aio.Client, peer: Peer) -> None:
+    Replicas(peer, cluster="Q")
+    client.replicas.add(Learned(cluster="P"))
+    await client.connect(20)
+    assert client.session_id == 7
+
+
+# Reading from followers.
+
+
+@unconnected()
+async def test_reads_from_followers_work_over_a_slow_path(
+    client: aio.Client, a: Peer, b: Peer, network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backoff, "TRY_LIMIT_FIRST_S", 0.05)
+    network.delay_s = 0.15
+    sub = aio.Sub("t", 7, client, prefetch=1, read_from_followers=True)
+    offsets = itertools.count(8)
+    for peer in (a, b):
+        peer.answers = peer.follow = lambda request: ok(request, [next(offsets), 0, [pack_value("m")]])
+    assert await sub.get() == "m"  # says that the topic exists
+    took = elapsed()
+    assert await sub.get() == "m"
+    assert took() < 1
+    assert not a.follows + b.follows, "the leader has served it"
+    while not a.follows + b.follows:
+        await sub.get()
+    assert took() < 3
+
+
+# Clients that were given no address.
+
+
+async def test_without_an_address_a_client_follows_raftcoord_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
+    async with AsyncExitStack() as ending, Peer() as new:
+        old = await ending.enter_async_context(Peer())
+        Replicas(old, cluster="")
+        Replicas(new, cluster="", session=3)
+        named: str | None = old.address
+        monkeypatch.setattr(shared_cluster, "find_cluster", lambda: named)
+        async with aio.Client(set_as_default=False, runtime=Runtime(clock=LoopClock())) as client:
+            sessions = [client.session_id]
+            named = None
+            await ending.aclose()
+            await let_pass(60)
+            sessions.append(client.session_id)
+            named = new.address
+            took = elapsed()
+            await client.connect()
+            assert took() < 1
+            assert [*sessions, client.session_id] == [7, None, 3]
+            assert client.address == new.address
+
+
+async def test_without_an_address_a_client_joins_no_other_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
+    async with Peer() as peer:
+        monkeypatch.setattr(shared_cluster, "find_cluster", lambda: peer.address)
+        async with aio.Client(set_as_default=False) as client:
+            monkeypatch.setattr("os.getuid", lambda: 12345)  # as if the other one had this port now
+            client.core.leave("the test wants it")
+            with pytest.raises(CallTimeout, match="another user of this machine"):
+                await aio.Variable("x", client).set(1, timeout=0.3)
+            assert len(peer.hellos) == 1
+            monkeypatch.undo()
+            await client.connect()
+
+
+@pytest.mark.parametrize(
+    ("error", "problem"),
+    [
+        (OSError("no route"), "no route"),
+        (OSError(), "OSError"),
+        (ConnectionResetError(), "ConnectionResetError"),
+        (ValueError(), "ValueError"),
+    ],
+)
+async def test_an_attempt_that_fails_says_why(error: Exception, problem: str) -> None:
+    place = Place("h:1", "h:1", "h", 1, error)
+    assert await try_hello(TryLimits(), Runtime(), place, "observer", {}, TokenSource()) == problem
+
+
+@pytest.mark.parametrize(
+    ("outage", "outage_s", "moves"),
+    [("no leader", 5, False), ("no leader", 60, False), ("silence", 5, True), ("silence", 60, True)],
+)
+@unconnected()
+async def test_a_client_leaves_its_cluster_only_if_nobody_answers(
+    old: Peer, new: Peer, outage: str, outage_s: float, moves: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
+    network = Network()
+    replicas = Replicas(old, cluster="")
+    Replicas(new, cluster="", session=3)
+    found = [old.address]
+    monkeypatch.setattr(shared_cluster, "find_cluster", lambda: found[-1])
+    runtime = Runtime(clock=LoopClock(), network=network)
+    async with aio.Client(set_as_default=False, runtime=runtime) as client:
+        found.append(new.address)
+        if outage == "silence":
+            network.gone = {int(old.address.rpartition(":")[2])}
+        replicas.fail_over(old, outage_s)
+        await let_pass(outage_s)
+        network.gone = set()
+        await client.connect()
+        assert (client.session_id, bool(new.hellos)) == ((3, True) if moves else (7, False))
+
+
+# Host names.
+
+
+async def hosts_of(names: HostNames, host: str) -> list[str]:
+    """Return the hosts for which a name stands; raise the error if that is not known."""
+    places = await names.places([f"{host}:7400"])
+    for place in places:
+        if place.error is not None:
+            raise place.error
+    return [place.host for place in places]
+
+
+async def test_a_lookup_outlasts_the_attempts_and_the_last_result_serves_meanwhile() -> None:
+    lookups: list[asyncio.Future[list[str]]] = []
+
+    def look_up() -> asyncio.Future[list[str]]:
+        lookups.append(asyncio.get_running_loop().create_future())
+        return lookups[-1]
+
+    network = Network()
+    network.names["r1"] = look_up
+    names = HostNames(network)
+    for _ in range(2):
+        [place] = await names.places(["r1:1"])
+        assert "lookup of the name 'r1' is slow" in str(place.error)
+    assert len(lookups) == 1
+    lookups[0].set_result(["10.0.0.1"])
+    await asyncio.sleep(0)
+    assert await hosts_of(names, "r1") == ["10.0.0.1"]
+    assert len(lookups) == 2
+    lookups[1].set_exception(OSError("no name server"))
+    assert await hosts_of(names, "r1") == ["10.0.0.1"]
+    third = asyncio.ensure_future(hosts_of(names, "r1"))
+    await asyncio.sleep(0)
+    lookups[2].set_result(["10.0.0.2"])
+    assert await third == ["10.0.0.2"]
+    unfinished = asyncio.ensure_future(hosts_of(names, "r1"))
+    await asyncio.sleep(0)
+    assert names.close() == [lookups[3]]
+    await asyncio.wait({unfinished})
+    assert unfinished.cancelled()
+
+
+async def test_an_address_needs_no_lookup_and_a_name_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_such_name(*_: object, **__: object) -> None:
+        raise socket.gaierror("no such name")
+
+    names = HostNames(LoopNetwork())
+    assert await hosts_of(names, "[::1]") == ["::1"]
+    assert set(await hosts_of(names, "localhost")) <= {"::1", "127.0.0.1"}
+    monkeypatch.setattr(socket, "getaddrinfo", no_such_name)
+    assert await hosts_of(names, "127.0.0.1") == ["127.0.0.1"]
+    with pytest.raises(OSError, match="no such name"):
+        await hosts_of(names, "replica.example")
+
+
+async def test_the_scope_of_a_link_local_address_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = [(*[0] * 4, ("fe80::1", 0, 0, 3)), (*[0] * 4, ("::1", 0, 0, 0)), (*[0] * 4, ("10.0.0.1", 0))]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    names = HostNames(LoopNetwork())
+    assert await hosts_of(names, "replica.example") == ["fe80::1%3", "::1", "10.0.0.1"]
+    assert await hosts_of(names, "[fe80::1%3]") == ["fe80::1%3"]
+
+
+# What replicas tell of each other.
+
+
+def pickled(client: aio.Client) -> aio.Client:
+    copy: aio.Client = pickle.loads(pickle.dumps(client))  # noqa: S301 - our own
+    assert copy is not client
+    return copy
+
+
+def of_a_handle(client: aio.Client) -> aio.Client:
+    copy: aio.Variable = pickle.loads(pickle.dumps(aio.Variable("x", client)))  # noqa: S301 - our own
+    return copy.client
+
+
+@pytest.mark.parametrize(
+    "successor",
+    [lambda client: client, pickled, of_a_handle, lambda client: aio.Client(client.address)],
+    ids=["in another event loop", "unpickled", "unpickled with a handle", "by its address"],
+)
+def test_a_client_outlives_the_replica_it_was_given(successor: Callable[[aio.Client], aio.Client]) -> None:
+    async def learn() -> tuple[aio.Client, str]:
+        async with Peer() as old, Peer() as new:
+            hello = welcome()
+            hello[3]["replicas"] = [new.address]
+            old.hello = lambda number, options: hello
+            client = aio.Client(old.address, set_as_default=False)
+            await client.connect()
+            return client, new.address
+
+    async def go_on(client: aio.Client, address: str) -> None:
+        async with Peer(address=address) as new:
+            await client.connect("5s")
+            assert len(new.hellos) == 1
+            await client.close()
+
+    first, address = asyncio.run(learn())
+    asyncio.run(go_on(successor(first), address))
+
+
+def test_what_others_had_learned_is_kept_within_bounds_until_a_replica_tells_more() -> None:
+    replicas = KnownReplicas(["a:1", "b:1"])
+    replicas.learn(["b:1", "c:1"])
+    replicas.add(Learned(("d:1",)))
+    assert replicas.all == ("a:1", "b:1", "d:1", "c:1")
+    replicas.add(Learned(tuple(f"e:{number}" for number in range(1, 3 * ADDRESSES_MAX))))
+    assert len(replicas.learned.addresses) == ADDRESSES_MAX
+    replicas.learn(["b:1", "c:1"])
+    assert replicas.learned.addresses == ("c:1",)
+
+
+@pytest.mark.parametrize("passed_on", [pickled, of_a_handle], ids=["client", "handle"])
+async def test_a_copy_stays_with_the_cluster(passed_on: Callable[[aio.Client], aio.Client]) -> None:
+    async with Peer() as peer:
+        peer.hello = lambda number, options: welcome(cluster="P")
+        async with aio.Client(peer.address, set_as_default=False) as client:
+            copy = passed_on(client)
+            await copy.connect()
+            await copy.close()
+        assert [options["cluster"] for options in peer.hellos] == ["", "P"]
+
+
+def test_the_cluster_that_a_client_knows_itself_counts() -> None:
+    replicas = KnownReplicas(["a:1"])
+    replicas.add(Learned((), "P"))
+    replicas.add(Learned((), "Q"))
+    assert replicas.learned == Learned((), "P")

@@ -1,0 +1,224 @@
+"""Calls that wait while the session ends: they go on in the next, unless their caller has lost something."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+from autojump_loop import let_pass, until
+from fake_replica import (
+    Peer,
+    Request,
+    connected,
+    granted,
+    lose_session,
+    nothing,
+    ok,
+    scripted,
+    waiting,
+    welcome,
+)
+
+from raftcoord import ClientState, aio
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.objects.store import operations as store
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol import sessions
+from raftcoord.protocol.errors import CallTimeout, ClientClosed, SessionLost
+
+Wait = Callable[[aio.Client, Any], Coroutine[Any, Any, Any]]
+
+
+async def enter(block: Any) -> Any:
+    async with block:
+        return True
+
+
+ASKS = (locks.Acquire, semaphores.Acquire, queues.Claim, queues.ClaimLabelled, queues.Get)
+WAITS = [
+    pytest.param(lambda c, t: aio.Lock("n", c).acquire(timeout=t), id="lock"),
+    pytest.param(lambda c, t: enter(aio.Lock("n", c).hold(t)), id="lock block"),
+    pytest.param(lambda c, t: enter(aio.Lock("n", c).guard(t)), id="guard"),
+    pytest.param(lambda c, t: aio.RLock("n", c).acquire(timeout=t), id="rlock"),
+    pytest.param(lambda c, t: enter(aio.Election("n", client=c).hold(t)), id="election"),
+    pytest.param(lambda c, t: aio.Semaphore(2, "n", c).acquire(t), id="semaphore"),
+    pytest.param(lambda c, t: aio.RWLock("n", c).acquire_read(timeout=t), id="reader"),
+    pytest.param(lambda c, t: enter(aio.RWLock("n", c).write(t)), id="writer"),
+    pytest.param(lambda c, t: aio.MultiLock(["n", "m"], c).acquire(timeout=t, num_locks=1), id="multilock"),
+    pytest.param(lambda c, t: enter(aio.Queue("n", client=c).claim(t)), id="claim"),
+    pytest.param(lambda c, t: aio.Queue("n", client=c).get(t), id="item"),
+]
+STANDING = scripted(dict.fromkeys(ASKS, waiting))
+
+
+def granting(request: Request) -> Any:
+    match request.operation:
+        case queues.Get():
+            return ok(request, [b"\x01"])
+        case store.Commit():
+            return ok(request, [1])
+    return granted(request)
+
+
+@pytest.mark.parametrize("wait", WAITS)
+@connected(answers=STANDING)
+async def test_a_wait_outlasts_its_session(peer: Peer, client: aio.Client, wait: Wait) -> None:
+    task = await peer.begun(wait(client, None))
+    for session in (8, 9):
+        await lose_session(peer, client, session=session)
+        await peer.until(lambda peer, count=session - 6: len(peer.of(*ASKS)) == count)  # type: ignore[misc]
+    assert not task.done()
+    peer.answers = granting
+    await lose_session(peer, client, session=10)
+    assert await task
+    assert len({request.connection for request in peer.of(*ASKS)}) == len(peer.of(*ASKS)) == 4
+
+
+@pytest.mark.parametrize("wait", WAITS)
+@connected(answers=STANDING)
+async def test_a_timeout_is_for_all_sessions(peer: Peer, client: aio.Client, wait: Wait) -> None:
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    task = await peer.begun(wait(client, "5s"))
+    await let_pass(3)
+    await lose_session(peer, client, session=8)
+    peer.answers = scripted({**dict.fromkeys(ASKS, waiting), store.Commit: nothing})
+    with contextlib.suppress(CallTimeout):
+        assert not await task
+    assert 4.9 < loop.time() - began < 6.5
+
+
+async def inside(
+    outer: aio.Lock, entered: asyncio.Event, work: Callable[[], Coroutine[Any, Any, Any]]
+) -> None:
+    async with outer:
+        entered.set()
+        await work()
+
+
+@pytest.mark.parametrize("wait", WAITS)
+@connected(answers=granting)
+async def test_who_loses_a_lock_does_not_wait_for_another_one(
+    peer: Peer, client: aio.Client, wait: Wait
+) -> None:
+    entered = asyncio.Event()
+    task = asyncio.ensure_future(inside(aio.Lock("a", client), entered, lambda: wait(client, None)))
+    await entered.wait()
+    peer.answers = STANDING
+    await peer.until(lambda peer: len(peer.of(*ASKS)) == 2)
+    peer.answers = granting
+    await lose_session(peer, client, session=8)
+    with pytest.raises(SessionLost):
+        await task
+    assert len(peer.of(*ASKS)) == 2
+
+
+@pytest.mark.parametrize("wait", WAITS)
+@connected(answers=granting)
+async def test_who_has_lost_a_lock_gives_back_what_comes_instead(
+    peer: Peer, client: aio.Client, wait: Wait
+) -> None:
+    """The call is made while there is no connection, and sent in the next session."""
+
+    async def cut_off() -> None:
+        peer.hello = lambda number, options: None
+        peer.connections[-1].transport.abort()
+        await until(lambda: client.core.exchange.connection is None)
+        await wait(client, None)
+
+    task = asyncio.ensure_future(inside(aio.Lock("a", client), asyncio.Event(), cut_off))
+    await until(lambda: client.state is ClientState.LOST)
+    peer.hello = lambda number, options: welcome(session=8)
+    with pytest.raises(SessionLost):
+        await task
+    await peer.until(lambda peer: bool(peer.of(locks.Release, semaphores.Release, sessions.Return)))
+
+
+@connected(answers=granting)
+async def test_a_task_whose_starter_loses_a_lock_gets_nothing_either(peer: Peer, client: aio.Client) -> None:
+    async def work() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(enter(aio.Lock("b", client)))
+
+    entered = asyncio.Event()
+    task = asyncio.ensure_future(inside(aio.Lock("a", client), entered, work))
+    await entered.wait()
+    peer.answers = STANDING
+    await peer.until(lambda peer: len(peer.of(locks.Acquire)) == 2)
+    peer.answers = granting
+    await lose_session(peer, client, session=8)
+    with pytest.raises(ExceptionGroup) as caught:
+        await task
+    assert caught.group_contains(SessionLost)
+
+
+@connected(answers=granting)
+async def test_others_of_the_same_client_wait_on(peer: Peer, client: aio.Client) -> None:
+    entered = asyncio.Event()
+    holder = asyncio.ensure_future(inside(aio.Lock("a", client), entered, asyncio.Event().wait))
+    await entered.wait()
+    peer.answers = STANDING
+    task = await peer.begun(aio.Lock("b", client).acquire())
+    peer.answers = granting
+    await lose_session(peer, client, session=8)
+    assert await task
+    holder.cancel()
+
+
+@connected(answers=nothing)
+async def test_a_call_that_does_not_wait_is_not_made_again(peer: Peer, client: aio.Client) -> None:
+    """The old session may have got the lock, and keep it for a moment: it would seem to be held."""
+    task = await peer.begun(aio.Lock("n", client).acquire(blocking=False))
+    await lose_session(peer, client, session=8)
+    with pytest.raises(SessionLost):
+        await task
+
+
+@connected(answers=STANDING)
+async def test_who_gives_up_between_two_sessions_asks_for_nothing_more(
+    peer: Peer, client: aio.Client
+) -> None:
+    task = await peer.begun(aio.Lock("n", client).acquire())
+    peer.hello = lambda number, options: None
+    peer.connections[-1].transport.abort()
+    await until(lambda: client.state is ClientState.LOST)
+    await let_pass(1)
+    task.cancel()
+    await asyncio.wait({task})
+    peer.hello = lambda number, options: welcome(session=8)
+    await client.connect()
+    await aio.Variable("x", client).set(1)
+    assert [type(operation) for operation in peer.asked()] == [locks.Acquire, variables.Set]
+
+
+@connected(answers=STANDING)
+async def test_a_close_between_two_sessions_ends_the_wait(peer: Peer, client: aio.Client) -> None:
+    task = await peer.begun(aio.Lock("n", client).acquire())
+    peer.hello = lambda number, options: None
+    peer.connections[-1].transport.abort()
+    await until(lambda: client.state is ClientState.LOST)
+    await client.close()
+    with pytest.raises((SessionLost, ClientClosed)):
+        await task
+
+
+@connected(answers=nothing, timeout="15s")
+async def test_a_read_goes_on_within_its_timeout(peer: Peer, client: aio.Client) -> None:
+    loop = asyncio.get_running_loop()
+    began, variable = loop.time(), aio.Variable("x", client)
+    reading, late = (
+        await peer.begun(variable.get_versioned()),
+        await peer.begun(aio.Lock("n", client).locked()),
+    )
+    await let_pass(10)
+    peer.answers = scripted({variables.Get: lambda request: ok(request, [b"\x01", 5]), locks.Status: nothing})
+    await lose_session(peer, client, session=8)
+    assert (await reading).revision == 5
+    with pytest.raises(CallTimeout):
+        await late
+    assert loop.time() - began < 16

@@ -1,0 +1,326 @@
+"""Pipelines: the order of their writes, what they cost, their bounds, and what holds after an error."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncGenerator, AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from fake_replica import Answers, Peer, Request, answer, connected, lose_session, nothing, ok
+from server_harness import serving_three
+
+from raftcoord import aio
+from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.queue.options_handle import InconsistentOptions
+from raftcoord.objects.store import pipeline_sender_handle
+from raftcoord.protocol import errors
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.values import unpack_value
+from raftcoord.protocol.versions import THIS_RELEASE, Release
+from raftcoord.runtime import Runtime
+from raftcoord.server.replica import ReplicaServer
+
+every_version = pytest.mark.parametrize("version", range(1, THIS_RELEASE.newest + 1))
+
+
+def client_of(*servers: ReplicaServer) -> aio.Client:
+    addresses = [server.config.listen for server in servers]
+    return aio.Client(addresses, set_as_default=False, runtime=Runtime(clock=LoopClock()))
+
+
+@contextlib.asynccontextmanager
+async def cluster_of(version: int, folder: Path) -> AsyncIterator[aio.Client]:
+    release = Release("any", THIS_RELEASE.brought[:version])
+    async with serving_three(folder, [release] * 3) as servers, client_of(*servers) as client:
+        await until(lambda: client.cluster_version == version)
+        yield client
+
+
+def requests_of(client: aio.Client) -> int:
+    return client.core.session.state.last_sequence
+
+
+@every_version
+async def test_writes_leave_what_they_would_leave_one_by_one(version: int, tmp_path: Path) -> None:
+    async with cluster_of(version, tmp_path) as client:
+        found = []
+        for is_piped in (0, 1):
+            rng, pipeline = random.Random(version), client.pipeline()
+            queues = [aio.Queue[int](f"{is_piped} {size}", size, client) for size in (None, 1000)]
+            variables = [aio.Variable[int]((is_piped, name), client) for name in "xy"]
+            topic, sub = aio.Pub[int](is_piped, client), await aio.Sub[int](is_piped, client=client)
+            for number in range(100):
+                queue, variable = rng.choice(queues), rng.choice(variables)
+                item: Any = rng.choice([{}, {}, {"key": number % 3}, {"priority": (version > 1) * 1}])
+                calls: Any = [
+                    ("put", queue.put, queue, item),
+                    ("publish", topic.put, topic, {}),
+                    ("set", variable.set, variable, {}),
+                    ("add", variable.add, variable, {}),
+                ]
+                name, alone, handle, options = rng.choice(calls)
+                for value in range(number * 10, number * 10 + rng.choice([1, 1, 3])):
+                    piped = getattr(pipeline, name)
+                    await (piped(handle, value, **options) if is_piped else alone(value, **options))
+                if rng.random() < 0.1:
+                    await (pipeline.delete(variable) if is_piped else variable.delete())
+            await pipeline.flush()
+            status = await topic.status()
+            found.append(
+                [
+                    [await queue.get(batch=True) for queue in queues],
+                    [await variable.get(default=None) for variable in variables],
+                    [await sub.get() for _ in range(status.first_offset, status.next_offset)],
+                ]
+            )
+        assert found[0] == found[1]
+
+
+@every_version
+async def test_many_puts_share_few_requests(version: int, tmp_path: Path) -> None:
+    async with cluster_of(version, tmp_path) as client:
+        queue = aio.Queue[int]("jobs", client=client)
+        async with client.pipeline() as pipeline:
+            for number in range(2500):
+                await pipeline.put(queue, number)
+        assert (pipeline.done, requests_of(client)) == (2500, 3)
+        async with client.pipeline() as pipeline:
+            for number in range(128):
+                await pipeline.put(queue, number, key=number)
+            for number in range(128):
+                await pipeline.set(aio.Variable(number, client), number)
+        assert requests_of(client) - 3 == {1: 256, 2: 130, 3: 4}[version]
+        assert await queue.get(batch=True) == [*range(2500), *range(128)]
+
+
+@every_version
+async def test_nothing_overtakes_a_put_that_waits_for_room(version: int, tmp_path: Path) -> None:
+    async with cluster_of(version, tmp_path) as client:
+        queue, last = aio.Queue[int]("small", 3, client), aio.Variable[bool]("last", client)
+        async with client.pipeline() as pipeline:
+            for number in range(10):
+                await pipeline.put(queue, number)
+            await pipeline.set(last, True)
+            await let_pass(40)  # longer than the client's own timeout
+            for number in range(7):
+                assert not await last.get(default=False)
+                assert await queue.get() == number
+        assert await last.get(default=False)
+        assert await queue.get(batch=True) == [7, 8, 9]
+
+
+@every_version
+async def test_a_put_that_bounds_a_longer_queue_is_not_lost(version: int, tmp_path: Path) -> None:
+    async with cluster_of(version, tmp_path) as client:
+        await aio.Queue("long", client=client).put_many([1, 2, 3])
+        pipeline = client.pipeline(timeout=0)
+        await pipeline.set(aio.Variable("first", client), 1)
+        await pipeline.put(aio.Queue("long", 2, client), 4)
+        with pytest.raises(errors.CallTimeout, match="queue 'long' is full"):
+            await pipeline.flush()
+        assert pipeline.done == 1
+
+
+@every_version
+async def test_the_first_error_stops_all_later_writes(version: int, tmp_path: Path) -> None:
+    async with cluster_of(version, tmp_path) as client:
+        queue, text = aio.Queue[int]("jobs", client=client), aio.Variable[str]("text", client)
+        await text.set("no number")
+        pipeline = client.pipeline()
+        for number in range(20):
+            await (pipeline.add(text) if number == 13 else pipeline.put(queue, number))
+        for call in (pipeline.flush(), pipeline.put(queue, 20), pipeline.__aexit__(None, None, None)):
+            with pytest.raises(errors.WrongType, match="variable 'text' does not hold a number") as raised:
+                await call
+            assert "first 13 calls" in raised.value.__notes__[0]
+        assert (pipeline.done, await queue.get(batch=True)) == (13, [*range(13)])
+
+
+@every_version
+async def test_items_expire_where_the_cluster_can_do_that(version: int, tmp_path: Path) -> None:
+    async with cluster_of(version, tmp_path) as client:
+        queue, pipeline = aio.Queue[int]("jobs", client=client), client.pipeline()
+        await pipeline.set(aio.Variable("first", client), 1)
+        for number, ttl in enumerate([None, "5s", "5s", "1h"]):
+            await pipeline.put(queue, number, ttl=ttl)
+        with pytest.raises(errors.UnsupportedVersion) if version < 3 else contextlib.nullcontext():
+            await pipeline.flush()
+            assert requests_of(client) == 1
+        await let_pass(6)
+        assert (pipeline.done, await queue.get(batch=True)) == ((2, [0]) if version < 3 else (5, [0, 3]))
+
+
+async def test_options_of_a_queue_are_insisted_on_once(server: ReplicaServer) -> None:
+    async with client_of(server) as client, client_of(server) as other:
+        queue = aio.Queue[int]("jobs", 5, client)
+        async with client.pipeline() as pipeline:
+            await pipeline.put(queue, 1)
+            await pipeline.flush()
+            await aio.Queue("jobs", client=other).configure(6)
+            await pipeline.put(queue, 2)
+        pipeline = client.pipeline()
+        await pipeline.put(aio.Queue("jobs", 7, client), 3)
+        with pytest.raises(InconsistentOptions, match="its maxsize is 6, not 7"):
+            await pipeline.flush()
+
+
+async def test_large_values_and_times_to_live(server: ReplicaServer) -> None:
+    async with client_of(server) as client:
+        queue, short = aio.Queue[bytes]("large", client=client), aio.Variable[int]("short", client)
+        async with client.pipeline() as pipeline:
+            for _ in range(20):  # more than a frame, and more than may be unanswered
+                await pipeline.put(queue, bytes(1_000_000))
+            await pipeline.set(short, 1)
+            await pipeline.set(short, 2, ttl="5s")
+        assert (await queue.qsize(), await short.get()) == (20, 2)
+        await let_pass(6)
+        assert await short.get(default=None) is None
+
+
+@connected()
+async def test_wrong_arguments_raise_at_once_and_stop_nothing(peer: Peer, client: aio.Client) -> None:
+    queue: Any = aio.Queue("jobs", client=client)
+    other = aio.Client(peer.address, set_as_default=False)
+    async with client.pipeline() as pipeline:
+        for kind, text, call in [
+            (TypeError, "object", pipeline.put(queue, object())),
+            (errors.ValueTooLarge, "bytes", pipeline.put(queue, bytes(2 << 20))),
+            (ValueError, "priority", pipeline.put(queue, 1, priority=10)),
+            (TypeError, "pipeline.set takes a raftcoord.aio.Variable", pipeline.set(queue, 1)),
+            (TypeError, "an int or a float", pipeline.add(aio.Variable("x", client), queue)),
+            (ValueError, "another client", pipeline.delete(aio.Variable("x", other))),
+        ]:
+            with pytest.raises(kind, match=text):
+                await call
+        await pipeline.put(queue, 1)
+    assert pipeline.done == len(peer.requests) == 1
+
+
+def values_in(requests: list[Request]) -> list[Any]:
+    return [unpack_value(value) for request in requests for value in request.operation.values]
+
+
+@connected()
+async def test_a_busy_replica_does_not_change_the_order(peer: Peer, client: aio.Client) -> None:
+    taken: list[Request] = []
+
+    def every_other(request: Request) -> Answers:
+        if not isinstance(request.operation, Put):
+            return ok(request)
+        if len(peer.requests) % 2:
+            return answer(request, Code.BUSY)
+        taken.append(request)
+        return ok(request, 1)
+
+    peer.answers = every_other
+    async with client.pipeline() as pipeline:
+        for number in range(20):
+            await pipeline.put(aio.Queue("jobs", client=client), number, key=number)
+    assert values_in(taken) == [*range(20)]
+
+
+@pytest.mark.parametrize(("bound", "size"), [("WRITES_MAX", 3), ("BYTES_MAX", 2500)])
+@connected(answers=nothing)
+async def test_a_call_waits_while_too_much_is_unanswered(
+    peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch, bound: str, size: int
+) -> None:
+    monkeypatch.setattr(pipeline_sender_handle, bound, size)
+    queue, pipeline = aio.Queue[bytes]("jobs", client=client), client.pipeline()
+    for _ in range(3):
+        await pipeline.put(queue, bytes(1000))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(pipeline.put(queue, b"never"), 1)
+    waiting = asyncio.ensure_future(pipeline.put(queue, b"last"))
+    peer.answers = ok
+    peer.send(*ok(peer.requests[0], 3))
+    await waiting
+    await pipeline.flush()
+    assert values_in(peer.requests) == [*[bytes(1000)] * 3, b"last"]
+
+
+@pytest.mark.parametrize("end", ["timeout", "session", "stale", "close"])
+@connected(answers=nothing)
+async def test_what_may_have_taken_effect_is_not_sent_again(peer: Peer, client: aio.Client, end: str) -> None:
+    queue, pipeline = aio.Queue[int]("jobs", client=client), client.pipeline(timeout=5)
+    await pipeline.put(queue, 1)
+    await peer.begun(pipeline.put(queue, 2))
+    await pipeline.put(queue, 3)
+    if end == "session":
+        await lose_session(peer, client, session=8)
+    elif end == "stale":
+        peer.send(*answer(peer.requests[0], Code.STALE))
+    elif end == "close":
+        await client.close()
+    with pytest.raises(errors.Indeterminate):
+        await pipeline.flush()
+    await let_pass(1)
+    assert (pipeline.done, {request.sequence for request in peer.of(Put)}) == (0, {1})
+
+
+@connected()
+async def test_an_exception_in_the_block_waits_for_the_writes(peer: Peer, client: aio.Client) -> None:
+    async def fail() -> None:
+        async with client.pipeline() as pipeline:
+            await pipeline.put(aio.Queue("jobs", client=client), 1)
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        await fail()
+    assert values_in(peer.requests) == [1]
+    peer.answers = lambda request: answer(request, Code.STORE_FULL)
+    with pytest.raises(KeyError) as raised:
+        await fail()
+    assert "StoreFull" in raised.value.__notes__[0]
+
+
+@pytest.mark.parametrize("is_at_end", [False, True])
+async def test_a_cancelled_block_drops_what_waits(server: ReplicaServer, is_at_end: bool) -> None:
+    async with client_of(server) as client:
+        queue, pipeline = aio.Queue[int]("small", 1, client), client.pipeline()
+
+        async def block() -> None:
+            async with pipeline:
+                for number in range(3):
+                    await pipeline.put(queue, number)
+                await asyncio.sleep(0 if is_at_end else 100)
+
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(block(), 1)
+        await let_pass(1)
+        assert [await queue.get(), await queue.qsize(), pipeline.done] == [0, 0, 1]
+        with pytest.raises(errors.OutcomeUnknown, match="interrupted"):
+            await pipeline.put(queue, 3)
+
+
+async def test_a_generator_that_is_closed_in_the_block_drops_nothing(server: ReplicaServer) -> None:
+    async with client_of(server) as client:
+        queue = aio.Queue[int]("small", 3, client)
+
+        async def numbers() -> AsyncGenerator[int, None]:
+            async with client.pipeline(timeout=0) as pipeline:
+                for number in range(10):
+                    await pipeline.put(queue, number)
+                    yield number
+
+        fitting, overflowing = numbers(), numbers()
+        assert [await anext(fitting) for _ in range(3)] == [0, 1, 2]
+        await fitting.aclose()
+        assert await queue.qsize() == 3
+        await anext(overflowing)
+        with pytest.raises(errors.CallTimeout):
+            await overflowing.aclose()
+
+
+async def test_a_cancelled_flush_stops_nothing(server: ReplicaServer) -> None:
+    async with client_of(server) as client, client.pipeline() as pipeline:
+        queue = aio.Queue[int]("small", 1, client)
+        for number in range(3):
+            await pipeline.put(queue, number)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(pipeline.flush(), 1)
+        assert [await queue.get() for _ in range(3)] == [0, 1, 2]

@@ -1,0 +1,455 @@
+"""Giving back: nothing stays held because of how, when or from where a release was called."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from typing import Any
+
+import pytest
+from fake_replica import Answers, Peer, Request, answer, connected, lose_session, nothing, ok, scripted
+
+import raftcoord
+from raftcoord import aio
+from raftcoord.client.ownership import current_owner, for_its_caller
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.objects.semaphore.handle import SemaphoreClosed
+from raftcoord.protocol.errors import CallTimeout, Code, LockLost, NotHolder, Overloaded
+
+RELEASES = (locks.Release, semaphores.Release, queues.Ack, queues.Nack)
+
+
+def released(peer: Peer) -> list[int]:
+    """Return the fences that were given back."""
+    return [operation.fence for operation in peer.asked(*RELEASES)]
+
+
+async def held(kind: str, client: aio.Client) -> tuple[Any, Callable[..., Any]]:
+    """Return a handle that holds something, and what gives it back."""
+    if kind in ("ack", "nack"):
+        claim = await aio.Queue("n", client=client).claim()
+        return claim, getattr(claim, kind)
+    if kind == "rwlock":
+        rwlock = aio.RWLock("n", client)
+        await rwlock.acquire_write()
+        return rwlock, rwlock.release
+    makes: dict[str, Callable[[], Any]] = {
+        "lock": lambda: aio.Lock("n", client),
+        "rlock": lambda: aio.RLock("n", client),
+        "semaphore": lambda: aio.Semaphore(1, "n", client),
+        "multilock": lambda: aio.MultiLock(["n"], client),
+    }
+    handle = makes[kind]()
+    await handle.acquire()
+    return handle, handle.release
+
+
+KINDS = ["lock", "rlock", "semaphore", "multilock", "rwlock", "ack", "nack"]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@connected()
+async def test_a_release_with_a_bad_timeout_keeps_all(peer: Peer, client: aio.Client, kind: str) -> None:
+    handle, release = await held(kind, client)
+    for timeout in ("soon", -1):
+        with pytest.raises(ValueError, match=r"timeout|duration"):
+            await release(timeout)
+    assert not released(peer)
+    assert handle.fence == 101
+    await release()
+    assert released(peer) == [101]
+
+
+@connected()
+async def test_an_inner_release_with_such_a_timeout_costs_no_level(peer: Peer, client: aio.Client) -> None:
+    lock = aio.RLock("r", client)
+    await lock.acquire()
+    await lock.acquire()
+    with pytest.raises(ValueError, match="duration"):
+        await lock.release("soon")
+    await lock.release()
+    assert lock.fence == 101
+    await lock.release()
+    assert released(peer) == [101]
+    with pytest.raises(NotHolder):
+        await lock.release()
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock"])
+@connected()
+async def test_a_task_releases_its_own_lock(peer: Peer, client: aio.Client, kind: str) -> None:
+    acquired: asyncio.Future[tuple[Any, Callable[..., Any]]] = asyncio.Future()
+    ends = asyncio.Event()
+
+    async def forget_to_release() -> None:
+        acquired.set_result(await held(kind, client))
+        await ends.wait()
+
+    other = asyncio.create_task(forget_to_release())
+    lock, release = await acquired
+    await lose_session(peer, client, session=8)
+    await lock.acquire()
+    fence = lock.fence
+    ends.set()
+    await other
+    await release()
+    assert released(peer) == [fence]
+    with pytest.raises(LockLost):
+        await release()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@connected()
+async def test_a_release_is_not_refused_because_much_waits_to_be_sent(
+    peer: Peer, client: aio.Client, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, release = await held(kind, client)
+    connection = client.core.exchange.connection
+    assert connection is not None
+    monkeypatch.setattr("raftcoord.client.session.send_queue.UNSENT_MAX", 0)
+    connection.writable = False
+    with pytest.raises(Overloaded):
+        await aio.Event("e", client).set()
+
+    def go_on() -> None:
+        connection.writable = True
+        client.core.exchange.outbox.pump()
+
+    asyncio.get_running_loop().call_later(0.01, go_on)
+    await release()
+    assert released(peer) == [101]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@connected()
+async def test_a_release_over_a_bound_is_repeated(peer: Peer, client: aio.Client, kind: str) -> None:
+    refused: list[Request] = []
+
+    def refuse_twice(request: Request) -> Answers:
+        if len(refused) == 2:
+            return ok(request)
+        refused.append(request)
+        return answer(request, Code.LIMIT, "too many unconfirmed sequences in this session")
+
+    peer.answers = scripted(dict.fromkeys(RELEASES, refuse_twice))
+    _, release = await held(kind, client)
+    await release()
+    assert released(peer) == [101] * 3
+    sequences = [request.sequence for request in peer.of(*RELEASES)]
+    assert [request.acked for request in peer.of(*RELEASES)] == [each - 1 for each in sequences], (
+        "the answers that take up the room can be forgotten"
+    )
+
+
+@connected()
+async def test_a_release_is_repeated_less_and_less_often(peer: Peer, client: aio.Client) -> None:
+    def refuse_ten_times(request: Request) -> Answers:
+        full = len(peer.of(locks.Release)) <= 10
+        return answer(request, Code.LIMIT if full else Code.OK)
+
+    peer.answers = scripted({locks.Release: refuse_ten_times})
+    lock, loop = aio.Lock("n", client), asyncio.get_running_loop()
+    await lock.acquire()
+    begun = loop.time()
+    await lock.release()
+    assert len(peer.of(locks.Release)) == 11
+    assert loop.time() - begun > 1
+
+
+# Whose it is.
+
+
+async def in_another_task(work: Coroutine[Any, Any, Any]) -> Any:
+    """Have something awaited as `asyncio.wait_for` does before Python 3.12."""
+    return await asyncio.ensure_future(work)
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "multilock", "rwlock"])
+@connected()
+async def test_a_lease_is_of_who_called_for_it(peer: Peer, client: aio.Client, kind: str) -> None:
+    handle, release = await held(kind, client)
+    acquire = handle.acquire_read if kind == "rwlock" else handle.acquire
+    await in_another_task(release())
+    turn = [asyncio.Event() for _ in range(2)]
+
+    async def first() -> int:
+        await in_another_task(acquire())
+        fence = handle.fence
+        turn[0].set()
+        await turn[1].wait()
+        assert handle.fence == fence
+        await in_another_task(release())
+        return int(fence)
+
+    async def second() -> int:
+        await turn[0].wait()
+        await in_another_task(acquire())
+        fence = handle.fence
+        turn[1].set()
+        await one
+        assert handle.fence == fence
+        await in_another_task(release())
+        return int(fence)
+
+    one = asyncio.ensure_future(first())
+    two = await second()
+    assert released(peer) == [101, await one, two]
+    assert two != one.result()
+
+
+@connected()
+async def test_what_another_task_works_under_is_not_given_back(peer: Peer, client: aio.Client) -> None:
+    multilock = aio.MultiLock(["gpu0", "gpu1"], client)
+
+    async def acquire() -> None:
+        await multilock.acquire(num_locks=1)
+
+    working, done = asyncio.Event(), asyncio.Event()
+
+    async def work() -> None:
+        async with multilock:
+            working.set()
+            await done.wait()
+
+    worker = asyncio.ensure_future(work())
+    await working.wait()
+    for use in (lambda: multilock.fence, lambda: multilock.names_held):
+        with pytest.raises(NotHolder, match="this task or thread"):
+            use()
+    with pytest.raises(NotHolder, match="this task or thread"):
+        await multilock.release()
+    assert not released(peer)
+    await asyncio.ensure_future(acquire())
+    await multilock.release()  # of one who has ended, and nothing else is left behind
+    for _ in range(2):
+        await asyncio.ensure_future(acquire())
+    with pytest.raises(NotHolder):
+        await multilock.release()  # it may be either
+    assert len(released(peer)) == 1
+    done.set()
+    await worker
+    assert len(released(peer)) == 2
+
+
+@pytest.mark.parametrize("kind", ["lock", "semaphore", "multilock", "rwlock"])
+@connected()
+async def test_a_task_gives_back_for_its_starter(peer: Peer, client: aio.Client, kind: str) -> None:
+    handle, release = await held(kind, client)
+
+    async def clean_up() -> None:
+        assert handle.fence == 101
+        await in_another_task(release())
+        with pytest.raises(NotHolder):
+            _ = handle.fence
+
+    async def stranger() -> None:
+        with pytest.raises(NotHolder):
+            await release()
+
+    await Context().run(asyncio.ensure_future, stranger())
+    assert not released(peer)
+    await in_another_task(clean_up())
+    assert released(peer) == [101]
+
+
+@connected()
+async def test_a_task_does_not_choose_what_it_gives_back(peer: Peer, client: aio.Client) -> None:
+    semaphore = aio.Semaphore(5, "s", client)
+
+    async def acquire() -> None:
+        await semaphore.acquire()
+
+    await semaphore.acquire()
+    await asyncio.ensure_future(acquire())
+
+    async def clean_up() -> None:
+        with pytest.raises(NotHolder):
+            await semaphore.release()
+
+    await asyncio.ensure_future(clean_up())
+    await semaphore.release()
+    assert released(peer) == [101]
+    await asyncio.ensure_future(semaphore.release())
+    assert released(peer) == [101, 102]
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "multilock", "rwlock"])
+@connected()
+async def test_what_an_ended_task_lost_is_forgotten(peer: Peer, client: aio.Client, kind: str) -> None:
+    handle, release = await asyncio.ensure_future(held(kind, client))
+    acquire = handle.acquire_read if kind == "rwlock" else handle.acquire
+    await lose_session(peer, client, session=8)
+    await acquire()
+    assert len(list(handle._holdings)) == 1
+    await release()
+    with pytest.raises(NotHolder):
+        await release()
+    assert not list(handle._holdings)
+    assert not getattr(handle, "_depth_by_hold", None)
+
+
+@connected()
+async def test_a_claim_is_used_from_any_task(peer: Peer, client: aio.Client) -> None:
+    claim, _ = await held("ack", client)
+
+    async def work() -> None:
+        assert claim.fence == 101
+        await claim.ack()
+        with pytest.raises(NotHolder):
+            _ = claim.fence
+
+    await asyncio.ensure_future(work())
+    assert released(peer) == [101]
+
+
+async def test_a_thread_does_not_give_back_what_a_running_one_has() -> None:
+    loop = asyncio.get_running_loop()
+    async with Peer() as peer:
+        client = raftcoord.Client(peer.address, set_as_default=False)
+        lock = raftcoord.Lock("l", client)
+        with ThreadPoolExecutor(1) as other:
+            with ThreadPoolExecutor(1) as owner:
+                await loop.run_in_executor(owner, lock.acquire)
+                with pytest.raises(NotHolder, match="this task or thread"):
+                    await loop.run_in_executor(other, lock.release)
+                assert await loop.run_in_executor(owner, lambda: lock.fence) == 101
+            await loop.run_in_executor(other, lock.release)
+            assert released(peer) == [101]
+            await loop.run_in_executor(other, client.close)
+
+
+# A semaphore that is closed.
+
+
+@connected()
+async def test_nothing_is_acquired_beside_a_close(peer: Peer, client: aio.Client) -> None:
+    semaphore = aio.Semaphore(1, "s", client)
+    closed, acquired = await asyncio.gather(semaphore.close(), semaphore.acquire(), return_exceptions=True)
+    assert closed is None
+    assert isinstance(acquired, SemaphoreClosed)
+    assert not peer.of(semaphores.Acquire)
+
+
+@connected(answers=scripted({semaphores.Acquire: nothing}))
+async def test_a_lease_that_is_granted_after_the_close_is_given_back(peer: Peer, client: aio.Client) -> None:
+    semaphore = aio.Semaphore(1, "s", client)
+    acquiring = await peer.begun(semaphore.acquire())
+    await semaphore.close()
+    peer.send(*ok(peer.of(semaphores.Acquire)[0], 33))
+    with pytest.raises(SemaphoreClosed):
+        await acquiring
+    assert released(peer) == [33]
+
+
+@connected(answers=scripted({semaphores.Release: lambda r: answer(r, Code.NOT_HOLDER)}))
+async def test_a_release_beside_a_close_is_sent_and_done(peer: Peer, client: aio.Client) -> None:
+    semaphore = aio.Semaphore(2, "s", client)
+    await semaphore.acquire()
+    await semaphore.acquire()
+    assert await asyncio.gather(semaphore.close(), semaphore.release()) == [None, True]
+    assert released(peer) == [102]
+    with pytest.raises(NotHolder):
+        _ = semaphore.fence
+    assert await semaphore.release(), "void since the close, and nothing to give back"
+    assert released(peer) == [102]
+
+
+@connected()
+async def test_a_close_that_failed_leaves_everything_as_it_was(peer: Peer, client: aio.Client) -> None:
+    semaphore = aio.Semaphore(2, "s", client)
+    await semaphore.acquire()
+    with pytest.raises(ValueError, match="duration"):
+        await semaphore.close(timeout="soon")
+    assert semaphore.fence == 101
+    assert await semaphore.acquire()
+    assert await semaphore.release()
+    assert await semaphore.release()
+    assert released(peer) == [102, 101]
+
+
+@connected(answers=scripted({semaphores.Release: lambda r: answer(r, Code.NOT_HOLDER)}))
+async def test_a_release_tells_the_handle_of_the_close(peer: Peer, client: aio.Client) -> None:
+    semaphore = aio.Semaphore(2, "s", client)
+    await semaphore.acquire()
+    with pytest.raises(SemaphoreClosed, match="invalid"):
+        await semaphore.release()
+    with pytest.raises(SemaphoreClosed):
+        await semaphore.acquire()
+    assert len(peer.of(semaphores.Acquire)) == 1
+
+
+# Claims.
+
+
+@connected()
+async def test_a_claim_that_two_tasks_await_takes_one_item(peer: Peer, client: aio.Client) -> None:
+    claim = aio.Queue("q", client=client).claim()
+
+    async def take() -> Any:
+        return (await claim).value
+
+    first, second = await asyncio.gather(
+        *(asyncio.ensure_future(take()) for _ in range(2)), return_exceptions=True
+    )
+    assert first == "item"
+    assert isinstance(second, RuntimeError)
+    assert len(peer.of(queues.Claim)) == 1
+    await claim.ack()
+    assert released(peer) == [101]
+
+
+@connected(answers=scripted({queues.Claim: lambda r: answer(r, Code.EMPTY)}))
+async def test_a_claim_may_be_awaited_again_when_there_was_nothing(peer: Peer, client: aio.Client) -> None:
+    claim = aio.Queue("q", client=client).claim(0)
+    with pytest.raises(CallTimeout):
+        await claim
+    peer.answers = scripted({})
+    assert (await claim).value == "item"
+
+
+@for_its_caller
+async def call(seen: list[object], *inner: Coroutine[Any, Any, None]) -> None:
+    """Note the owner, at the beginning and at the end; await other coroutines in between."""
+    seen.append(current_owner())
+    for each in inner:
+        await each
+        await asyncio.sleep(0)
+        seen.append(current_owner())
+
+
+async def awaited(coroutine: Coroutine[Any, Any, None]) -> None:
+    await coroutine
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_call_belongs_to_the_task_that_makes_it(seed: int) -> None:
+    """Tasks make calls, carry out those of others, and go on: each is its own owner before and afterwards."""
+    rng = random.Random(seed)
+
+    async def work(depth: int) -> None:
+        own = asyncio.current_task()
+        for _ in range(rng.randint(1, 3)):
+            seen: list[object] = []
+            made = call(seen, *([call(seen)] if rng.random() < 0.5 else []))
+            how = rng.randrange(3 if depth else 2)
+            if how == 0:
+                await made
+            elif how == 1:
+                await asyncio.create_task(awaited(made))
+            else:
+                await asyncio.create_task(carry_out(made, depth - 1))
+            assert seen
+            assert set(seen) == {own}
+            assert current_owner() is own
+
+    async def carry_out(others: Coroutine[Any, Any, None], depth: int) -> None:
+        await others
+        assert current_owner() is asyncio.current_task()
+        await work(depth)
+
+    asyncio.run(work(3))

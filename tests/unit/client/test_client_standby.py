@@ -1,0 +1,155 @@
+"""Connections that stand by at the followers: after a failover, clients with tokens need no handshake."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import let_pass, until
+from fake_replica import on_jumping_time
+from server_harness import RawClient, leader_of, serving, serving_three, session_options
+
+from raftcoord import Admin, aio
+from raftcoord.client.net.standby import AGAIN_AFTER_S, PAUSE_S
+from raftcoord.client.states import ClientState
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
+from raftcoord.server.net.connection import OBSERVER_SILENCE_S, ConnectionState
+from raftcoord.server.replica import ReplicaServer
+
+SECRET = "a secret of the replicas"
+LEISURE_S = 6 * PAUSE_S
+
+
+@asynccontextmanager
+async def connected(servers: list[ReplicaServer], **options: Any) -> AsyncIterator[aio.Client]:
+    """A client with a token, which knows one address."""
+    leader = leader_of(servers).config.listen
+    token = await asyncio.to_thread(Admin(leader, secret=SECRET).add_token, "worker", write=["*"])
+    async with aio.Client(leader, token=token, set_as_default=False, **on_jumping_time(options)) as client:
+        yield client
+
+
+def standing_by(server: ReplicaServer) -> int:
+    return sum(each.state is ConnectionState.STANDBY for each in server.gateway.connections)
+
+
+async def test_a_failover_needs_no_handshake(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
+        lock = aio.Lock("l", client)
+        await lock.acquire()
+        session, leader = client.session_id, leader_of(servers)
+        await let_pass(LEISURE_S)
+        followers = [server for server in servers if server is not leader]
+        assert [standing_by(server) for server in followers] == [1, 1]
+        assert standing_by(leader) == 0
+        accepted = [server.metrics.connections_accepted for server in followers]
+        await leader.stop(graceful=False)
+        await lock.release()
+        assert client.session_id == session
+        assert [server.metrics.connections_accepted for server in followers] == accepted
+        assert sum(map(standing_by, followers)) == 1, "the other one stands by all the same"
+
+
+async def test_they_last_as_long_as_the_client(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, secret=SECRET) as servers:
+        async with connected(servers):
+            await let_pass(LEISURE_S)
+            accepted = [server.metrics.connections_accepted for server in servers]
+            await let_pass(3 * OBSERVER_SILENCE_S)
+            assert sum(map(standing_by, servers)) == 2
+            assert [server.metrics.connections_accepted for server in servers] == accepted
+            assert not any(server.metrics.rejected for server in servers)
+        await until(lambda: not any(len(server.gateway.connections) for server in servers))
+
+
+async def test_a_replica_that_comes_back_gets_one_again(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
+        await let_pass(LEISURE_S)
+        follower = next(server for server in servers if not server.gateway.is_serving)
+        for connection in follower.gateway.connections:
+            connection.close()
+        await let_pass(AGAIN_AFTER_S + LEISURE_S)
+        assert standing_by(follower) == 1
+        assert len(client.core._standby) == 2
+
+
+async def test_a_token_that_is_removed_leaves_none(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers):
+        await let_pass(LEISURE_S)
+        assert sum(map(standing_by, servers)) == 2
+        await asyncio.to_thread(Admin(leader_of(servers).config.listen, secret=SECRET).remove_token, "worker")
+        await until(lambda: not sum(map(standing_by, servers)))
+
+
+async def test_they_give_way_to_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RawClient, "speaks_tls", True)
+    async with serving(tmp_path, limits={"connections_max": 2}) as server:
+        first, second = [await RawClient.connect(server) for _ in range(2)]
+        for client in (first, second):
+            assert (await client.hello("standby", {}))[2] == Code.OK
+        await RawClient.with_session(server)  # in the place of the first one
+        assert await first.receive() is None
+        assert standing_by(server) == 1
+
+
+async def test_one_that_is_not_served_yet_stays_open(tmp_path: Path) -> None:
+    async with serving_three(tmp_path) as servers:
+        follower = next(server for server in servers if not server.gateway.is_serving)
+        client = await RawClient.connect(follower)
+        assert (await client.hello("standby", {}))[2] == Code.OK
+        for _ in range(2):
+            assert (await client.hello("session", session_options()))[2] == Code.NOT_LEADER
+        assert (await client.hello("session", {"session": -1}))[2] == Code.MALFORMED
+        assert await client.receive() is None
+
+
+async def test_one_that_says_hello_gets_a_session(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        client = await RawClient.connect(server)
+        assert (await client.hello("standby", {}))[2] == Code.OK
+        await let_pass(100)  # longer than a hello may take otherwise
+        assert (await client.hello("session", session_options()))[2] == Code.OK
+        assert standing_by(server) == 0
+        assert (await client.ask([-1, "keep_alive"]))[:2] == [-1, Code.OK]
+
+
+@pytest.mark.parametrize("message", [[1, 0, [1]], [MAGIC, PROTOCOL_VERSION, "standby"], "standby"])
+async def test_one_that_says_anything_else_is_closed(tmp_path: Path, message: Any) -> None:
+    async with serving(tmp_path) as server:
+        client = await RawClient.connect(server)
+        assert (await client.hello("standby", {}))[2] == Code.OK
+        client.send(message)
+        await client.rest()
+        assert standing_by(server) == 0
+
+
+async def test_who_has_only_one_asks_it_first_who_leads(tmp_path: Path) -> None:
+    """Else half of all clients would have a handshake with a replica that sends them away."""
+    async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
+        await let_pass(LEISURE_S)
+        for _ in range(4):
+            name = next(iter(client.core._standby._ready))
+            client.core._standby._close(name)
+            accepted = sum(server.metrics.connections_accepted for server in servers)
+            client.core.leave("the test wants it")
+            await until(lambda: client.state is ClientState.CONNECTED)
+            assert sum(server.metrics.connections_accepted for server in servers) - accepted == 1
+            await let_pass(LEISURE_S)
+
+
+async def test_a_search_needs_one_handshake_however_long_it_takes(tmp_path: Path) -> None:
+    """Else all clients together would keep a replica without a leader busy."""
+    async with serving_three(tmp_path, secret=SECRET) as servers, connected(servers) as client:
+        leader = leader_of(servers)
+        last, other = (server for server in servers if server is not leader)
+        await let_pass(1)
+        accepted = last.metrics.connections_accepted
+        for server in (leader, other):
+            await server.stop(graceful=False)
+        await until(lambda: client.state is ClientState.LOST)
+        assert last.metrics.connections_accepted <= accepted + 1

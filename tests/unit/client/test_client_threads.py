@@ -1,0 +1,404 @@
+"""Code of the user never runs on the event loop of the synchronous objects, and may call from anywhere."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import queue
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from enum import IntEnum
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from fake_replica import Peer, answer, ok, scripted, threaded
+
+import raftcoord
+from raftcoord import aio
+from raftcoord.client.logs import get_logger
+from raftcoord.objects.lock import operations as locks
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.objects.topic import operations as topics
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol import sessions
+from raftcoord.protocol.errors import Code
+from raftcoord.sync.loop_thread import LoopThread, _holder, call, loop_thread, stop_loop_thread
+
+THREADS: set[str] = set()
+NAMES: dict[Any, Any] = {
+    variables.Get: lambda request: ok(request, [b"\x81\xa4name\xa1a", 1]),
+    variables.Watch: lambda request: ok(request, [b"\x81\xa4name\xa1a", 1]),
+    variables.CompareAndSet: ok,
+    queues.Get: lambda request: ok(request, [b"\x81\xa4name\xa1a"]),
+    queues.Claim: lambda request: ok(request, [100 + request.sequence, b"\x81\xa4name\xa1a", 1]),
+    topics.Publish: lambda request: ok(request, [1, 2]),
+    topics.Read: lambda request: ok(request, [2, 0, [b"\x81\xa4name\xa1a"]]),
+}
+
+
+@dataclass
+class Named:
+    """Notes which threads make it and compare it."""
+
+    name: str
+
+    def __post_init__(self) -> None:
+        THREADS.add(threading.current_thread().name)
+
+    def __deepcopy__(self, memo: Any) -> Named:
+        return Named(self.name)
+
+
+class Level(IntEnum):
+    """Notes which threads look for a number that it lacks."""
+
+    LOW = 1
+
+    @classmethod
+    def _missing_(cls, value: object) -> None:
+        THREADS.add(threading.current_thread().name)
+
+
+@threaded(answers=scripted({**NAMES, variables.Get: lambda request: answer(request, Code.UNSET)}))
+def test_an_update_does_not_change_the_default_that_it_was_given(client: raftcoord.Client) -> None:
+    default: dict[str, list[int]] = {"numbers": []}
+
+    def with_one_more(value: dict[str, list[int]]) -> dict[str, list[int]]:
+        value["numbers"].append(len(value["numbers"]))
+        return value
+
+    variable: raftcoord.Variable[dict[str, list[int]]] = raftcoord.Variable("unset", client)
+    assert variable.update(with_one_more, default=default) == {"numbers": [0]}
+    assert default == {"numbers": []}
+
+
+@threaded(answers=scripted(NAMES))
+def test_the_thread_of_the_caller_converts_values(client: raftcoord.Client) -> None:
+    threading.current_thread().name = "caller"
+    THREADS.clear()
+    value = Named("a")
+    variable = raftcoord.Variable("v", client, type=Named)
+    variable.set(value)
+    assert variable.get() == variable.get(default=value) == variable.get_versioned().value == value
+    assert next(variable.watch()).value == value
+    assert variable.compare_and_set(value, value)
+    assert variable.compare_and_set(raftcoord.UNSET, value)
+    assert variable.update(lambda old: Named(old.name * 2), default=value) == Named("aa")
+    with pytest.raises(TypeError, match="Invalid enum value 7"):
+        raftcoord.Variable("v", client, type=Level).add(7)
+    jobs = raftcoord.Queue("q", client=client, type=Named)
+    jobs.put(value)
+    jobs.put_many([value, value])
+    assert [jobs.get(), *jobs.get(batch=1)] == [value, value]
+    with jobs.claim() as claim:
+        assert claim.value == value
+    pub = raftcoord.Pub("t", client, type=Named)
+    pub.put(value)
+    pub.put_many([value])
+    assert raftcoord.Sub("t", 1, client, type=Named).get() == value
+    assert {"caller"} == THREADS
+
+
+class Handler(logging.Handler):
+    """Uses the client for each record, as a handler does that publishes them."""
+
+    def __init__(self, variable: raftcoord.Variable[str]) -> None:
+        super().__init__()
+        self.variable = variable
+        self.handled: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.getMessage() == "wrong":
+            raise OSError("the log server is down")
+        self.variable.set(record.getMessage(), timeout=5)
+        self.handled.put((threading.current_thread().name, record.getMessage()))
+
+
+@threaded(answers=scripted(NAMES))
+def test_a_log_handler_uses_the_client_that_has_logged(client: raftcoord.Client) -> None:
+    logger = get_logger("raftcoord.test")
+    handler = Handler(raftcoord.Variable("log", client))
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+
+    async def log() -> None:
+        logger.info("wrong")
+        logger.info("on the loop")
+
+    try:
+        with handler.lock or pytest.fail("a handler has a lock"):  # as in the middle of another record
+            client.run(log())
+        assert handler.handled.get(timeout=10) == ("raftcoord-logs", "on the loop")
+        logger.info("elsewhere")
+        assert handler.handled.get(timeout=10) == (threading.current_thread().name, "elsewhere")
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(logging.NOTSET)
+
+
+class Job:
+    """Releases its lock when it is collected."""
+
+    def __init__(self, client: raftcoord.Client) -> None:
+        self.itself = self
+        self.lock = raftcoord.Lock("job", client)
+        self.lock.acquire()
+
+    def __del__(self) -> None:
+        self.lock.release()
+
+
+@threaded(answers=scripted(NAMES))
+def test_a_destructor_gives_back_whichever_thread_runs_it(client: raftcoord.Client, peer: Peer) -> None:
+    async def collect() -> None:
+        gc.collect()
+
+    Job(client)
+    client.run(collect())
+    for _ in range(1000):
+        if peer.of(locks.Release):
+            break
+        client.run(asyncio.sleep(0.001))
+    assert [operation.fence for operation in peer.asked(locks.Release)] == [101]
+
+
+@threaded(answers=scripted(NAMES))
+def test_a_destructor_on_the_event_loop_does_not_fail_in_silence(
+    client: raftcoord.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def collect() -> None:
+        gc.collect()
+
+    job = Job(client)
+    job.lock.release()
+    del job
+    client.run(collect())
+    for _ in range(1000):
+        if "call_in_destructor_failed error=NotHolder" in caplog.text:
+            return
+        client.run(asyncio.sleep(0.001))
+    pytest.fail("nothing was logged")
+
+
+@threaded(answers=scripted(NAMES))
+def test_a_long_coroutine_keeps_nothing_open(
+    client: raftcoord.Client, peer: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftcoord.client.session.send_queue.IN_FLIGHT_MAX", 5)
+    lock, jobs = raftcoord.aio.Lock("n", client.aio), raftcoord.aio.Queue("n", client=client.aio)
+
+    async def work() -> int:
+        for _ in range(10):
+            async with lock:
+                await jobs.get()
+        return len(peer.of(locks.Release))
+
+    assert client.run(work()) == 10
+
+
+@threaded(answers=scripted(NAMES))
+def test_a_task_that_outlives_its_call_confirms_what_it_gets(client: raftcoord.Client, peer: Peer) -> None:
+    jobs, tasks = raftcoord.aio.Queue("n", client=client.aio), []
+
+    async def begin() -> None:
+        tasks.append(asyncio.create_task(later()))
+
+    async def later() -> None:
+        await asyncio.sleep(0.01)
+        await jobs.get()
+
+    client.run(begin())
+    client.run(asyncio.wait(tasks))
+    for _ in range(1000):
+        if peer.asked(sessions.Confirm):
+            return
+        client.run(asyncio.sleep(0.001))
+    pytest.fail("the item was not confirmed")
+
+
+@threaded(answers=scripted(NAMES))
+def test_what_a_thread_gets_is_confirmed_without_another_call(client: raftcoord.Client, peer: Peer) -> None:
+    jobs = raftcoord.Queue("n", client=client)
+    for count in (1, 2, 3):  # again and again
+        jobs.get()
+        deadline = time.monotonic() + 5
+        while len(peer.asked(sessions.Confirm)) < count:
+            assert time.monotonic() < deadline, f"item {count} was not confirmed"
+            time.sleep(0.002)
+
+
+@pytest.mark.parametrize("name", ["a claim", "an answer of acquire", "a block"])
+@threaded(answers=scripted(NAMES))
+def test_a_look_at_what_is_held_gives_nothing_back(client: raftcoord.Client, peer: Peer, name: str) -> None:
+    """Debuggers read all attributes of an object."""
+    block: Any
+    if name == "a claim":
+        block = raftcoord.Queue("n", client=client).claim()
+    elif name == "a block":
+        block = raftcoord.Lock("n", client).hold()
+        block.__enter__()
+    else:
+        block = raftcoord.Lock("n", client).acquire()
+    assert callable(getattr(block, "__exit__", None))
+    client.run(asyncio.sleep(0.01))
+    assert peer.of(queues.Nack, locks.Release) == []
+    block.__exit__(None, None, None)
+    assert len(peer.of(queues.Ack, locks.Release)) == 1
+
+
+def test_a_thread_does_not_wait_for_a_call_that_was_cancelled_before_its_first_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    start_calls, begun = LoopThread.start_calls, []
+
+    def start_and_cancel(thread: LoopThread) -> None:
+        others = asyncio.all_tasks(thread.loop)
+        start_calls(thread)
+        for task in asyncio.all_tasks(thread.loop) - others:
+            task.cancel()
+
+    async def work() -> None:
+        begun.append(True)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LoopThread, "start_calls", start_and_cancel)
+        with pytest.raises(asyncio.CancelledError):
+            call(work())
+    call(work())
+    assert begun == [True]
+
+
+def test_after_the_thread_was_stopped_the_next_call_starts_another_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(_holder, "threads", {})  # that of this process has work
+    before = loop_thread()
+    assert stop_loop_thread()
+    assert loop_thread() is not before
+    assert call(asyncio.sleep(0, "done")) == "done"
+    assert stop_loop_thread()
+
+
+def test_what_is_no_coroutine_is_refused_and_not_waited_for(nobody: str) -> None:
+    client: Any = raftcoord.Client(nobody, set_as_default=False)
+    with pytest.raises(TypeError, match=r"takes a coroutine, not function: .* as in run\(work\(\)\)"):
+        client.run(asyncio.sleep)
+
+
+BLOCKS: dict[str, Callable[[raftcoord.Client], Any]] = {
+    "lock": lambda client: raftcoord.Lock("n", client),
+    "rlock": lambda client: raftcoord.RLock("n", client),
+    "multilock": lambda client: raftcoord.MultiLock(["n"], client),
+    "semaphore": lambda client: raftcoord.Semaphore(1, "n", client),
+    "acquired lock": lambda client: raftcoord.Lock("n", client).acquire(),
+    "held lock": lambda client: raftcoord.Lock("n", client).hold(),
+    "writer": lambda client: raftcoord.RWLock("n", client).write(),
+    "claim": lambda client: raftcoord.Queue("n", client=client).claim(),
+}
+
+
+@pytest.mark.parametrize("name", BLOCKS)
+@threaded(answers=scripted(NAMES))
+def test_a_block_may_end_in_another_thread_than_it_began_in(
+    client: raftcoord.Client, peer: Peer, name: str
+) -> None:
+    def dependency() -> Iterator[None]:
+        with BLOCKS[name](client):
+            yield
+
+    used = dependency()
+    with ThreadPoolExecutor(1) as first:
+        first.submit(next, used).result()
+        with ThreadPoolExecutor(1) as second:
+            assert second.submit(next, used, "ended").result() == "ended"
+    assert len(peer.of(locks.Release, semaphores.Release, queues.Ack)) == 1
+
+
+@pytest.mark.parametrize("kind", [aio.Lock, aio.RLock])
+@threaded(answers=scripted(NAMES))
+def test_a_release_on_a_wrong_event_loop_costs_no_lock(
+    client: raftcoord.Client, peer: Peer, kind: type[aio.Lock]
+) -> None:
+    lock = kind("n", client.aio)
+    client.run(lock.acquire())
+    with pytest.raises(RuntimeError, match="another event loop"):
+        asyncio.run(lock.release())
+    client.run(lock.release())
+    assert len(peer.of(locks.Release)) == 1
+
+
+@threaded(answers=scripted(NAMES))
+def test_two_tasks_of_one_run_do_not_share_a_lock(client: raftcoord.Client, peer: Peer) -> None:
+    async def enter(lock: aio.RLock) -> int:
+        async with lock, lock:
+            return lock.fence
+
+    async def work() -> None:
+        lock = aio.RLock("n", client.aio)
+        async with lock:
+            assert lock.fence != await asyncio.create_task(enter(lock))
+
+    client.run(work())
+
+    async def acquire(lock: aio.RLock) -> None:
+        await lock.acquire()
+
+    lock = aio.RLock("n", client.aio)
+    client.run(acquire(lock))
+    client.run(acquire(lock))  # the same thread
+    assert len(peer.of(locks.Acquire)) == 3
+
+
+def test_a_callback_that_exits_ends_no_other_callback(caplog: pytest.LogCaptureFixture) -> None:
+    called = threading.Event()
+    loop_thread().call_back(sys.exit)
+    loop_thread().call_back(called.set)
+    assert called.wait(10)
+    assert "callback_exited" in caplog.text
+
+
+def test_a_callback_may_be_an_async_def() -> None:
+    called = threading.Event()
+
+    async def call() -> None:
+        await asyncio.sleep(0)
+        called.set()
+
+    loop_thread().call_back(call)
+    assert called.wait(10)
+
+
+def test_the_end_of_a_program_is_no_loss_of_its_locks(monkeypatch: pytest.MonkeyPatch) -> None:
+    lost: list[str] = []
+    called = threading.Event()
+    loop_thread().call_back(bool)  # there is a thread for callbacks already
+    with monkeypatch.context() as patch:
+        patch.setattr("raftcoord.sync.loop_thread._holder.exiting_thread", threading.current_thread())
+        loop_thread().call_back(lambda: lost.append("the lock"))
+    loop_thread().call_back(called.set)
+    assert called.wait(10)
+    assert lost == []
+
+
+@pytest.mark.parametrize(
+    ("name", "module"),
+    [
+        ("gevent", {"gevent.monkey": SimpleNamespace(is_module_patched=lambda name: name == "threading")}),
+        ("eventlet", {"eventlet.patcher": SimpleNamespace(is_monkey_patched=lambda name: name == "thread")}),
+    ],
+)
+def test_green_threads_are_refused_by_name(
+    monkeypatch: pytest.MonkeyPatch, name: str, module: dict[str, Any], nobody: str
+) -> None:
+    monkeypatch.setattr("raftcoord.sync.loop_thread._holder.threads", {})
+    for path, patcher in module.items():
+        monkeypatch.setitem(sys.modules, path, patcher)
+    with pytest.raises(RuntimeError, match=f"{name} has replaced"):
+        raftcoord.Client(nobody, set_as_default=False).connect()

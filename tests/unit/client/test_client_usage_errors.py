@@ -1,0 +1,276 @@
+"""Mistakes of the first hour: each error names what was given, what is there, and the way out."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import dataclasses
+import datetime
+import logging
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any
+
+import pytest
+from autojump_loop import let_pass
+from fake_replica import Peer, answer, connected, scripted, waiting
+
+import raftcoord
+from raftcoord import aio
+from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
+from raftcoord.client.session.dispatcher import HINT_AFTER_S
+from raftcoord.objects.barrier import operations as barriers
+from raftcoord.objects.latch import operations as latches
+from raftcoord.objects.semaphore import operations as semaphores
+from raftcoord.objects.variable import operations as variables
+from raftcoord.protocol.errors import Code
+
+
+@pytest.mark.parametrize(
+    ("call", "operation", "text"),
+    [
+        (
+            lambda client: aio.Semaphore(6, "s", client).acquire(),
+            semaphores.Acquire,
+            "semaphore 's' has a max_leases of 5, not 6. Give the same number everywhere, or `close`",
+        ),
+        (
+            lambda client: aio.Latch(6, "lt", client).count_down(),
+            latches.CountDown,
+            "latch 'lt' began with a count of 5, not 6. Give the same count everywhere, `delete`",
+        ),
+        (
+            lambda client: aio.Barrier(6, "bb", client).wait(),
+            barriers.Arrive,
+            "barrier 'bb' has 5 parties, not 6. Give the same number everywhere, or take another name",
+        ),
+    ],
+)
+@connected()
+async def test_programs_that_disagree_read_both_numbers(
+    peer: Peer,
+    client: aio.Client,
+    call: Callable[[aio.Client], Awaitable[object]],
+    operation: type[Any],
+    text: str,
+) -> None:
+    peer.answers = scripted({operation: lambda r: answer(r, Code.CONFLICT, [5])})
+    with pytest.raises(ValueError, match=re.escape(text)):
+        await call(client)
+
+
+def test_a_client_of_the_other_flavour_is_told_by_its_full_name() -> None:
+    threads = raftcoord.Client("127.0.0.1:1", set_as_default=False)
+    with pytest.raises(TypeError, match=r"takes a raftcoord\.Client, not raftcoord\.aio\.Client"):
+        raftcoord.Variable("x", threads.aio)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match=r"takes a raftcoord\.aio\.Client, not raftcoord\.Client"):
+        aio.Variable("x", threads)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match=r"takes a raftcoord\.Client, not builtins\.str"):
+        raftcoord.Variable("x", "127.0.0.1:1")  # type: ignore[arg-type]
+    threads.close()
+
+
+def test_without_a_client_the_error_names_the_one_that_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(ADDRESS_ENVIRONMENT, raising=False)
+    threads = raftcoord.Client("127.0.0.1:1")
+    with pytest.raises(RuntimeError, match=r"create an aio\.Client\(\) first, which finds .*`raftcoord up`"):
+        aio.Variable("x")
+    threads.close()
+    tasks = aio.Client("127.0.0.1:1")
+    with pytest.raises(
+        RuntimeError, match=r"create a Client\(\) first, which .* An aio\.Client\(\) serves only"
+    ):
+        raftcoord.Variable("x")
+    asyncio.run(tasks.close())
+
+
+@pytest.mark.parametrize(
+    ("prefix", "text"),
+    [
+        ("workers/*", "instead of 'workers/*' write 'workers/' for all names that begin so"),
+        ("workers/a/b*.txt", "write 'workers/a/' for all names that begin so"),
+        ("*", "instead of '*' write '' for all names"),
+        ("**/x", "instead of '**/x' write '' for all names"),
+        ("workers", "as in 'workers/'"),
+    ],
+)
+def test_a_pattern_in_the_place_of_a_prefix_is_told_the_prefix(
+    nowhere: raftcoord.Client, prefix: str, text: str
+) -> None:
+    for call in (nowhere.names, nowhere.watch):
+        with pytest.raises(ValueError, match=re.escape(text)):
+            call(prefix)
+
+
+def defined(class_name: str, module: str = "__main__", /, **fields: Any) -> Any:
+    """Return a new dataclass, as the code that defines it does each time it runs."""
+    return dataclasses.make_dataclass(class_name, fields.items(), namespace={"__module__": module})
+
+
+@pytest.mark.parametrize(
+    ("wrap_type", "wrap"),
+    [
+        (lambda job: job, lambda job: job),
+        (lambda job: list[job], lambda job: [job]),  # type: ignore[valid-type]
+        (lambda job: dict[str, job] | None, lambda job: {"x": job}),  # type: ignore[valid-type]
+        (lambda job: defined("Batch", jobs=set[job]), lambda job: defined("Batch", jobs=set)([job])),
+    ],
+    ids=["class", "list", "dict or None", "dataclass"],
+)
+@pytest.mark.parametrize("more", [{}, {"name": str}])
+def test_a_class_that_a_notebook_has_defined_again_is_told(
+    nowhere: raftcoord.Client,
+    wrap_type: Callable[[Any], Any],
+    wrap: Callable[[Any], Any],
+    more: dict[str, Any],
+) -> None:
+    before, after = defined("Job", id=int), defined("Job", id=int, **more)
+    for old, new in ((before, after), (after, before)):
+        jobs = raftcoord.Queue("jobs", client=nowhere, type=wrap_type(old))
+        value = wrap(new(*range(len(dataclasses.fields(new)))))
+        with pytest.raises(TypeError, match=r"another class .* ran again.* create the queue again"):
+            jobs.put(value)
+
+
+def test_classes_of_one_name_are_told_by_their_modules(nowhere: raftcoord.Client) -> None:
+    shop, stock = defined("Job", "shop", id=int), defined("Job", "stock", id=int)
+    with pytest.raises(TypeError, match=r"the value has a stock\.Job, not a shop\.Job"):
+        raftcoord.Variable("x", nowhere, type=shop).set(stock(1))
+
+
+@pytest.fixture
+def nowhere(nobody: str) -> Iterator[raftcoord.Client]:
+    """A client whose calls would never end: what is wrong must be told before one is made."""
+    client = raftcoord.Client(nobody, set_as_default=False)
+    yield client
+    client.close()
+
+
+@pytest.mark.parametrize("blocking", [0.5, 5, "5s", None, 1.0, -1, datetime.timedelta(1), object()])
+def test_a_timeout_in_the_place_of_blocking_is_refused(nowhere: raftcoord.Client, blocking: Any) -> None:
+    rwlock = raftcoord.RWLock("x", nowhere)
+    for acquire in (
+        raftcoord.Lock("x", nowhere).acquire,
+        raftcoord.RLock("x", nowhere).acquire,
+        raftcoord.MultiLock(["x"], nowhere).acquire,
+        rwlock.acquire_read,
+        rwlock.acquire_write,
+    ):
+        with pytest.raises(TypeError, match=r"blocking is True or False, not .*: write timeout="):
+            acquire(blocking)
+
+
+rc: Any = raftcoord  # people type what a checker would refuse
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (lambda c: rc.Queue("q", client=c).get(False), "not False: 0 does not wait, and None waits for ever"),
+        (lambda c: rc.Queue("q", client=c).get("q"), "'q' is not a duration.* has its name already"),
+        (lambda c: rc.Lock("q", c).acquire(timeout=-1), "0 or more, not -1: 0 does not wait, and None"),
+        (lambda c: rc.Queue("q", client=c).put_many(5), "several values, .* single int, which `put` takes"),
+        (lambda c: rc.aio.Queue("q", c.aio), "maxsize is an int: give the client as client="),
+        (lambda c: rc.Semaphore("s", 5, c), r"not str: the name comes after it, as in Semaphore\(5, 's'\)"),
+        (lambda c: rc.Latch("s", 5, c), r"not str: the name comes after it, as in Latch\(5, 's'\)"),
+        (lambda c: rc.Barrier("s", 5, c), r"not str: the name comes after it, as in Barrier\(5, 's'\)"),
+        (
+            lambda c: rc.Queue("q", client=c).put_nowait(5),
+            r"no attribute 'put_nowait': use `put\(value, timeout=0\)`",
+        ),
+        (lambda c: rc.aio.Variable("v", c.aio).incr(), r"no attribute 'incr': use `add\(n\)`"),
+        (lambda c: rc.Variable("v", c).incr(), r"no attribute 'incr': use `add\(n\)`"),
+        (lambda c: rc.Election("e", client=c).run, r"no attribute 'run': use `with election:`"),
+        (lambda c: rc.Variable("v", c).aio, "'Variable' object has no attribute 'aio'$"),
+        (lambda c: rc.Queue("q", client=c, dead_letter="d", deliveries_max=0), "deliveries_max=5"),
+        (lambda c: rc.Variable("v", c).set(1, ttl=-1), "ttl: a timeout must be 0 or more, not -1$"),
+        (lambda c: rc.Variable("v", c).set(1, ephemeral="no"), "ephemeral is True or False, not 'no'"),
+        (lambda c: rc.Variable("v", c).update(5), "update takes a function, not int"),
+        (lambda c: rc.Lock("l", c, on_lost="x"), "on_lost takes a function, not str"),
+        (lambda c: rc.aio.Lock("l", c.aio, on_lost="x"), "on_lost takes a function, not str"),
+        (lambda c: rc.aio.Sub("t", client=c.aio, on_missed=5), "on_missed takes a function, not int"),
+        (lambda c: rc.Variable("v", c).set(rc.UNSET), r"to take the value away, call delete\(\)"),
+        (lambda c: rc.Variable("v", c).set(rc.Lock("l", c)), "store value.name"),
+        (lambda c: c.aio.add_listener(None), "add_listener takes a function, not NoneType"),
+        (lambda c: rc.Variable(["v", 1], c), r"str, int, bytes or tuple, not list: write tuple\(name\)"),
+        (lambda c: rc.Variable(1.5, c), r"str, int, bytes or tuple, not float: write str\(name\)"),
+        (lambda c: rc.MultiLock("a", c), r"not a single name: MultiLock\(\['a'\]\)"),
+        (lambda c: rc.RWLock("l", c).read("x"), "'x' is not a duration"),
+        (lambda c: rc.RWLock("l", c).acquire(), r"no attribute 'acquire': use `acquire_read\(\)` or"),
+        (lambda c: rc.Latch(1, "l", c).count_down("x"), "n must be an int, not str$"),
+        (lambda c: rc.Client(5), "addresses are texts such as"),
+        (lambda c: rc.Client("a:1", session_ttl=0.1), "between 500 ms and 3600 s, not 0.1$"),
+        (lambda c: rc.Client("a:1", namespace=""), "a namespace must not be empty; None stands for none"),
+        (
+            lambda c: rc.Variable("v", int),
+            "takes a raftcoord.Client, not the class int, which may be a type=",
+        ),
+        (lambda c: rc.Variable("v", c, type="int"), "cannot read values of type='int'"),
+    ],
+)
+def test_what_people_type_first_is_told_as_it_is_called_here(
+    nowhere: raftcoord.Client, call: Callable[[raftcoord.Client], Any], text: str
+) -> None:
+    with pytest.raises((TypeError, ValueError, AttributeError), match=text):
+        call(nowhere)
+
+
+def test_objects_can_be_copied_and_asked_for_what_they_lack(nowhere: raftcoord.Client) -> None:
+    queue = raftcoord.Queue("q", client=nowhere, dead_letter="failed")  # the queue may have deliveries_max
+    assert copy.copy(queue).name == "q"
+    assert not hasattr(queue, "put_nowait")
+    assert not hasattr(raftcoord.Queue.__new__(raftcoord.Queue), "_aio")
+
+
+@pytest.mark.parametrize("values", ["abc", b"abc"])
+def test_a_single_text_is_not_several_values(nowhere: raftcoord.Client, values: Any) -> None:
+    for many in (raftcoord.Queue("q", client=nowhere), raftcoord.Pub("t", client=nowhere)):
+        with pytest.raises(TypeError, match="several values, such as a list, and not a single"):
+            many.put_many(values)
+    with pytest.raises(TypeError, match="several values, such as a list, and not a single"):
+        asyncio.run(aio.Queue("q", client=nowhere.aio).put_many(values))
+
+
+@pytest.mark.parametrize(
+    ("make", "name"),
+    [
+        (lambda client: aio.Lock("a", client).acquire(), "Lock.acquire"),
+        (lambda client: aio.Lock("a", client).release(), "Lock.release"),
+        (lambda client: aio.RLock("a", client).acquire(), "RLock.acquire"),
+        (lambda client: aio.RWLock("a", client).acquire_read(), "RWLock.acquire_read"),
+        (lambda client: aio.MultiLock(["a"], client).acquire(), "MultiLock.acquire"),
+        (lambda client: aio.Semaphore(1, "a", client).acquire(), "Semaphore.acquire"),
+    ],
+)
+def test_a_forgotten_await_names_the_method(make: Callable[[aio.Client], object], name: str) -> None:
+    client = aio.Client("127.0.0.1:1", set_as_default=False)
+    with pytest.warns(RuntimeWarning, match=rf"coroutine '{re.escape(name)}' was never awaited"):
+        make(client)
+
+
+@connected(answers=scripted({variables.Get: waiting}))
+async def test_a_long_wait_for_an_unset_variable_is_told_once(
+    client: aio.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with asyncio.TaskGroup() as group:
+        waits = [group.create_task(aio.Variable(name, client).get()) for name in ("a", "a", ("b", 1))]
+        waits.append(group.create_task(aio.Variable("in time", client).get(timeout=100)))
+        await let_pass(HINT_AFTER_S - 0.1)
+        assert not caplog.messages
+        waits.append(group.create_task(aio.Variable("given up", client).get()))
+        await let_pass(0.2)
+        waits[-1].cancel()
+        await let_pass(HINT_AFTER_S)
+        for wait in waits:
+            wait.cancel()
+    told = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+    assert [re.findall("name=(.*) hint=.* default= or timeout=", each) for each in told] == [
+        ["'a'"],
+        ["('b', 1)"],
+    ]
+
+
+@pytest.mark.parametrize("flavour", [rc, rc.aio])
+def test_names_of_other_libraries_are_not_offered(flavour: Any) -> None:
+    queue = flavour.Queue("q", client=flavour.Client("127.0.0.1:1", set_as_default=False))
+    assert {"put", "_client", "put_nowait"} - set(dir(queue)) == {"put_nowait"}

@@ -1,0 +1,237 @@
+"""A program learns why it waits: it is refused, cannot reach the leader, or others hold what it wants."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from pathlib import Path
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from fake_replica import Peer, answer, connected, nothing, refusal, threaded, unconnected, waiting, welcome
+from server_harness import free_address, serving
+from test_client_failover import CALLS
+
+import raftcoord
+from raftcoord import Admin, aio
+from raftcoord.client.core import TELL_AFTER_S
+from raftcoord.client.net.handshake import final_refusal
+from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
+from raftcoord.client.states import ClientState
+from raftcoord.protocol.authentication import ClientSide, Credential
+from raftcoord.protocol.errors import (
+    AuthenticationFailed,
+    CallTimeout,
+    Code,
+    NoAnswer,
+    NotConnected,
+    OutcomeUnknown,
+    RaftcoordError,
+    UnsupportedVersion,
+)
+from raftcoord.runtime import Runtime
+
+SILENT = None
+
+
+@pytest.mark.parametrize(
+    ("codes", "final"),
+    [
+        # What one replica says for all.
+        ([Code.UNAUTHENTICATED, SILENT, SILENT], Code.UNAUTHENTICATED),
+        ([Code.NOT_LEADER, Code.UNAUTHENTICATED, Code.LIMIT], Code.UNAUTHENTICATED),
+        ([Code.SHUTTING_DOWN, Code.UNAUTHENTICATED, Code.OTHER_CLUSTER], Code.UNAUTHENTICATED),
+        ([SILENT, Code.UPGRADE_NEEDED, Code.NOT_LEADER], Code.UPGRADE_NEEDED),
+        # What each says for itself.
+        ([Code.UNSUPPORTED_VERSION], Code.UNSUPPORTED_VERSION),
+        ([Code.UNSUPPORTED_VERSION, SILENT, Code.UNSUPPORTED_VERSION], Code.UNSUPPORTED_VERSION),
+        ([Code.OTHER_CLUSTER, Code.OTHER_CLUSTER, SILENT], Code.OTHER_CLUSTER),
+        ([Code.MALFORMED, Code.MALFORMED, Code.NOT_LEADER], None),
+        ([Code.OTHER_CLUSTER, SILENT, SILENT], None),
+        ([Code.UNSUPPORTED_VERSION, SILENT], None),
+        ([Code.NOT_LEADER, Code.NOT_LEADER, SILENT], None),
+        ([SILENT, SILENT], None),
+        ([Code.BUSY], None),
+    ],
+)
+def test_which_refusals_are_those_of_a_cluster(codes: list[int | None], final: int | None) -> None:
+    assert final_refusal(codes) == final
+
+
+def refuse_from_now_on(leader: Peer, code: Code, *others: Peer) -> None:
+    leader.hello = lambda number, options: refusal(code, "this is why")
+    for other in others:
+        other.hello = leader.hello
+    leader.connections[-1].transport.abort()
+
+
+REASONS = {
+    Code.UNAUTHENTICATED: AuthenticationFailed,
+    Code.UPGRADE_NEEDED: UnsupportedVersion,
+    Code.UNSUPPORTED_VERSION: UnsupportedVersion,
+    Code.OTHER_CLUSTER: NotConnected,
+}
+
+
+@pytest.mark.parametrize("code", REASONS)
+@pytest.mark.parametrize("call", ["Queue.get", "Lock.acquire", "Sub.get", "Event.wait"])
+async def test_a_wait_without_end_ends_with_the_reason_although_an_address_is_silent(
+    code: Code, call: str, nobody: str
+) -> None:
+    async with Peer(answers=waiting) as leader, Peer() as follower:
+        follower.hello = lambda number, options: refusal(Code.NOT_LEADER, leader.address)
+        addresses = [leader.address, follower.address, nobody]
+        runtime = Runtime(clock=LoopClock())
+        async with aio.Client(addresses, set_as_default=False, runtime=runtime) as client:
+            refuse_from_now_on(leader, code, follower)
+            await until(lambda: client.state is ClientState.LOST)
+            async with asyncio.timeout(5):
+                with pytest.raises(REASONS[code], match="this is why"):
+                    await CALLS[call](client, None)
+
+
+@threaded(answers=waiting)
+def test_a_thread_gets_the_reason_too(peer: Peer, client: raftcoord.Client) -> None:
+    peer.hello = lambda number, options: refusal(Code.UNAUTHENTICATED, "this is why")
+    core = client.aio.core
+    core.loop.call_soon_threadsafe(core.leave, "the test wants it")
+    while client.state is ClientState.CONNECTED:
+        time.sleep(0.01)
+    with pytest.raises(AuthenticationFailed, match="this is why"):
+        raftcoord.Lock("l", client).acquire()
+
+
+async def test_another_cluster_at_an_old_address_does_not_judge_the_token(tmp_path: Path) -> None:
+    """It leads, and does not know the token. The client's own cluster has no leader for a while."""
+    secret = "a secret of the replicas"
+    own, old = free_address(), free_address()
+    async with serving(tmp_path / "own", secret=secret, listen=own) as server:
+        token = await asyncio.to_thread(Admin(own, secret=secret).add_token, "worker", write=["*"])
+        client = aio.Client(f"{own},{old}", token=token, set_as_default=False, session_ttl="60s")
+        await client.connect()
+        assert server._machine.identity
+    async with serving(tmp_path / "other", secret=secret, listen=old):
+        setting = asyncio.ensure_future(aio.Variable("x", client).set(1, timeout="60s"))
+        await let_pass(3)
+        assert not setting.done()
+        async with serving(tmp_path / "own", secret=secret, listen=own, found=False):
+            await setting
+            await client.close()
+
+
+def test_a_question_for_a_proof_names_the_cluster_only_if_it_is_known() -> None:
+    credential = Credential("worker", b"w" * 32)
+    assert "cluster" not in ClientSide(credential, b"", b"").question[3]
+    assert ClientSide(credential, b"", b"", "P").question[3]["cluster"] == "P"
+
+
+# No leader is reached.
+
+
+async def lose_leader(client: aio.Client, peer: Peer) -> None:
+    peer.hello = lambda number, options: refusal(Code.NOT_LEADER)
+    peer.connections[-1].transport.abort()
+    await until(lambda: client.state is ClientState.SUSPENDED)
+
+
+# These say whether they got something in time: programs go on after False, also in an outage.
+SAYS_IF = {
+    *("Event.wait", "Lock.acquire", "MultiLock.acquire", "RLock.acquire"),
+    *("RWLock.acquire_read", "Semaphore.acquire"),
+}
+
+
+@pytest.mark.parametrize("name", sorted(set(CALLS) - {"connect"} - SAYS_IF))
+@connected()
+async def test_no_call_takes_an_outage_for_an_answer(client: aio.Client, peer: Peer, name: str) -> None:
+    await lose_leader(client, peer)
+    began = asyncio.get_running_loop().time()
+    with pytest.raises(NoAnswer, match=r"no replica of .* accepted the session") as caught:
+        await CALLS[name](client, "100ms")
+    assert isinstance(caught.value, CallTimeout)  # as programs of older releases expect
+    assert isinstance(caught.value, ConnectionError)
+    assert asyncio.get_running_loop().time() - began < 0.2 + CANCEL_GRACE_S
+
+
+@pytest.mark.parametrize("name", sorted(SAYS_IF))
+@connected()
+async def test_a_program_that_waits_for_a_time_goes_on_in_an_outage(
+    client: aio.Client, peer: Peer, name: str
+) -> None:
+    await lose_leader(client, peer)
+    assert not await CALLS[name](client, "100ms")
+
+
+@connected(answers=nothing)
+async def test_a_leader_that_says_nothing_is_not_an_answer(client: aio.Client) -> None:
+    with pytest.raises(NoAnswer, match="'peer' leads"):
+        await aio.Queue("q", client=client).get(timeout="100ms")
+    with pytest.raises(NoAnswer, match="'peer' leads"):
+        await aio.Lock("l", client).acquire(blocking=False)
+
+
+@connected(answers=waiting)
+async def test_what_others_hold_is_still_no_error(client: aio.Client, peer: Peer) -> None:
+    assert not await aio.Lock("l", client).acquire(timeout="100ms")
+    assert not await aio.Event("e", client).wait("100ms")
+
+
+@pytest.mark.parametrize("sent", [True, False])
+@connected()
+async def test_a_timeout_during_a_failover_waits_for_the_truth(
+    client: aio.Client, peer: Peer, sent: bool
+) -> None:
+    """A program that tries every 50 ms must not fail because the leader changes."""
+    peer.answers = nothing
+    if sent:
+        acquiring = await peer.begun(aio.Lock("l", client).acquire(timeout="50ms"))
+    await lose_leader(client, peer)
+    if not sent:
+        acquiring = asyncio.ensure_future(aio.Lock("l", client).acquire(timeout="50ms"))
+    await let_pass(0.3)
+    peer.answers = lambda request: answer(
+        request, Code.OK if sent else Code.HELD, [int(Code.CANCELLED), None]
+    )
+    peer.hello = lambda number, options: welcome()
+    assert not await acquiring
+
+
+@connected()
+async def test_a_write_says_as_before_what_is_known(client: aio.Client, peer: Peer) -> None:
+    peer.answers = nothing
+    with pytest.raises(OutcomeUnknown):
+        await aio.Variable("x", client).set(1, timeout="100ms")
+
+
+@unconnected()
+async def test_who_reaches_only_followers_is_told_which_address_is_missing(
+    client: aio.Client, first: Peer, second: Peer, nobody: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    await client.connect()
+    for follower in (first, second):
+        follower.hello = lambda number, options: refusal(Code.NOT_LEADER, nobody)
+        for connection in follower.connections:
+            connection.transport.abort()
+    caplog.set_level(logging.WARNING)
+    text = f"must reach the client port of every replica.*not reached: {nobody}"
+    await let_pass(TELL_AFTER_S - 1)
+    assert "no_leader_reached" not in caplog.text
+    for call in (client.connect("20s"), aio.Queue("q", client=client).get(timeout="20s")):
+        with pytest.raises(RaftcoordError, match=text):
+            await call
+    (record,) = [each for each in caplog.records if "no_leader_reached" in each.message]
+    assert nobody in record.message
+
+
+@pytest.mark.parametrize("version", [2, 3])
+@connected()
+async def test_a_turn_that_nobody_grants_is_waited_for_only_a_little_longer(
+    client: aio.Client, peer: Peer, version: int
+) -> None:
+    await lose_leader(client, peer)
+    client.core.cluster_version = version
+    began = asyncio.get_running_loop().time()
+    with pytest.raises(NoAnswer):
+        await aio.RateLimit("n", client=client).acquire(timeout="100ms")
+    assert asyncio.get_running_loop().time() - began < 0.15 + CANCEL_GRACE_S

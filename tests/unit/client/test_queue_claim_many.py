@@ -1,0 +1,132 @@
+"""Claims of several queues at their bounds and in older clusters, and loops that do not wait for acks."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from fake_replica import Peer, answer, connected, lose_session, nothing, ok, scripted, waiting
+from machine_harness import Harness, by_leader
+
+from raftcoord import aio
+from raftcoord.machine.session_cleanup import RELEASED_PER_BATCH_MAX
+from raftcoord.objects.queue import groups
+from raftcoord.objects.queue import operations as queues
+from raftcoord.objects.queue.operations import Claim, ClaimMany, Put, PutLabelled, PutTimed, Size
+from raftcoord.objects.store.operations import CommitInOrder
+from raftcoord.protocol import sessions
+from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.errors import CallTimeout, Code, LockLost, UnsupportedVersion
+from raftcoord.protocol.requests import refusal_of
+from raftcoord.protocol.values import VALUE_BYTES_MAX
+
+
+@pytest.fixture
+def newest(harness: Harness) -> Harness:
+    harness.apply(by_leader(RaiseVersion(3, "0.3.0")))
+    return harness
+
+
+def test_an_answer_ends_with_the_item_that_passes_its_bound(newest: Harness) -> None:
+    client = newest.open()
+    client.send(Put(b"q", [bytes(VALUE_BYTES_MAX)] * 7))
+    assert len(client.send(ClaimMany([b"q"], 7, []))[1]) == 5
+
+
+def test_waits_for_several_queues_have_a_bound(newest: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(groups, "PLACES_MAX", 12)
+    client, wait = newest.open(), ClaimMany([b"a", b"b"], 1, [])
+    assert [client.send(wait)[0] for _ in range(2)] == [Code.WAITING] * 2
+    newest.restore()
+    assert client.send(wait)[0] == Code.LIMIT
+    assert client.send(ClaimMany([b"a"], 1, []))[0] == Code.WAITING
+    client.send(Put(b"b", [b"item"]))
+    assert client.send(wait)[0] == Code.WAITING
+
+
+def test_a_group_chooses_among_all_that_older_waits_leave(newest: Harness) -> None:
+    client = newest.open()
+    client.send(Claim(b"b"))
+    client.send(ClaimMany([b"a", b"b"], 1, []))
+    urgent = PutLabelled(b"b", [b"first", b"second"], priority=1, wait=False)
+    client.send(CommitInOrder([], [Put(b"a", [b"plain"], wait=False), urgent]))
+    older, group = (payload for *_, payload in newest.take_completed())
+    assert (older[1], group[0][2]) == (b"first", b"second")
+
+
+def test_many_items_expire_in_parts(newest: Harness) -> None:
+    newest.open().send(PutTimed(b"q", [b"item"] * (RELEASED_PER_BATCH_MAX + 5), ttl_ms=10))
+    newest.let_pass(10)
+    assert newest.ask(Size(b"q")) == (Code.OK, 5)
+    newest.let_pass(1)
+    assert (newest.machine.counts()["queues"], newest.machine.next_deadline_ms()) == (0, None)
+
+
+def test_operations_of_releases_take_nothing_new(newest: Harness) -> None:
+    """The leader would log them in an older cluster, whose replicas could not read them."""
+    options, timed_put = (
+        [None, None, None, None, False, 5],
+        [44, b"q", [b"v"], None, 0, None, 0, 0, None, 5, False],
+    )
+    for plain in ([32, b"q", [b"v"], options], [33, b"q", 1, options], [177, [], [timed_put]]):
+        assert refusal_of(plain, newest.machine.requests) is not None
+    assert refusal_of([182, [], [timed_put]], newest.machine.requests) is None
+
+
+NEW = (ClaimMany, PutTimed, queues.GetTimed, queues.Clear, queues.ConfigureTimed, CommitInOrder)
+
+
+@connected(answers=scripted(dict.fromkeys(NEW, lambda r: answer(r, Code.UPGRADE_NEEDED, "run upgrade"))))
+async def test_an_older_cluster_refuses_what_is_new(client: aio.Client) -> None:
+    plain, replies = aio.Queue("q", client=client), aio.Queue("r", client=client, unused_ttl=60)
+    calls: list[Any] = [
+        *(aio.QueueGroup(["a", "b"], client).claim(), plain.claim_many(2), plain.clear()),
+        *(plain.put(1, ttl=1), plain.configure(unused_ttl=1), replies.put(1), replies.get(), replies.claim()),
+        client.transact(lambda transaction: transaction.put(plain, 1, ttl=1)),
+    ]
+    for call in calls:
+        with pytest.raises(UnsupportedVersion, match="upgrade"):
+            await call
+    assert all(operation.since == 3 for operation in NEW)
+
+
+@connected()
+async def test_the_next_claim_does_not_wait_for_the_acknowledgement(peer: Peer, client: aio.Client) -> None:
+    peer.answers = scripted({queues.Ack: nothing})
+    loop = aio.Queue("q", client=client).claims(ack_with_next=True)
+    async with await anext(loop):
+        pass
+    assert (await anext(loop)).value == "item"
+    asked = peer.asked(queues.Ack, queues.Claim, queues.ClaimLabelled)
+    assert [isinstance(one, queues.Ack) for one in asked] == [False, True, False]
+
+
+@connected()
+async def test_a_lost_acknowledgement_ends_a_loop_that_finds_nothing(peer: Peer, client: aio.Client) -> None:
+    loop = aio.Queue("q", client=client).claims(ack_with_next=True)
+    claim = await anext(loop)
+    peer.answers = scripted({queues.Ack: nothing, Claim: lambda r: answer(r, Code.EMPTY)})
+    async with claim:
+        pass
+    step = await peer.begun(anext(loop))
+    await lose_session(peer, client, session=8)
+    with pytest.raises(LockLost):
+        await step
+
+
+@connected()
+async def test_a_group_says_for_how_long_it_stayed_empty(peer: Peer, client: aio.Client) -> None:
+    peer.answers = scripted({ClaimMany: waiting, sessions.Cancel: lambda r: ok(r, [Code.CANCELLED, None])})
+    with pytest.raises(CallTimeout, match=r"group of queue 'a' and 2 more stayed empty within 0\.05 s"):
+        await aio.QueueGroup(["a", "b", "c"], client).claim_many(2, timeout=0.05)
+
+
+@connected()
+async def test_claims_that_come_after_a_cancellation_return(peer: Peer, client: aio.Client) -> None:
+    claimed = [[1, 7, b"\x01", 1, None], [0, 8, b"\x02", 1, None]]
+    peer.answers = scripted({ClaimMany: waiting, sessions.Cancel: lambda r: ok(r, [0, claimed])})
+    call = await peer.begun(aio.QueueGroup(["a", "b"], client).claim_many(2))
+    call.cancel()
+    await asyncio.sleep(1)
+    assert len(peer.asked(sessions.Return)) == 1

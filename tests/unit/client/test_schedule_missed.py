@@ -1,0 +1,79 @@
+"""What a program puts in a cluster of version 2 for the times that nobody ran a schedule."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, Literal
+
+import pytest
+from fake_replica import Answers, Peer, Request, answer, connected, ok, scripted
+
+from raftcoord import aio
+from raftcoord.objects.queue.operations import Put
+from raftcoord.objects.schedule import compat_handle
+from raftcoord.objects.store.operations import Commit, TimeOfDay
+from raftcoord.objects.variable.operations import Get, Set
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.values import pack_value, unpack_value
+
+MINUTE_MS = 60_000
+LAST_MS = 1_790_000_040_000  # a whole minute, when it ran last
+TIMES = [LAST_MS + number * MINUTE_MS for number in range(1, 8)]
+
+
+def _script(more: dict[Any, Any]) -> dict[Any, Any]:
+    return {
+        Get: lambda request: ok(request, [pack_value(LAST_MS), 1]),
+        TimeOfDay: lambda request: ok(request, TIMES[-1] + 1),
+        Commit: ok,
+        **more,
+    }
+
+
+@pytest.fixture(autouse=True)
+def _now(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compat_handle, "time", SimpleNamespace(time=lambda: (TIMES[-1] + 1) / 1000))
+
+
+def _runner(client: aio.Client, every: str, missed: Literal["last", "all"]) -> compat_handle.Runner:
+    schedule = aio.Schedule("nightly", "jobs", every=every, missed=missed, client=client)
+    plan = schedule._planned("run")
+    return compat_handle.Runner(schedule, plan.times, plan.queue, plan.definition)
+
+
+def _put(commit: Commit) -> list[int]:
+    """Return the due times of the items that are put."""
+    values = [unpack_value(value) for one in commit.changes if isinstance(one, Put) for value in one.values]
+    return [round(value["due"].timestamp() * 1000) for value in values]
+
+
+@connected(answers=scripted(_script({})))
+async def test_the_last_time_is_made_up_for(peer: Peer, client: aio.Client) -> None:
+    await _runner(client, "10s", "last").put_due()
+    [commit] = peer.asked(Commit)
+    assert _put(commit) == TIMES[-1:]
+    assert [unpack_value(one.value) for one in commit.changes if isinstance(one, Set)] == TIMES[-1:]
+
+
+@connected(answers=scripted(_script({})))
+async def test_all_times_are_made_up_for_more_and_more_at_once(peer: Peer, client: aio.Client) -> None:
+    runner = _runner(client, "1m", "all")
+    for _ in range(4):
+        await runner.put_due()
+    commits = peer.asked(Commit)
+    assert [_put(commit) for commit in commits] == [TIMES[:1], TIMES[:2], TIMES[:4], TIMES]
+    # It goes on behind the last one that was put.
+    noted = [unpack_value(one.value) for commit in commits for one in commit.changes if isinstance(one, Set)]
+    assert noted == [TIMES[0], TIMES[1], TIMES[3], TIMES[-1]]
+
+
+@connected()
+async def test_a_queue_without_room_for_several_gets_one(peer: Peer, client: aio.Client) -> None:
+    def has_room_for_one(request: Request) -> Answers:
+        return answer(request, Code.OK if len(_put(request.operation)) == 1 else Code.FULL)
+
+    peer.answers = scripted(_script({Commit: has_room_for_one}))
+    runner = _runner(client, "1m", "all")
+    for _ in range(3):
+        await runner.put_due()
+    assert [len(_put(commit)) for commit in peer.asked(Commit)] == [1, 2, 1]

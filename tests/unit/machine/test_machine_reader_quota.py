@@ -1,0 +1,206 @@
+"""Who may only read does not fill the store, whatever his calls leave there; see `machine/reader_quota.py`."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from machine_harness import Client, Harness, by_leader
+from random_operations import LOGGED, any_operation, weighted
+
+from raftcoord.machine import context, reader_quota
+from raftcoord.machine.reader_quota import Readers
+from raftcoord.objects.event import operations as event
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.authorization import (
+    AddToken,
+    GrantRights,
+    OpenTokenSession,
+    RemoveToken,
+    RevokeRights,
+)
+from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fullness import SetStoreLimit
+from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm
+from raftcoord.protocol.tokens import SEAL_BYTES
+
+LIMIT = 400_000
+ROOM = 100_000
+READ = Rights(reads=("*",))
+WRITE = Rights(reads=("*",), writes=("jobs/",))
+A_LOT = 1000
+
+
+class Cluster(Harness):
+    """A harness with tokens, and a small limit on the store."""
+
+    def __init__(self, version: int = 3) -> None:
+        super().__init__()
+        for operation in (RaiseVersion(version, "0.3.0"), SetStoreLimit(LIMIT, counts_detected=True)):
+            self.lead(operation)
+        for name, rights in {"viewer": READ, "other": READ, "worker": WRITE}.items():
+            self.lead(AddToken(name, rights, [bytes(SEAL_BYTES)]))
+
+    def lead(self, operation: LeaderOperation[object]) -> tuple[int, object]:
+        """Apply an operation of the leader, and return its result."""
+        return self.apply(by_leader(operation)).results[0]
+
+    def open_as(self, token: str) -> Client:
+        self.opened += 1
+        code, session = self.lead(OpenTokenSession(self.opened.to_bytes(16), 10_000, "", token))
+        assert code == Code.OK
+        assert type(session) is int
+        return Client(self, session)
+
+    @property
+    def held_bytes(self) -> int:
+        """What readers hold, which is the same when it is counted anew."""
+        context = self.machine._context
+        anew = Readers(context.facts)
+        anew.count_anew(context.sessions.values(), self.machine._only_reads)
+        assert context.readers.held_bytes == anew.held_bytes
+        assert +context.readers._of_tokens == +anew._of_tokens
+        return anew.held_bytes
+
+
+@pytest.fixture(autouse=True)
+def small_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader_quota, "ROOM_BYTES_MIN", 0)
+
+
+def wait_for_many(client: Client) -> int:
+    """Wait for unset variables, until that is refused; return for how many."""
+    for count in range(A_LOT):
+        code, text = client.send(variable.Get(b"%d/%d" % (client.session, count)))
+        if code is not Code.WAITING:
+            assert code is Code.LIMIT
+            assert "of this token, which permits only to read" in text
+            return count
+    return A_LOT
+
+
+def test_a_reader_waits_in_room_of_its_own_and_leaves_some_for_other_readers() -> None:
+    cluster = Cluster()
+    viewer, other, worker = map(cluster.open_as, ("viewer", "other", "worker"))
+    before = cluster.machine.filled_bytes
+    first, second = wait_for_many(viewer), wait_for_many(other)
+    assert 30 < second < first < A_LOT
+    assert cluster.held_bytes <= ROOM
+    assert cluster.machine.filled_bytes <= before, "the store fills by what readers do"
+    assert wait_for_many(cluster.open_as("worker")) == A_LOT, "who may write is bounded by the store alone"
+    assert worker.send(variable.Set(b"n", b"v"))[0] is Code.OK
+
+
+def test_a_reader_without_room_can_end_waits_and_then_wait_again() -> None:
+    cluster = Cluster()
+    viewer = cluster.open_as("viewer")
+    count = wait_for_many(viewer)
+    cluster.restore()
+    assert viewer.send(event.Wait(b"e"))[0] is Code.LIMIT
+    for sequence in range(1, 11):
+        assert viewer.send(Cancel(sequence))[0] is Code.OK
+    assert viewer.send(Confirm(), acked=[viewer.sequence, *range(1, 11)])[0] is Code.OK
+    assert viewer.send(event.Wait(b"e"))[0] is Code.WAITING
+    assert cluster.held_bytes
+    assert viewer.send(CloseSession())[0] is Code.OK
+    assert cluster.held_bytes == 0
+    assert wait_for_many(cluster.open_as("viewer")) >= count - 1
+
+
+def test_answers_that_a_reader_does_not_confirm_count_as_well() -> None:
+    cluster = Cluster()
+    viewer, worker = cluster.open_as("viewer"), cluster.open_as("worker")
+    while viewer.send(variable.Get(b"n%d" % viewer.sequence))[0] is Code.WAITING:
+        worker.send(variable.Set(b"n%d" % (viewer.sequence - 1), b"v" * 2000), acked=worker.sequence)
+    assert 10 < viewer.sequence < 30
+    codes = {viewer.send(Confirm())[0] for _ in range(A_LOT)}
+    assert codes == {Code.OK, Code.LIMIT}
+    assert cluster.held_bytes < 2.1 * ROOM
+    assert viewer.send(Confirm(), acked=[viewer.sequence, *range(1, 30)])[0] is Code.OK
+    assert viewer.send(variable.Get(b"unset"))[0] is Code.WAITING
+
+
+def test_a_value_for_which_many_wait_is_not_stored_for_each_of_them() -> None:
+    cluster = Cluster()
+    viewer, worker = cluster.open_as("viewer"), cluster.open_as("worker")
+    for _ in range(60):
+        assert viewer.send(variable.Get(b"n"))[0] is Code.WAITING
+    worker.send(variable.Set(b"n", b"v" * 8000))
+    answers = cluster.take_completed()
+    assert len(answers) == 60
+    assert {code for _, _, code, _ in answers} == {Code.OK, Code.READ_AGAIN}
+    assert cluster.held_bytes < ROOM
+
+
+def test_sessions_of_readers_are_bounded_like_their_waits() -> None:
+    cluster = Cluster()
+    codes = [
+        cluster.lead(OpenTokenSession(bytes(8) + number.to_bytes(8, "little"), 10_000, "", "viewer"))[0]
+        for number in range(A_LOT)
+    ]
+    assert codes[0] == Code.OK
+    assert codes[-1] == Code.LIMIT
+    assert cluster.held_bytes < ROOM
+    cluster.open_as("worker")
+
+
+def test_what_a_token_permits_decides_whatever_it_permitted_before() -> None:
+    cluster = Cluster()
+    viewer = cluster.open_as("viewer")
+    wait_for_many(viewer)
+    cluster.lead(GrantRights("viewer", Rights(writes=("mine/",))))
+    assert cluster.held_bytes == 0
+    assert viewer.send(event.Wait(b"e"))[0] is Code.WAITING
+    cluster.restore()
+    assert cluster.held_bytes == 0
+    cluster.lead(RevokeRights("viewer", Rights(writes=("mine/",))))
+    assert cluster.open_as("viewer").send(event.Wait(b"e"))[0] is Code.WAITING
+    assert cluster.held_bytes
+    cluster.lead(RemoveToken("viewer"))
+    assert cluster.held_bytes == 0
+
+
+def test_clusters_of_older_versions_and_without_a_limit_are_as_they_were() -> None:
+    before = Cluster(version=2)
+    assert wait_for_many(before.open_as("viewer")) == A_LOT
+    assert before.machine.filled_bytes == before.machine.store_bytes
+    before.lead(RaiseVersion(3, "0.3.0"))
+    assert before.held_bytes > ROOM
+    assert wait_for_many(before.open_as("other")) < 5
+    unlimited = Cluster()
+    unlimited.lead(SetStoreLimit(0, counts_detected=True))
+    assert wait_for_many(unlimited.open_as("viewer")) == A_LOT
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_room_of_readers_is_known_exactly_whatever_happens(seed: int) -> None:
+    """Commands of any kind, as if grants had changed after they were judged."""
+    rng, cluster = random.Random(seed), Cluster()
+    operations = weighted(LOGGED)
+    clients = [cluster.open_as(token) for token in ("viewer", "other", "worker", "viewer")]
+    for step in range(300):
+        client = rng.choice(clients)
+        acked = rng.choice([0, max(0, client.sequence - 3)])
+        code, _ = client.send(any_operation(operations, rng.choice).made(step), acked=acked)
+        if code is Code.SESSION_LOST:
+            clients[clients.index(client)] = cluster.open_as(rng.choice(["viewer", "other", "worker"]))
+        if step % 50 == 49:
+            held_bytes = cluster.held_bytes
+            cluster.restore()
+            assert cluster.held_bytes == held_bytes
+            cluster.let_pass(1000)
+        assert cluster.held_bytes >= 0
+
+
+def test_readers_leave_room_in_the_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(context, "FREE_IN_LINE", 1)
+    monkeypatch.setattr(context, "CROWD_MAX", 6)
+    cluster = Cluster()
+    viewer, worker = cluster.open_as("viewer"), cluster.open_as("worker")
+    codes = [viewer.send(event.Wait(b"e"))[0] for _ in range(9)]
+    assert codes.count(Code.WAITING) == 1 + 3
+    codes = [worker.send(event.Wait(b"e"))[0] for _ in range(9)]
+    assert codes.count(Code.WAITING) == 3

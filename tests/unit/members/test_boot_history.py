@@ -1,0 +1,205 @@
+"""One folder, one life: older copies and second processes are refused, and nobody else is."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncIterator
+
+import msgpack
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Cluster, Member, cluster
+from manual_replica import SeededRng
+
+from raftcoord.members.peer_hello import pack_profile, parse_profile
+from raftcoord.storage.boot_history import REPLICAS_MAX, STARTS_MAX, Lives
+from raftcoord.storage.data_directory import DataFolder, DataFolderError
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+
+class Replica:
+    """A folder and its starts."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self.disk, self.count = name, FaultyDisk(), 0
+        self.start()
+
+    def start(self) -> None:
+        self.count += 1
+        self.disk.kill()
+        rng = SeededRng(f"{self.name} {self.count}")
+        self.folder = DataFolder.open(disk=self.disk, rng=rng, path="/data", name=self.name)
+        self.lives = Lives(self.disk, self.folder, rng)
+
+    def meets(self, other: Replica) -> bool:
+        """Let another replica look at this one, and remember it if it is no older copy."""
+        holds = self.lives.holds(other.lives.remembered_of(self.name))
+        if holds:
+            other.lives.meet(self.name, self.folder.identity, self.lives.start)
+            self.lives.stored_by(other.name)
+        return holds
+
+
+def test_a_folder_that_has_only_started_before_needs_a_majority_too() -> None:
+    """It may be a copy from before the cluster formed, whose original has voted since."""
+    one, voters = Replica("r1"), ["r1", "r2", "r3", "r4", "r5"]
+    assert one.lives.may_take_part("r1", voters)
+    one.start()
+    assert one.lives.may_take_part("r1", [])
+    assert one.meets(Replica("r2"))
+    assert not one.lives.may_take_part("r1", voters)
+    assert one.meets(Replica("r3"))
+    assert one.lives.may_take_part("r1", voters)
+
+
+def test_an_older_copy_is_noticed_however_often_it_starts() -> None:
+    a, b = Replica("a"), Replica("b")
+    assert a.meets(b)
+    copy = a.disk.contents()
+    a.start()
+    assert a.meets(b)
+    newest = a.disk.contents()
+    a.disk.put(copy)
+    for _ in range(10):
+        a.start()
+        assert not a.meets(b)
+    a.disk.put(newest)
+    a.start()
+    assert a.meets(b)
+
+
+def test_what_was_stored_outlives_a_loss_of_power() -> None:
+    a, b = Replica("a"), Replica("b")
+    for _ in range(5):
+        a.start()
+        assert a.meets(b)
+        for replica in (a, b):
+            replica.disk.lose_power(random.Random(replica.count))
+            replica.start()
+        assert b.lives.remembered_of("a")[1] in a.lives._starts
+
+
+def test_a_crash_loop_forgets_nothing_that_others_remember() -> None:
+    a, b = Replica("a"), Replica("b")
+    assert a.meets(b)
+    known = a.lives.start
+    a.lives._starts = [str(number) for number in range(STARTS_MAX)]
+    a.lives.write_anew()
+    a.start()
+    assert known not in a.lives._starts
+    assert len(a.lives._starts) == STARTS_MAX
+    assert a.meets(b)
+    for number in range(REPLICAS_MAX + 5):
+        a.lives.meet(str(number), "identity", "start")
+    assert len(a.lives._met) == REPLICAS_MAX
+
+
+def test_another_identity_is_another_replica() -> None:
+    a = Replica("a")
+    assert a.lives.holds([])
+    assert a.lives.holds(["another identity", "its start"])
+    assert not a.lives.holds([a.folder.identity, "a start that is not in the list"])
+
+
+def test_a_majority_must_know_the_start() -> None:
+    a = Replica("a")
+    assert a.lives.may_take_part("a", "abc"), "it has never taken part"
+    a.folder.record_members({"a": a.folder.identity, "b": "1", "c": "2"})
+    a.start()
+    assert not a.lives.may_take_part("a", "abc")
+    a.lives.stored_by("x")
+    assert not a.lives.may_take_part("a", "abc")
+    a.lives.stored_by("c")
+    assert a.lives.may_take_part("a", "abc")
+    assert not a.lives.may_take_part("a", "abcde")
+    assert a.lives.may_take_part("a", "a")
+
+
+def test_a_damaged_file_is_refused_with_advice() -> None:
+    a = Replica("a")
+    contents = a.disk.contents()
+    for damage in (b"", b"{}\n", contents["/data/starts"][:-2], b"x" + contents["/data/starts"]):
+        a.disk.put({**contents, "/data/starts": damage})
+        with pytest.raises(DataFolderError, match="check the disk"):
+            a.start()
+
+
+async def test_the_leader_notices_a_log_that_lacks_what_was_acknowledged() -> None:
+    async with cluster(heal=False) as running:
+        follower = (await running.followers())[0]
+        await running.write(b"1")
+        copy = follower.disk.contents()  # of a folder in use, and no start in between
+        await running.write(b"2", b"3")
+        await running.agree()
+        await follower.engine.stop()
+        follower.disk.put(copy)
+        await follower.start()
+        await until(lambda: follower.user.failures)
+        assert "older than what" in str(follower.user.failures[0])
+        await running.write(b"4")
+
+
+@contextlib.asynccontextmanager
+async def _two_down_and_a_broken_link() -> AsyncIterator[tuple[Cluster, Member, Member, Member]]:
+    """Of five voters, three run. The last one has been down, and reaches only the first of the others."""
+    async with cluster("abcde") as five:
+        await five.write(b"1")
+        await five.agree()
+        a, b, c, d, e = five.members.values()
+        await asyncio.gather(*(member.engine.stop() for member in (c, d, e)))
+        c.network.unreachable.add(b.address)
+        b.network.unreachable.add(c.address)
+        yield five, a, b, c
+
+
+async def test_who_reaches_only_one_of_a_majority_takes_part() -> None:
+    async with _two_down_and_a_broken_link() as (five, _a, b, c):
+        await c.start()
+        async with asyncio.timeout(20):
+            await until(lambda: c.engine._elections.takes_part)
+            await let_pass(5)  # the leader had lost the majority
+            await five.write(b"2")
+        assert b.engine._recovered.lives.remembered_of("c")[1] == c.engine._recovered.lives.start
+        assert "c" not in b.engine._replication.connected
+
+
+async def test_an_older_copy_gets_no_witness_for_its_start() -> None:
+    """The member that it reaches has not met the later start. The other one has, and refuses this one."""
+    async with _two_down_and_a_broken_link() as (_five, a, b, c):
+        copy = c.disk.contents()
+        c.network.unreachable = {a.address}
+        a.network.unreachable, b.network.unreachable = {c.address}, set()
+        await c.start()
+        await until(lambda: "c" in b.engine._replication.connected)
+        known = b.engine._recovered.lives.remembered_of("c")
+        await c.engine.stop()
+        c.network.unreachable, b.network.unreachable = {b.address}, {c.address}
+        a.network.unreachable = set()
+        c.disk.put(copy)
+        await c.start()
+        await until(lambda: "c" in a.engine._replication.connected)
+        await let_pass(10)
+        assert not c.engine._elections.takes_part
+        assert b.engine._recovered.lives.remembered_of("c") == known
+
+
+async def test_members_of_the_first_release_are_not_asked() -> None:
+    """They would close the connection at a message that they do not know."""
+    async with _two_down_and_a_broken_link() as (_five, a, _b, c):
+        c.network.unreachable.add(a.address)
+        await c.start()
+        engine = c.engine
+        profile = parse_profile(a.engine._transport.handshake.make_profile("c")[0])
+        fields = msgpack.unpackb(pack_profile(profile))
+        del fields["witness"]
+        engine._participation.contacts.hear(parse_profile(msgpack.packb(fields)))
+        engine._outbox.waiting.clear()
+        engine._participation.witnesses._ask_at = 0.0
+        engine._participation.witnesses.ask(["a"])
+        assert not engine._outbox.waiting
+        engine._participation.contacts.hear(profile)
+        engine._participation.witnesses._ask_at = 0.0
+        engine._participation.witnesses.ask(["a"])
+        assert [peer for peer, _ in engine._outbox.waiting] == ["a"]

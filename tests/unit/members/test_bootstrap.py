@@ -1,0 +1,293 @@
+"""New clusters: with an existing state, complete or refused by all; or alone, and never a second one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import random
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Cluster, Member, cluster, unstarted
+from loopback import free_addresses
+from manual_world import Fate
+from msgspec.structs import replace
+from test_member_changes import add, votes
+
+from raftcoord.backup.offline_reader import surviving_folder
+from raftcoord.backup.restore import found_cluster
+from raftcoord.members.admission import OBJECTIONS_S
+from raftcoord.members.membership import expecting, removing
+from raftcoord.runtime import Runtime
+from raftcoord.storage.data_directory import DataFolder, DataFolderError
+from raftcoord.storage.errors import FatalError
+from raftcoord.storage.snapshot.store import SnapshotStore
+from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
+
+PATH = "/data"
+OLD = [b"old %d" % number for number in range(300)]
+
+
+def slices() -> Iterator[bytes]:
+    return (b"\x00" + value for value in OLD)
+
+
+def is_voter(member: Member) -> bool:
+    return member.engine.status().standing == "voter"
+
+
+def is_told_to_join(member: Member) -> bool:
+    return f"raftcoord member add {member.name} --peer" in str(member.engine.status().peers)
+
+
+async def found(disk: FaultyDisk, name: str = "a") -> str:
+    return await found_cluster(
+        runtime=Runtime(disk=disk),
+        path=PATH,
+        name=name,
+        index=700,
+        term=9,
+        slices=slices(),
+        segment_bytes=1 << 16,
+    )
+
+
+async def test_the_cluster_goes_on_with_the_state_also_after_a_power_loss() -> None:
+    cluster = Cluster("a")
+    member = cluster["a"]
+    identity = await found(member.disk)
+    for round_ in range(3):
+        member.disk.lose_power(random.Random(round_))
+        await member.start()
+        await cluster.write(b"new %d" % round_)
+        assert member.values.applied == OLD + [b"new %d" % number for number in range(round_ + 1)]
+        status = member.engine.status()
+        assert (status.identity, status.term, status.snapshot_index) == (identity, 10 + round_, 700)
+        assert status.last_index > 700
+        await member.kill()
+
+
+async def test_replicas_with_empty_folders_do_not_take_part() -> None:
+    async with unstarted() as cluster:
+        await found(cluster["a"].disk)
+        for name in "bca":
+            await cluster[name].start()
+        leader = await cluster.leader()
+        assert leader is cluster["a"]
+        assert (await leader.user.outcome(b"new"), leader.values.applied) == (Fate.ACKED, [*OLD, b"new"])
+        for name in "bc":  # they want to form a cluster of their own
+            await until(partial(is_told_to_join, cluster[name]))
+            assert not cluster[name].engine.status().formed
+
+
+async def test_others_join_the_new_cluster_and_count_in_a_later_recovery() -> None:
+    async with unstarted("a") as cluster:
+        await found(cluster["a"].disk)
+        await cluster["a"].start()
+        for name in "bc":
+            newcomer = await cluster.member(name, cluster["a"].address)
+            order = partial(expecting, name=name, address=newcomer.address, learner=False)
+            await cluster.change(order)
+            await until(partial(is_voter, newcomer))
+        await cluster.write(b"new")
+        await cluster.agree()
+        assert cluster["a"].values.applied == [*OLD, b"new"]
+    for member in cluster.members.values():
+        with surviving_folder(member.disk, PATH) as survivor:
+            assert [voter.partition("~")[0] for voter in survivor.voters] == ["a", "b", "c"]
+            assert survivor.id in survivor.voters
+
+
+def test_a_folder_that_holds_data_is_refused_and_unchanged() -> None:
+    disk = FaultyDisk()
+    asyncio.run(found(disk))
+    disk.kill()
+    before = disk.contents()
+    with pytest.raises(DataFolderError, match="already holds the data of a replica: name a new folder"):
+        asyncio.run(found(disk))
+    assert disk.contents() == before
+
+
+def test_an_incomplete_folder_is_refused_whenever_the_power_fails() -> None:
+    complete = refused = 0
+    disk = FaultyDisk()
+    asyncio.run(found(disk))
+    for after in range(len(disk.operations) + 1):
+        disk = FaultyDisk()
+        disk.fail(PowerFailure(), after=after)
+        with contextlib.suppress(PowerFailure):
+            asyncio.run(found(disk))
+        disk.lose_power(random.Random(after))
+        try:
+            folder = DataFolder.open(disk=disk, rng=Runtime().rng, path=PATH, name="a")
+        except DataFolderError:
+            refused += 1
+            continue
+        if folder.members is None:  # nothing was there but what every replica removes
+            names = disk.list_directory(folder.journal_directory) + disk.list_directory(
+                folder.snapshot_directory
+            )
+            assert all(name.endswith(".tmp") for name in names)
+            continue
+        store = SnapshotStore.open(disk=disk, directory=folder.snapshot_directory)
+        assert list(store.read()) == list(slices())
+        complete += 1
+    assert complete
+    assert refused > 10
+
+
+def test_after_a_failure_of_the_disk_the_same_folder_can_be_made_again() -> None:
+    disk = FaultyDisk()
+    asyncio.run(found(disk))
+    kinds = [kind for kind, _ in disk.operations]
+    refused = 0
+    for after in range(kinds.index("lock"), len(kinds)):
+        disk = FaultyDisk()
+        disk.fail_with(errno.ENOSPC, after=after)
+        with pytest.raises(FatalError, match="No space left on device"):
+            asyncio.run(found(disk))
+        try:
+            asyncio.run(found(disk))
+        except DataFolderError:  # its identity was written, but that may not be durable
+            assert disk.exists(f"{PATH}/identity")
+            refused += 1
+        disk.kill()
+        assert DataFolder.open(disk=disk, rng=Runtime().rng, path=PATH, name="a").members
+    assert refused <= 1
+
+
+# A replica that founds a cluster alone.
+
+
+@contextlib.asynccontextmanager
+async def grown() -> AsyncIterator[tuple[Cluster, Member, list[Member]]]:
+    """A cluster that a has founded alone, and b and c have joined."""
+    async with cluster("a") as running:
+        await running.write(b"before")
+        others = []
+        for name in "bc":
+            other = await running.member(name, running["a"].address)
+            await running.change(add(name, other))
+            await votes(other)
+            others.append(other)
+        yield running, running["a"], others
+
+
+async def lose_folder(member: Member) -> None:
+    """Lose the data, and start again with the same command line."""
+    await member.kill()
+    member.disk = FaultyDisk()
+    member.config = replace(member.config, found=False, heal=False)  # else it gets its place back
+    await member.start()
+
+
+def cut_off(member: Member, others: list[Member]) -> None:
+    for other in others:
+        other.network.unreachable.add(member.address)
+
+
+def connect_again(others: list[Member]) -> None:
+    for other in others:
+        other.network.unreachable.clear()
+
+
+async def test_a_stranger_stops_nobody() -> None:
+    """Who says that it is a member, and does not know the secret, is not believed."""
+    async with grown() as (_running, a, others):
+        for other in others:
+            await other.kill()
+        await lose_folder(a)
+        await until(lambda: a.engine.is_ready_leader)
+        for other in others:
+            other.config = replace(other.config, secret="another")
+            await other.start()
+        await let_pass(20)
+        assert a.engine.is_ready_leader
+        assert not a.user.failures
+
+
+async def test_a_cluster_that_has_grown_stops_for_nobody() -> None:
+    async with grown() as (running, a, others):
+        cut_off(a, others)
+        await lose_folder(a)
+        await until(lambda: a.engine.is_ready_leader)
+        newcomer = await running.member("d", a.address)
+        await a.engine.change_members(add("d", newcomer))
+        await votes(newcomer)
+        connect_again(others)
+        await let_pass(20)
+        assert not a.user.failures
+        for member in (a, newcomer):
+            await member.engine.stop()
+
+
+async def test_a_restored_cluster_stops_for_nobody() -> None:
+    async with grown() as (_running, a, others):
+        await a.kill()
+        a.disk = FaultyDisk()
+        await found(a.disk)
+        await a.start()
+        await until(lambda: a.engine.is_ready_leader)
+        await let_pass(20)
+        assert a.engine.is_ready_leader
+        assert others[0].engine._transport.last_problem("a")
+
+
+async def test_who_was_removed_from_the_other_cluster_may_found_its_own() -> None:
+    async with grown() as (running, a, others):
+        await running.change(partial(removing, name="a"))
+        await until(lambda: bool(a.user.failures))
+        await lose_folder(a)
+        await until(lambda: a.engine.is_ready_leader)
+        await let_pass(20)
+        assert not a.user.failures
+        assert any(other.engine.is_ready_leader for other in others)
+
+
+@pytest.mark.parametrize("found_at_once", [True, False])
+async def test_only_a_first_start_gives_others_time_to_object(found_at_once: bool) -> None:
+    loop = asyncio.get_running_loop()
+    async with unstarted("a", found=found_at_once) as running:
+        a = running["a"]
+        for waits, founded in ((not found_at_once, ("a",)), (False, ())):
+            began = loop.time()
+            await a.start()
+            assert bool(a.engine.status().missing) == waits
+            await until(lambda: a.engine.is_ready_leader)
+            took_s = loop.time() - began
+            assert (OBJECTIONS_S <= took_s < OBJECTIONS_S + 1) if waits else took_s < 1
+            assert a.engine.status().founded == founded
+            await running.write(b"1")
+            await a.kill()
+
+
+async def test_a_crash_while_it_waits_for_objections_changes_nothing() -> None:
+    async with unstarted("a", found=False) as running:
+        for _ in range(3):
+            await running["a"].start()
+            await let_pass(OBJECTIONS_S / 2)
+            assert not running["a"].engine.is_ready_leader
+            await running["a"].kill()
+        await running["a"].start()
+        await running.write(b"1")
+
+
+async def test_a_cluster_of_several_does_not_go_on_where_it_is_to_join_another() -> None:
+    async with cluster("ab") as running, cluster("x") as others:
+        await running.write(b"1")
+        for member in running.members.values():
+            await member.kill()
+        for member in running.members.values():
+            member.config = replace(member.config, join=(others["x"].address,))
+            with pytest.raises(DataFolderError, match=r"is a cluster of its own, .* remove `join`"):
+                await member.start()
+        # Whoever has moved may know nobody but a member at its new address.
+        (address,) = free_addresses(1)
+        running["b"].move(address)
+        for member, known in ((running["a"], address), (running["b"], running["a"].address)):
+            member.config = replace(member.config, join=(known,))
+            await member.start()
+        await running.write(b"2")

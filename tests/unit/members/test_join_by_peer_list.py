@@ -1,0 +1,88 @@
+"""A replica whose settings name it among the members of a cluster joins that once an operator has added it.
+
+So all replicas can have the same settings, also after there are more of them.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Cluster, Member, cluster
+from loopback import free_addresses
+from test_lost_folders import begins_again, lose_folder, settled
+from test_member_changes import add, all_see, votes
+
+from raftcoord.members.membership import removing
+
+
+async def listed(running: Cluster, name: str, **options: object) -> Member:
+    """Start a replica whose settings name all members and itself, and nobody to join."""
+    peers = {each.name: each.address for each in running.members.values()}
+    newcomer = Member(name, {**peers, name: free_addresses(1)[0]}, **options)
+    running.members[name] = newcomer
+    await newcomer.start()
+    return newcomer
+
+
+@pytest.mark.parametrize("heal", [True, False])
+async def test_it_joins_once_it_was_added(running: Cluster, heal: bool) -> None:
+    await running.write(b"before")
+    newcomer = await listed(running, "d", heal=heal)
+    order = f"raftcoord member add d --peer {newcomer.address}"
+    await until(lambda: any(order in text for text in newcomer.engine.status().missing))
+    assert not newcomer.user.failures
+    await running.change(add("d", newcomer))
+    await begins_again(newcomer)
+    await votes(newcomer)
+    await all_see(running, 4)
+    await running.agree()
+    await newcomer.kill()
+    await newcomer.start()  # with the same settings
+    await votes(newcomer)
+
+
+async def test_a_replica_that_was_not_added_stays_out(running: Cluster) -> None:
+    newcomer = await listed(running, "d")
+    await let_pass(30)
+    assert not newcomer.user.failures
+    assert not newcomer.engine.status().formed
+    await running.change(add("e", newcomer))  # the order is for another one
+    await let_pass(30)
+    assert not newcomer.user.failures
+    assert f"member add d --peer {newcomer.address}" in str(newcomer.engine.status().missing)
+
+
+async def test_a_founder_that_was_removed_comes_back_with_an_empty_folder() -> None:
+    async with cluster("abcd") as running:
+        await running.write(b"before")
+        gone = running["d"]
+        await running.change(partial(removing, name="d"))
+        await until(lambda: bool(gone.user.failures))
+        await lose_folder(gone)
+        await until(lambda: any("raftcoord member add d" in each for each in gone.engine.status().missing))
+        await running.change(add("d", gone))
+        await begins_again(gone)
+        await votes(gone)
+        await all_see(running, 4)
+        await running.agree()
+
+
+async def test_it_joins_members_who_came_after_those_that_it_knows(running: Cluster) -> None:
+    """All founders were replaced: nobody has the ids that the settings of a new replica tell."""
+    await settled(running)
+    for name in "abc":
+        lost = running[name]
+        lost.config = msgspec.structs.replace(lost.config, heal_pause_s=0.0)
+        await lose_folder(lost)
+        await begins_again(lost)
+        await votes(lost)
+        await all_see(running, 3)
+        await settled(running)
+    newcomer = await listed(running, "d")
+    await until(lambda: any("raftcoord member add d" in each for each in newcomer.engine.status().missing))
+    await running.change(add("d", newcomer))
+    await begins_again(newcomer)
+    await votes(newcomer)

@@ -1,0 +1,280 @@
+"""A replica that has lost its data folder gets its place back by itself, if nothing speaks against it."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import random
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Cluster, Member, cluster
+from manual_replica import SeededRng
+from test_member_changes import SteadyLog, all_see, votes
+
+from raftcoord.members.membership import Contact, Membership, founding, replacing
+from raftcoord.members.membership import Member as MemberOf
+from raftcoord.protocol.errors import RequestImpossible
+from raftcoord.raft.member_changes import HEALED_MAX, MemberChanges
+from raftcoord.storage.data_directory import BeginsAgain, DataFolder, DataFolderError
+from raftcoord.storage.errors import FolderDamaged
+from raftcoord.storage.rejoin import forget_given_up, give_up, move_given_up
+from raftcoord.testing.simulation.faults.bit_rot import _journal_places
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+
+async def lose_folder(member: Member) -> None:
+    """Lose the data, and start again with the same settings."""
+    await member.kill()
+    member.disk = FaultyDisk()
+    member.config = msgspec.structs.replace(member.config, found=False)
+    await member.start()
+
+
+async def begins_again(member: Member) -> None:
+    """Start it once more when it says that it gets its place, as its process does."""
+    await until(lambda: bool(member.user.failures))
+    assert isinstance(member.user.failures[0], BeginsAgain), member.user.failures
+    await member.engine.stop()
+    await member.start()
+
+
+async def settled(running: Cluster) -> None:
+    """Wait until the log says where all folders are, and nobody changes."""
+    leader = await running.leader()
+    now = leader.engine._recovered.members
+    await until(lambda: now.current.is_settled and all(each.folder for each in now.current.members))
+
+
+async def test_a_new_member_takes_the_place_of_a_lost_folder(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.WARNING)
+    async with cluster() as running:
+        await running.write(b"before")
+        await settled(running)
+        lost = (await running.followers())[0]
+        await lose_folder(lost)
+        await begins_again(lost)
+        await votes(lost)
+        await until(lambda: all(len(each.engine.status().members()) == 3 for each in running.running))
+        await running.agree()
+        assert lost.values.applied == [b"before"]
+        assert lost.engine.status().id.startswith(f"{lost.name}~")
+        await lost.kill()  # its settings name no member to join, and need not
+        await lost.start()
+        await (await running.leader()).kill()
+        await running.write(b"after")
+        await running.agree()
+    assert sum("folder_lost" in each.message for each in caplog.records) == 1
+
+
+@pytest.mark.parametrize("off_at", ["members", "replica"])
+async def test_with_healing_off_it_waits_for_an_order_that_its_status_names(off_at: str) -> None:
+    async with cluster(heal=off_at == "replica") as running:
+        await settled(running)
+        lost = (await running.followers())[0]
+        lost.config = msgspec.structs.replace(lost.config, heal=off_at == "members")
+        await lose_folder(lost)
+        await let_pass(30)
+        assert not lost.user.failures
+        assert len((await running.leader()).engine.status().members()) == 3
+        (missing,) = lost.engine.status().missing
+        assert f"raftcoord member replace {lost.name} --peer {lost.address}" in missing
+        await running.change(partial(replacing, name=lost.name, address=lost.address))
+        await begins_again(lost)
+        await votes(lost)
+
+
+async def damage_starts(victim: Member) -> None:
+    """Damage the list of the replica's starts, while it does not run."""
+    await victim.kill()
+    for data in (victim.disk.files["/data/starts"].current, victim.disk.files["/data/starts"].durable):
+        data[3] ^= 1
+
+
+@pytest.mark.parametrize("what", ["the last write", "the starts"])
+async def test_damage_that_hides_a_promise_makes_a_new_member(running: Cluster, what: str) -> None:
+    """Without the starts, nobody knows whether the folder is an older copy. What it had read is forgotten."""
+    await settled(running)
+    await running.write(b"first")
+    await let_pass(0.5)
+    victim = (await running.followers())[0]
+    await victim.engine.snapshot()
+    await running.write(b"last")
+    await running.agree()
+    if what == "the starts":
+        await damage_starts(victim)
+    else:
+        await victim.kill()
+        path, start, end = _journal_places(victim.disk)[-1]
+        for data in (victim.disk.files[path].current, victim.disk.files[path].durable):
+            data[start:end] = bytes([7]) * (end - start)
+    await victim.start()
+    assert victim.engine.status().id != victim.name
+    await votes(victim)
+    await all_see(running, 3)
+    await running.agree()
+
+
+@pytest.mark.parametrize(
+    ("names", "command"),
+    [("a", "raftcoord recover --data-dir /data"), ("abc", "raftcoord member replace {0} --peer {1}")],
+)
+async def test_without_healing_a_damage_names_the_command(names: str, command: str) -> None:
+    async with cluster(names, heal=False) as running:
+        await running.write(b"first")
+        victim = running["a"]
+        await damage_starts(victim)
+        with pytest.raises(FolderDamaged) as raised:
+            await victim.start()
+        assert str(raised.value).endswith(command.format(victim.name, victim.address))
+
+
+async def test_giving_up_may_be_cut_short_anywhere(running: Cluster) -> None:
+    """After each operation of the disk in turn, the power fails; the next start goes on."""
+    await settled(running)
+    await running.write(b"first")
+    victim = (await running.followers())[0]
+    await victim.kill()
+    before, operations = victim.disk.contents(), 0
+    while True:
+        disk = FaultyDisk()
+        disk.put(before)
+        disk.fail_with(5, after=operations)
+        with contextlib.suppress(OSError, ValueError):
+            give_up(disk, "/data", ["h:1"])
+            move_given_up(disk, "/data")
+            break
+        disk.lose_power(random.Random(operations))
+        folder = DataFolder.open(disk=disk, rng=SeededRng("x"), path="/data", name=victim.name)
+        is_old = folder.id == victim.name
+        kept = disk.contents()
+        where = "/data" if is_old else "/data/given_up"
+        assert is_old or (folder.owner.join == ("h:1",) and "/data/giving_up" not in kept)
+        for path, data in before.items():
+            if "/journal/" in path or path.endswith("identity"):
+                assert kept[path.replace("/data", where, 1)] == data, (operations, path)
+        folder.close()
+        operations += 1
+    assert operations > 20
+
+
+async def test_an_order_that_comes_after_the_healing_is_refused_and_leaves_nothing_open(
+    running: Cluster,
+) -> None:
+    await settled(running)
+    lost = (await running.followers())[0]
+    order = partial(replacing, name=lost.name, address=lost.address)
+    await lose_folder(lost)
+    await begins_again(lost)
+    await votes(lost)
+    await settled(running)
+    with pytest.raises(RequestImpossible, match=f"{lost.name} runs at {lost.address}, and has its pl"):
+        await running.change(order)
+    assert not (await running.leader()).engine.status().expected
+    await lost.kill()
+    await running.change(order)  # now it is wanted
+
+
+async def test_a_cluster_of_two_waits_for_people() -> None:
+    async with cluster("ab") as running:
+        await settled(running)
+        lost = (await running.followers())[0]
+        await lose_folder(lost)
+        await let_pass(30)
+        assert not lost.user.failures
+        assert f"member replace {lost.name}" in lost.engine.status().missing[0]
+
+
+async def test_a_folder_that_is_not_where_it_was_is_not_lost(running: Cluster) -> None:
+    """Its mount is missing, and may come late."""
+    await settled(running)
+    lost = (await running.followers())[0]
+    await lost.kill()
+    mounted, lost.disk = lost.disk, FaultyDisk()
+    setattr(lost.disk, "place", lambda path: f"{path} on /")  # noqa: B010
+    await lost.start()
+    await let_pass(30)
+    assert not lost.user.failures
+    await lost.kill()
+    lost.disk = mounted
+    await lost.start()
+    await running.write(b"after")
+    await running.agree()
+
+
+async def test_a_folder_that_is_there_again_meanwhile_is_not_touched(running: Cluster) -> None:
+    await settled(running)
+    lost = (await running.followers())[0]
+    await lost.kill()
+    contents, lost.disk = lost.disk.contents(), FaultyDisk()
+    await lost.start()
+    for path, data in contents.items():  # as by a mount
+        lost.disk.open(path, create=True).pwrite(data, 0)
+    await until(lambda: bool(lost.user.failures))
+    assert isinstance(lost.user.failures[0], DataFolderError)
+    assert "was replaced while it was in use" in str(lost.user.failures[0])
+    assert lost.disk.contents()["/data/identity"] == contents["/data/identity"]
+
+
+def changes_by(log: SteadyLog, members: Membership, **parts: Any) -> MemberChanges:
+    """Return the changes that the leader, a, makes to its members; `parts` replace what it works with."""
+    others = {
+        "own": Contact("a", "a", "a:1", "a:2", "/data"),
+        "in_force": SimpleNamespace(index=0, newest=members),
+        "contacts": SimpleNamespace(introduced={}, lost={}, has_lost=False),
+        "clock": SimpleNamespace(now=lambda: 1000.0),
+        "version": lambda: 2,
+        **parts,
+    }
+    same: Any = {"journal": log, "replication": log, "transfer": None, "spawn": None}
+    return MemberChanges(own_id="a", timeout_s=0.5, may_heal=True, heal_pause_s=60.0, **same, **others)
+
+
+def test_where_folders_are_is_noted_as_soon_as_the_version_has_risen() -> None:
+    member = MemberOf(id="a", name="a", identity="a", peer_address="a:1", client_address="a:2")
+    log, version = SteadyLog(""), [1]
+    changes = changes_by(log, Membership(members=(member,)), version=lambda: version[0])
+    assert not changes.proceed()
+    assert changes.is_idle
+    version[0] = 2
+    changes.look()
+    assert not changes.is_idle
+    assert changes.proceed()
+    assert b"/data" in log.changes[0]
+
+
+def test_a_folder_that_is_lost_again_and_again_heals_later_each_time_and_then_not_at_all() -> None:
+    contacts = {each: Contact(each, "", f"{each}:1", "", "/data") for each in "abc"}
+    now = [1000.0]
+    changes = changes_by(
+        SteadyLog("b"),
+        founding({name: name for name in "abc"}),
+        contacts=SimpleNamespace(introduced=contacts, lost={}, has_lost=False),
+        clock=SimpleNamespace(now=lambda: now[0]),
+    )
+    for number in range(HEALED_MAX):
+        assert changes._may_heal_now("c")
+        changes._healed_at.setdefault("c", []).append(now[0])
+        assert not changes._may_heal_now("c")
+        assert changes._may_heal_now("b")
+        now[0] += 60 * 4**number
+    assert not changes._may_heal_now("c")
+    now[0] += 24 * 3600
+    assert changes._may_heal_now("c")
+
+
+def test_a_folder_is_given_up_as_often_as_it_must_be() -> None:
+    disk = FaultyDisk()
+    for number in (1, 2):
+        disk.make_directory("/data")
+        with contextlib.closing(disk.open("/data/identity", create=True)) as file:
+            file.pwrite(b"%d" % number, 0)
+        give_up(disk, "/data", ["h:1"])
+        assert move_given_up(disk, "/data") == ("h:1",)
+        assert disk.contents()["/data/given_up/identity"] == b"%d" % number
+        assert "/data/identity" not in disk.contents()
+        forget_given_up(disk, "/data")

@@ -1,0 +1,372 @@
+"""Members that change while whole engines run: they join, leave, move and take each other's place."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Cluster, Member, cluster, unstarted
+from loopback import free_addresses
+
+from raftcoord.members.membership import Change, Contact, Membership, expecting, removing, replacing
+from raftcoord.members.membership import Member as MemberOf
+from raftcoord.peers.handshake import Handshake
+from raftcoord.protocol.errors import RequestImpossible
+from raftcoord.raft.engine import RaftEngine
+from raftcoord.raft.interface import NotLeaderError
+from raftcoord.raft.member_changes import DOWN_AFTER_TIMEOUTS, MemberChanges
+from raftcoord.storage.errors import FatalError
+
+
+def add(name: str, member: Member, *, learner: bool = False) -> Change:
+    return partial(expecting, name=name, address=member.address, learner=learner)
+
+
+def voters(member: Member) -> list[str]:
+    return member.engine._recovered.members.current.voters
+
+
+async def votes(member: Member) -> None:
+    """Wait until a replica is a voter, by its own log."""
+    await until(lambda: member.engine.status().standing == "voter")
+
+
+async def join(running: Cluster, name: str, known: Member) -> Member:
+    """Add a replica that knows one member, and wait until it votes."""
+    newcomer = await running.member(name, known.address)
+    await running.change(add(name, newcomer))
+    await votes(newcomer)
+    return newcomer
+
+
+async def all_see(running: Cluster, count: int) -> None:
+    """Wait until every running replica counts so many voters."""
+    await until(lambda: {len(voters(member)) for member in running.running} == {count})
+
+
+async def test_a_cluster_grows_from_one_to_five_and_shrinks_again() -> None:
+    async with cluster("a", trailing_log_bytes=0, snapshot_log_entries=50) as running:
+        await running.write(*(b"%d" % n for n in range(120)))
+        for name in "bcde":
+            await join(running, name, running["a"])
+            await running.write(name.encode())
+        await all_see(running, 5)
+        await running.agree()
+        for name in "ab":
+            await running.change(partial(removing, name=name))
+            await running.write(b"without " + name.encode())
+        await until(lambda: len(running.running) == 3)
+        await all_see(running, 3)
+        await running.agree()
+        leader = await running.leader()
+        await leader.kill()
+        await running.write(b"two of three are enough")
+
+
+async def test_a_newcomer_that_nobody_expects_is_told_what_to_do(running: Cluster) -> None:
+    await running.leader()
+    newcomer = await running.member("d", running["a"].address)
+    await until(lambda: "raftcoord member add d --peer" in newcomer.engine.status().missing[0])
+    twin = await running.member("c", running["a"].address)
+    await until(lambda: "raftcoord member replace c --peer" in twin.engine.status().missing[0])
+    assert newcomer.address in newcomer.engine.status().missing[0]
+    assert not newcomer.engine.status().formed
+
+
+async def test_a_newcomer_that_has_met_one_member_knows_the_others_before_there_is_a_leader(
+    running: Cluster,
+) -> None:
+    address = free_addresses(1)[0]
+    await running.change(partial(expecting, name="d", address=address, learner=False))
+    met, *others = running.members.values()
+    await until(lambda: met.engine.status().expected)
+    for member in others:
+        await member.kill()
+    newcomer = running.members["d"] = Member("d", {"d": address}, join=(met.address,))
+    await newcomer.start()
+    await until(lambda: newcomer.engine.status().formed)
+    status = newcomer.engine.status()
+    assert status.standing is None, "it is no member yet"
+    assert [peer.name for peer in status.peers] == ["a", "b", "c"]
+    assert met.config.client_address in newcomer.engine.client_addresses()
+
+
+async def test_a_newcomer_gets_along_with_others_when_the_founder_has_gone(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "raftcoord.peers.transport")
+    async with cluster("a") as running:
+        for name in "bc":
+            newcomer = await join(running, name, running["a"])
+        await running.change(partial(removing, name="a"))
+        await join(running, "d", newcomer)
+    assert "peer_up" in caplog.text
+    assert "malformed" not in caplog.text
+
+
+async def test_a_learner_is_not_counted_and_reads_along() -> None:
+    async with cluster("a") as running:
+        learner = await running.member("b", running["a"].address)
+        await running.change(add("b", learner, learner=True))
+        await running.write(b"1")
+        await running.agree()
+        assert learner.engine.status().standing == "learner"
+        assert learner.engine.is_in_touch
+        with pytest.raises(ValueError, match="another member with a vote"):
+            await running["a"].engine.transfer_leadership("b")
+        await learner.kill()
+        await running.write(b"2")
+        await learner.start()
+        await running.agree()
+        await running["a"].kill()
+        await asyncio.sleep(1)
+        assert not learner.engine.is_ready_leader
+        assert learner.engine.status().term == 1
+
+
+@pytest.mark.parametrize("starts", [1, 2])
+async def test_a_learner_that_is_down_keeps_no_newcomer_out(starts: int) -> None:
+    """A folder that has started before needs a majority: that of the voters, not of all members."""
+    async with cluster("a") as running:
+        learner = await running.member("b", running["a"].address)
+        await running.change(add("b", learner, learner=True))
+        await running.write(b"1")
+        await running.agree()
+        await learner.kill()
+        newcomer = await running.member("c", running["a"].address)
+        for _ in range(1, starts):
+            await newcomer.kill()
+            await newcomer.start()
+        await running.change(add("c", newcomer))
+        await votes(newcomer)
+
+
+async def test_who_is_removed_stops_says_so_and_stays_out(running: Cluster) -> None:
+    leader = await running.leader()
+    await running.write(b"1")
+    await running.change(partial(removing, name=leader.name))
+    await until(lambda: leader.user.failures)
+    assert "removed from its cluster" in str(leader.user.failures[0])
+    await leader.engine.stop()
+    with pytest.raises(FatalError, match="start it with an empty folder and --join"):
+        await leader.start()
+    await running.write(b"2")
+    away = (await running.followers())[0]
+    await away.kill()
+    await until(lambda: len(running.running) == 1)
+
+
+async def test_who_was_away_is_told_of_its_removal_when_it_comes_back(running: Cluster) -> None:
+    away = (await running.followers())[0]
+    await away.kill()
+    await running.change(partial(removing, name=away.name))
+    await running.write(b"1")
+    await running.agree()  # who learns of the removal now would tell it
+    await let_pass(1)
+    await away.start()
+    await until(lambda: away.user.failures)
+    assert "removed from its cluster" in str(away.user.failures[0])
+
+
+async def test_who_is_removed_while_it_connects_is_told_afterwards(
+    running: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The profiles may be from before the removal."""
+    monkeypatch.setattr(Handshake, "refuse_removed", lambda handshake, profile: None)
+    monkeypatch.setattr(Handshake, "heed", lambda handshake, profile: None)
+    await test_who_was_away_is_told_of_its_removal_when_it_comes_back(running)
+
+
+def has_forgotten(member: Member, name: str) -> bool:
+    replication, transport = member.engine._replication, member.engine._transport
+    tables: list[dict[str, Any]] = [replication._starts, replication._must_hold]
+    tables += [transport._attempts, transport._last_reason]
+    return not any(name in table for table in tables)
+
+
+async def test_others_keep_nothing_about_the_connections_of_a_replica_that_has_gone(running: Cluster) -> None:
+    away = (await running.followers())[0]
+    await running.write(b"1")
+    await running.change(partial(removing, name=away.name))
+    await until(lambda: away.user.failures)
+    for member in running.running:
+        await until(partial(has_forgotten, member, away.name))
+
+
+async def test_a_lost_replica_is_replaced_under_its_name_at_its_address(running: Cluster) -> None:
+    lost = (await running.followers())[0]
+    await running.write(b"1")
+    await lost.kill()
+    del running.members[lost.name]
+    leader = await running.leader()
+    wiped = Member(lost.name, {lost.name: lost.address}, join=(leader.address,))
+    running.members["new"] = wiped
+    await wiped.start()
+    await until(lambda: "member replace" in wiped.engine.status().missing[0])
+    await running.change(partial(replacing, name=lost.name, address=lost.address))
+    await votes(wiped)
+    await all_see(running, 3)
+    await running.write(b"2")
+    await running.agree()
+    await wiped.kill()
+    await lost.start()  # its old folder has come back from the repair
+    await until(lambda: lost.user.failures)
+    assert "removed from its cluster" in str(lost.user.failures[0])
+    await lost.engine.stop()
+
+
+async def test_who_has_just_failed_does_not_count_for_the_next_step_of_an_order(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    frozen: list[RaftEngine] = []
+    hear = RaftEngine.peer_message
+    monkeypatch.setattr(RaftEngine, "peer_message", lambda self, *said: self in frozen or hear(self, *said))
+    monkeypatch.setattr(MemberChanges, "_keeps_up", lambda *_: bool(frozen))
+    async with cluster() as running:
+        lost, other = await running.followers()
+        leader = await running.leader()
+        await lost.kill()
+        newcomer = await running.member(lost.name, leader.address)
+        await running.change(partial(replacing, name=lost.name, address=newcomer.address))
+        await asyncio.sleep(DOWN_AFTER_TIMEOUTS * leader.config.election_timeout_ms / 1000)
+        frozen.append(other.engine)  # without it, the removal of the lost one would leave no majority
+        await until(lambda: not leader.engine.is_ready_leader)
+        await lost.start()
+        await running.write(b"1")
+
+
+async def test_a_leader_is_replaced_while_it_leads(running: Cluster) -> None:
+    leader = await running.leader()
+    other = (await running.followers())[0]
+    newcomer = await running.member(leader.name, other.address)
+    await running.change(partial(replacing, name=leader.name, address=newcomer.address))
+    await until(lambda: leader.user.failures)
+    await running.write(b"1")
+    await all_see(running, 3)
+    assert newcomer.engine.status().standing == "voter"
+
+
+async def test_what_would_stop_the_cluster_is_refused(running: Cluster) -> None:
+    first, second = await running.followers()
+    await first.kill()
+    await running.write(b"1")
+    with pytest.raises(RequestImpossible, match=f"{first.name} does not"):
+        await running.change(partial(removing, name=second.name))
+    await running.change(partial(removing, name=first.name))
+    with pytest.raises(NotLeaderError):
+        await second.engine.change_members(partial(removing, name="a"))
+    await running.write(b"2")
+
+
+async def test_all_move_at_once_and_one_knows_one(running: Cluster) -> None:
+    await running.write(b"1")
+    for member in running.members.values():
+        await member.engine.stop()
+    new = dict(zip("abc", free_addresses(3), strict=True))
+    running["a"].move(new["a"])
+    running["b"].move(new["b"], a=new["a"])
+    running["c"].move(new["c"], b=new["b"])
+    for member in running.members.values():
+        await member.start()
+    await running.write(b"2")
+    await running.agree()
+    await until(
+        lambda: (
+            {each.peer_address for each in running["c"].engine._recovered.members.current.members}
+            == set(new.values())
+        )
+    )
+
+
+async def test_a_wrong_address_on_one_side_does_not_keep_a_cluster_from_forming() -> None:
+    nobody = free_addresses(1)[0]
+    async with unstarted() as running:
+        addresses = {name: member.address for name, member in running.members.items()}
+        for name in "ac":
+            running[name].move(addresses[name], **{**addresses, name: addresses[name], "b": nobody})
+        for member in running.members.values():
+            await member.start()
+        await until(lambda: all(member.engine.status().formed for member in running.running))
+        await running.write(b"1")
+        await running.agree()
+
+
+async def test_who_waits_says_for_whom_and_why() -> None:
+    async with unstarted() as running:
+        for name in "ab":
+            await running[name].start()
+        await until(lambda: len(running["a"].engine.status().missing) == 1)
+        await until(lambda: "Connect" in running["a"].engine.status().missing[0])
+        assert running["a"].engine.status().missing[0].startswith(f"c ({running['c'].address}): ")
+
+
+class SteadyLog:
+    """Journal and replication of a leader to which clients write: each turn brings the answer of one replica.
+
+    Attributes:
+        last_index, commit_index, match: of the log, and of each follower.
+        changes: what was logged to change the members.
+    """
+
+    def __init__(self, followers: str) -> None:
+        self.connected = set(followers)
+        self.last_index = self.commit_index = 100
+        self.match = dict.fromkeys(followers, 100)
+        self.heard_at = dict.fromkeys(followers, 0.0)
+        self.changes: list[bytes] = []
+
+    def answer(self, follower: str, now: float) -> None:
+        if follower == "b":  # commits what was written, and the next entry goes out
+            self.commit_index = self.match[follower] = self.last_index
+            self.last_index += 1
+        else:
+            self.match[follower] = self.last_index - 1
+        self.heard_at[follower] = now
+
+    def match_index(self, peer: str) -> int:
+        return self.match[peer]
+
+    def last_answer_at(self, peer: str) -> float:
+        return self.heard_at[peer]
+
+    def append(self, command: bytes) -> int:
+        self.changes.append(command)
+        return self.last_index + 1
+
+
+@pytest.mark.parametrize("newcomers", ["d", "de", "def"])
+def test_newcomers_that_come_together_do_not_put_off_each_other(newcomers: str) -> None:
+    followers = "bc" + newcomers
+    standings: dict[str, Any] = {
+        each: "joining" if each in newcomers else "voter" for each in "a" + followers
+    }
+    members = tuple(
+        MemberOf(id=each, name=each, identity=each, standing=as_) for each, as_ in standings.items()
+    )
+    now = [0.0]
+    log = SteadyLog(followers)
+    parts: Any = {
+        "own": Contact("a", "a", "", ""),
+        "in_force": SimpleNamespace(index=0, newest=Membership(members=members)),
+        "journal": log,
+        "replication": log,
+        "contacts": SimpleNamespace(introduced={}, lost={}, has_lost=False),
+        "clock": SimpleNamespace(now=lambda: now[0]),
+        "transfer": None,
+        "spawn": None,
+        "version": lambda: 2,
+        "may_heal": True,
+        "heal_pause_s": 60.0,
+    }
+    changes = MemberChanges(own_id="a", timeout_s=0.5, **parts)
+    for turn in range(100):
+        now[0] += 0.0005
+        log.answer(followers[turn % len(followers)], now[0])
+        if changes.proceed():
+            break
+    assert len(log.changes) == 1

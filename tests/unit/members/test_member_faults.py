@@ -1,0 +1,217 @@
+"""Members that were away, wiped or killed at the worst moment: the cluster goes on, and nothing is lost."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+from autojump_loop import until
+from engine_cluster import Cluster, Member, cluster, unstarted
+from loopback import free_addresses
+from manual_cluster_fixtures import world
+from msgspec.structs import replace
+from test_member_changes import add, join, votes
+
+from raftcoord.members.membership import removing, replacing
+from raftcoord.storage.data_directory import DataFolderError
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+
+async def replaced(running: Cluster, old: Member) -> Member:
+    """Give the place of a member to a new one."""
+    new = await running.member(old.name, (await running.leader()).address)
+    await running.change(partial(replacing, name=old.name, address=new.address))
+    await until(lambda: old.user.failures)
+    await votes(new)
+    return new
+
+
+async def test_a_member_that_was_away_makes_a_majority_with_one_that_it_does_not_know(
+    running: Cluster,
+) -> None:
+    away = (await running.followers())[0]
+    await away.kill()
+    old, other = (member for member in running.members.values() if member is not away)
+    await replaced(running, old)
+    await running.write(b"1")
+    await other.kill()
+    await away.start()
+    await running.write(b"2")
+
+
+async def test_a_member_may_return_after_all_others_were_replaced(running: Cluster) -> None:
+    away = (await running.followers())[0]
+    await away.kill()
+    for old in [member for member in running.members.values() if member is not away]:
+        await replaced(running, old)
+    await running.write(b"1")
+    await away.start()
+    await running.agree()
+
+
+async def test_who_was_removed_hears_it_from_a_replica_in_the_place_of_one_that_it_knows(
+    running: Cluster,
+) -> None:
+    """It waits for ever otherwise: all that it knows have gone."""
+    away = (await running.followers())[0]
+    await away.kill()
+    first, second = (member for member in running.members.values() if member is not away)
+    newcomer = await running.member(away.name, first.address)
+    await running.change(partial(replacing, name=away.name, address=newcomer.address))
+    await votes(newcomer)
+    await second.kill()
+    wiped = Member(second.name, {second.name: second.address}, join=(newcomer.address,))
+    running.members["wiped"] = wiped
+    await wiped.start()
+    await running.change(partial(replacing, name=second.name, address=second.address))
+    await votes(wiped)
+    await replaced(running, first)
+    await first.kill()
+    await away.start()
+    await until(lambda: away.user.failures)
+    assert "removed from its cluster" in str(away.user.failures[0])
+
+
+async def test_a_folder_may_be_wiped_before_the_cluster_has_formed() -> None:
+    async with unstarted() as running:
+        a, b, c = running.members.values()
+        await a.start()
+        await b.start()
+        await until(lambda: len(b.engine.status().missing) == 1)
+        await a.kill()
+        a.disk = FaultyDisk()
+        await a.start()
+        await c.start()
+        await running.write(b"1")
+        await running.agree()
+
+
+async def test_a_snapshot_from_before_the_cluster_formed_knows_no_members() -> None:
+    async with unstarted() as running:
+        a, b, c = running.members.values()
+        await a.start()
+        await b.start()
+        await a.engine.snapshot()
+        await b.engine.snapshot()
+        await c.start()
+        await running.write(b"1")
+        away = next(member for member in (b, c) if not member.engine.is_ready_leader)
+        await away.kill()
+        await running.change(partial(removing, name=away.name))
+        await away.start()
+        await until(lambda: away.user.failures)  # it is told that it was removed
+
+
+async def test_a_learner_without_a_leader_is_idle() -> None:
+    async with cluster("a") as running:
+        learner = await running.member("b", running["a"].address)
+        await running.change(add("b", learner, learner=True))
+        await running.write(b"1")
+        await running.agree()
+        await running["a"].kill()
+        await until(lambda: not learner.engine.is_in_touch)
+        before = learner.engine._elections.next_event_at()
+        await asyncio.sleep(0)
+        assert before > asyncio.get_running_loop().time()
+
+
+async def restart_to_join(member: Member, address: str) -> None:
+    """Start a member again after somebody wrote a `join` into its settings."""
+    await member.kill()
+    member.config = replace(member.config, join=(address,))
+    await member.start()
+
+
+async def test_a_cluster_of_its_own_does_not_go_on_where_its_replica_is_to_join_another() -> None:
+    """Both clusters would give the same locks to their clients."""
+    async with cluster("a") as running, cluster("b") as others:
+        await running.write(b"1")
+        for _ in range(2):
+            with pytest.raises(DataFolderError, match=r"is a cluster of its own, .* remove `join`"):
+                await restart_to_join(running["a"], others["b"].address)
+        running["a"].config = replace(running["a"].config, join=())
+        await running["a"].start()
+        await running.write(b"2")
+
+
+@pytest.mark.parametrize("gone", ["a", "b"])
+async def test_who_is_left_of_a_larger_cluster_starts_with_any_settings(gone: str) -> None:
+    async with cluster("a") as running:
+        first = running["a"]
+        second = await join(running, "b", first)
+        await restart_to_join(first, second.address)
+        leaves, stays = (first, second) if gone == "a" else (second, first)
+        await running.change(partial(removing, name=gone))
+        await until(lambda: leaves.user.failures)
+        await restart_to_join(stays, leaves.address)
+        await running.write(b"1")
+        await stays.engine.snapshot()
+        await restart_to_join(stays, leaves.address)
+        await running.write(b"2")
+
+
+def test_who_crashed_twice_with_entries_of_its_own_is_no_older_folder() -> None:
+    """A deposed leader catches up, and is killed when it has acknowledged a part."""
+    with world() as replicas:
+        replicas.elect("C")
+        replicas.settle(0.5)
+        replicas.write("C", *(bytes([number]) * 400_000 for number in range(6)))
+        replicas.settle(1)
+        replicas.cut("AC", "BC")
+        replicas.write("C", *(b"stale %d" % number for number in range(30)))
+        replicas.run("C")
+        replicas.crash("C")
+        for leader in "BA":
+            replicas.elect(leader, "AB")
+            replicas.settle(0.5, "AB")
+        replicas.write("A", b"new")
+        replicas.settle(0.3, "AB")
+        replicas.restart("C", "A")
+        while replicas["A"].match_index("C") <= 2:
+            replicas.run("A")
+            replicas.deliver("A", "C", 1)
+            replicas.deliver("C", "A")
+            replicas.advance(0.11)
+        replicas.crash("C")
+        replicas.restart("C", "A", "B")
+        replicas.settle(2)
+        assert not replicas["C"].user.failures
+        assert b"new" in replicas["C"].applied
+
+
+async def test_a_cluster_forms_if_one_replica_reaches_all_others() -> None:
+    """The others hear of each other only from that one, over connections that are up already."""
+    async with unstarted() as running:
+        for name, other in ("ac", "ca"):
+            running[name].network.unreachable.add(running[other].address)
+        for member in running.members.values():
+            await member.start()
+        async with asyncio.timeout(10):
+            await until(lambda: all(each.engine._elections.takes_part for each in running.running))
+            await running.write(b"1")
+
+
+async def test_a_member_that_has_moved_is_found_without_a_leader(running: Cluster) -> None:
+    """Two voters make the majority. Only a learner has heard where the second one is now."""
+    learner = await running.member("l", running["a"].address)
+    await running.change(add("l", learner, learner=True))
+    await running.write(b"1")
+    await running.agree()
+    for name in "abc":
+        await running[name].engine.stop()
+    for name, address in zip("ab", free_addresses(2), strict=True):
+        running[name].move(address)
+    running["b"].network.unreachable.add(running["a"].address)
+    await running["a"].start()
+    await until(lambda: "a" in learner.engine._replication.connected)
+    await running["b"].start()
+    async with asyncio.timeout(10):
+        await running.write(b"2")
+
+
+async def test_who_leads_again_looks_at_the_members_anew(running: Cluster) -> None:
+    changes = (await running.leader()).engine._leadership.changes
+    await until(lambda: changes.is_idle)
+    changes.end_leadership()
+    assert not changes.is_idle

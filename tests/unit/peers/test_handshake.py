@@ -1,0 +1,343 @@
+"""Who may become a peer, and where it is found; nothing can be replayed."""
+
+from __future__ import annotations
+
+import random
+
+import msgpack
+import pytest
+from manual_replica import SeededRng
+from msgspec.structs import replace
+
+from raftcoord.members.address_book import REPLICAS_MAX, Contacts
+from raftcoord.members.admission import Members
+from raftcoord.members.membership import founding
+from raftcoord.members.peer_hello import NAMES_MAX, PEER_VERSION
+from raftcoord.peers.handshake import NONCE_BYTES, Handshake, Profile, Refused, parse_profile
+from raftcoord.protocol.frames import FrameError
+from raftcoord.runtime import MonotonicClock
+from raftcoord.runtime.tls import NO_FILES, Certificate
+from raftcoord.storage.boot_history import Lives
+from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.errors import FatalError
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+NAMES = ["a", "b", "c"]
+
+
+class Side:
+    """One replica's part in handshakes, on a data folder of its own."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        secret: str = "secret",
+        names: list[str] = NAMES,
+        disk: FaultyDisk | None = None,
+        seed: str = "",
+        joins: bool = False,
+    ) -> None:
+        self.name = name
+        self.disk = disk or FaultyDisk()
+        rng = SeededRng(f"{name}{seed}")
+        self.folder = DataFolder.open(disk=self.disk, rng=rng, path="/data", name=name, joins=joins)
+        self.members = Members(self.folder, name, names)
+        self.lives = Lives(self.disk, self.folder, SeededRng(f"{name} lives{seed}"))
+        self.handshake = Handshake(
+            name=name,
+            identity=self.folder.identity,
+            client_address=f"{name}:7400",
+            secret=secret,
+            members=self.members,
+            lives=self.lives,
+            rng=SeededRng(f"{name} nonce{seed}"),
+            contacts=Contacts(),
+            certificate=Certificate(NO_FILES, MonotonicClock()),
+        )
+
+    def profile(self, receiver: str) -> Profile:
+        return parse_profile(self.handshake.make_profile(receiver)[0])
+
+
+def greet(dialer: Side, acceptor: Side) -> None:
+    """Run a whole handshake; raises what one of the sides raises."""
+    first, _ = dialer.handshake.make_profile(acceptor.name)
+    acceptor.handshake.check_profile(parse_profile(first))
+    second, _ = acceptor.handshake.make_profile(dialer.name)
+    proof = acceptor.handshake.proof(b"acceptor", first, second)
+    dialer.handshake.check_profile(parse_profile(second))
+    dialer.handshake.check_proof(b"acceptor", first, second, proof)
+    acceptor.handshake.check_proof(b"dialer", first, second, dialer.handshake.proof(b"dialer", first, second))
+    dialer.handshake.accept(parse_profile(second))
+    acceptor.handshake.accept(parse_profile(first))
+
+
+def cluster() -> dict[str, Side]:
+    sides = {name: Side(name) for name in NAMES}
+    for dialer, acceptor in (("a", "b"), ("a", "c"), ("b", "c"), ("a", "b")):
+        greet(sides[dialer], sides[acceptor])
+    assert all(side.members.is_formed for side in sides.values())
+    return sides
+
+
+def test_a_cluster_forms_when_all_have_met() -> None:
+    a, b, c = (Side(name) for name in NAMES)
+    greet(a, b)
+    assert [side.members.is_formed for side in (a, b, c)] == [False, False, False]
+    assert a.members.missing == ["c"]
+    greet(b, c)
+    assert [side.members.is_formed for side in (a, b, c)] == [False, True, False]
+    greet(a, b)  # b tells whom it has met
+    assert [side.members.is_formed for side in (a, b, c)] == [True, True, False]
+    assert a.folder.members == b.folder.members
+
+
+def test_who_knows_fewer_names_stores_all_with_whom_its_cluster_began() -> None:
+    a, b, c = (Side(name) for name in NAMES)
+    for dialer, acceptor in ((a, b), (b, c), (a, b)):
+        greet(dialer, acceptor)
+    assert b.members.is_formed
+    assert not c.members.is_formed
+    # All moved before c knew that the cluster has formed. In its new settings, it knows where b is.
+    c.disk.kill()
+    c = Side("c", disk=c.disk, names=["b", "c"], seed="after the move")
+    greet(b, c)
+    assert c.folder.members == b.folder.members
+    greet(a, c)
+
+
+def test_another_secret_is_refused_by_both_sides() -> None:
+    a, b = Side("a"), Side("b", secret="another")
+    with pytest.raises(Refused, match="secrets"):
+        greet(a, b)
+    with pytest.raises(Refused, match="secrets"):
+        greet(b, a)
+    assert a.members.missing == ["b", "c"]
+
+
+def test_a_proof_fits_one_pair_of_profiles_and_one_role_only() -> None:
+    a, b = Side("a"), Side("b")
+    first, _ = a.handshake.make_profile("b")
+    second, _ = b.handshake.make_profile("a")
+    proof = a.handshake.proof(b"dialer", first, second)
+    b.handshake.check_proof(b"dialer", first, second, proof)
+    third, _ = b.handshake.make_profile("a")
+    for replayed in (
+        (b"dialer", first, third, proof),
+        (b"acceptor", first, second, proof),
+        (b"dialer", second, first, proof),
+        (b"dialer", first, second, proof[:-1]),
+        (b"dialer", first, second, None),
+    ):
+        with pytest.raises(Refused):
+            b.handshake.check_proof(*replayed)
+
+
+def test_a_wiped_folder_is_a_stranger_under_its_old_name() -> None:
+    sides = cluster()
+    wiped = Side("b", seed="another")
+    for other in ("a", "c"):
+        with pytest.raises(Refused, match="wiped or replaced"):
+            greet(wiped, sides[other])
+        with pytest.raises(Refused, match="wiped or replaced"):
+            sides[other].handshake.check_profile(wiped.profile(other))
+        with pytest.raises(Refused, match="wiped or replaced"):
+            wiped.handshake.check_profile(sides[other].profile("b"))
+    assert not wiped.members.is_formed
+
+
+def test_two_clusters_do_not_mix() -> None:
+    one = cluster()
+    other = {name: Side(name, seed="2") for name in NAMES}
+    greet(other["a"], other["b"])
+    with pytest.raises(Refused, match="wiped or replaced"):
+        one["c"].handshake.check_profile(other["a"].profile("c"))
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"receiver": "c"}, "check the peer addresses"),
+        ({"names": ["a", "b", "d"]}, "peer lists disagree"),
+        ({"names": ["a", "b"]}, "peer lists disagree"),
+        ({"sender": "z", "name": "z"}, "not a peer"),
+        ({"sender": "b"}, "connected to itself"),
+        ({"members": {"b": "another"}}, "wiped or replaced"),
+    ],
+)
+def test_a_profile_that_does_not_fit_is_refused(change: dict[str, object], reason: str) -> None:
+    a, b = Side("a"), Side("b")
+    profile = a.profile("b")
+    b.handshake.check_profile(profile)
+    with pytest.raises(Refused, match=reason):
+        b.handshake.check_profile(replace(profile, **change))  # type: ignore[arg-type]
+
+
+def test_another_version_is_refused_with_a_reason() -> None:
+    fields = msgpack.unpackb(Side("a").handshake.make_profile("b")[0])
+    with pytest.raises(Refused, match="version 1"):
+        parse_profile(msgpack.packb({**fields, "version": 1}))
+
+
+def test_once_formed_the_folder_knows_the_members_and_not_the_configuration() -> None:
+    sides = cluster()
+    sides["a"].disk.kill()
+    again = Side("a", disk=sides["a"].disk, names=["a", "b"])
+    assert again.members.founders.voters == NAMES
+    greet(again, sides["c"])
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"magic": "another"},
+        {"version": "1"},
+        {"nonce": bytes(NONCE_BYTES - 1)},
+        {"names": [1]},
+        {"names": ["n"] * 65},
+        {"members": {"a": 1}},
+        {"epoch": None},
+    ],
+    ids=str,
+)
+def test_a_malformed_profile_is_none(change: dict[str, object]) -> None:
+    fields = msgpack.unpackb(Side("a").handshake.make_profile("b")[0])
+    with pytest.raises(FrameError):
+        parse_profile(msgpack.packb({**fields, **change}))
+
+
+def test_a_later_release_may_say_more() -> None:
+    packed = Side("a").handshake.make_profile("b")[0]
+    assert parse_profile(msgpack.packb({**msgpack.unpackb(packed), "more": 1})) == parse_profile(packed)
+
+
+def test_the_first_release_does_not_say_who_has_a_vote() -> None:
+    fields = msgpack.unpackb(Side("a").handshake.make_profile("b")[0])
+    assert fields.pop("voters") == [*NAMES]
+    fields["addresses"] = {"b": "b:1"}
+    assert parse_profile(msgpack.packb(fields)).voters == ["a", "b"]
+
+
+@pytest.mark.parametrize("packed", [b"", b"\xc1", msgpack.packb([1]), msgpack.packb(None), b"\x81"])
+def test_junk_is_no_profile(packed: bytes) -> None:
+    with pytest.raises(FrameError):
+        parse_profile(packed)
+
+
+def test_every_profile_has_a_fresh_nonce_and_epoch() -> None:
+    a = Side("a")
+    first, second = a.profile("b"), a.profile("b")
+    assert first.nonce != second.nonce
+    assert second.epoch == first.epoch + 1
+    assert second.start == first.start
+
+
+def objection(speaker: Side, listener: Side) -> str:
+    with pytest.raises(Refused) as caught:
+        listener.handshake.check_profile(speaker.profile(listener.handshake.id))
+    return str(caught.value)
+
+
+def test_a_newcomer_needs_a_cluster_and_an_order() -> None:
+    newcomer, founder = Side("d", joins=True), Side("a")
+    assert "no cluster yet" in objection(newcomer, founder)
+    assert "no cluster yet" in objection(founder, newcomer)
+    member = cluster()["a"]
+    assert "may join after: raftcoord member add d" in objection(newcomer, member)
+    twin = Side("b", joins=True, seed="another")
+    assert "the name 'b' belongs to another replica" in objection(twin, member)
+    assert "raftcoord member replace b" in objection(twin, member)
+    newcomer.handshake.check_profile(member.profile(newcomer.handshake.id))
+
+
+def test_who_wants_to_form_a_cluster_does_not_get_into_another_one() -> None:
+    member = cluster()["a"]
+    late = Side("d", names=["a", "d"])
+    assert "this one exists: start it with --join" in objection(late, member)
+    assert "began without 'd'" in objection(member, late)
+    other = {name: Side(name, names=["x", "y"]) for name in "xy"}
+    greet(other["x"], other["y"])
+    assert "another cluster" in objection(other["x"], member)
+
+
+def test_who_was_removed_is_told_so_after_a_proof_only() -> None:
+    sides = cluster()
+    gone, member = sides["a"], sides["b"]
+    member.members.removed = frozenset([gone.folder.identity])
+    profile = gone.profile("b")
+    member.handshake.check_profile(profile)
+    answer = parse_profile(member.handshake.make_profile("a", profile)[0])
+    gone.handshake.check_profile(answer)
+    with pytest.raises(Refused, match="was removed"):
+        member.handshake.refuse_removed(profile)
+    with pytest.raises(FatalError, match="removed from its cluster"):
+        gone.handshake.heed(answer)
+
+
+@pytest.mark.parametrize("own_log", ["has it as a member", "has its removal"])
+def test_who_came_later_and_was_removed_is_told_so_and_not_that_it_may_join(own_log: str) -> None:
+    """It waits for ever otherwise, and its operator orders a member that there was."""
+    member, gone = cluster()["b"], Side("d", joins=True)
+    gone.members.learn("b", member.folder.identity, member.members.recorded)
+    if own_log == "has it as a member":
+        gone.members.current = founding({gone.handshake.id: gone.folder.identity})
+    profile = gone.profile("b")
+    assert profile.is_member == (own_log == "has it as a member")
+    member.members.removed = frozenset([gone.folder.identity])
+    member.handshake.check_profile(profile)
+    answer = parse_profile(member.handshake.make_profile(gone.handshake.id, profile)[0])
+    gone.handshake.check_profile(answer)
+    with pytest.raises(FatalError, match="removed from its cluster"):
+        gone.handshake.heed(answer)
+
+
+# Where replicas may be found.
+
+
+SEED = 20_240_601
+REPLICAS = [f"r{number}" for number in range(REPLICAS_MAX + 100)]
+
+
+def profile_of(sender: str, *, move: int, addresses: dict[str, str]) -> Profile:
+    return Profile(
+        version=PEER_VERSION,
+        sender=sender,
+        name=sender,
+        receiver="",
+        identity="i",
+        start="n",
+        epoch=1,
+        names=[],
+        members={},
+        is_member=True,
+        removed=False,
+        remembers=[],
+        holds=True,
+        peer_address=f"{sender}.{move}:1",
+        client_address=f"{sender}.{move}:2",
+        addresses=addresses,
+        voters=[sender, *list(addresses)[1:]],
+        nonce=bytes(NONCE_BYTES),
+    )
+
+
+def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
+    """However many others are known, and whatever these say of it, then and later."""
+    rng, contacts = random.Random(SEED), Contacts("own:1")
+    for move in range(300):
+        others = {each: f"{each}.{rng.randrange(move + 1)}:1" for each in rng.sample(REPLICAS, NAMES_MAX)}
+        profile = profile_of(rng.choice(REPLICAS), move=move, addresses=others)
+        contacts.hear(profile)
+        assert contacts.addresses_of(profile.sender, "")[0] == profile.peer_address
+        assert contacts.client_address_of(profile.sender, "logged:2") == profile.client_address
+        assert contacts.views[profile.sender] == {profile.sender, *[*others][1:]}  # the first one still joins
+        assert len(contacts.introduced) <= REPLICAS_MAX
+
+
+def test_of_whom_has_not_connected_only_the_log_is_known() -> None:
+    contacts = Contacts("own:1")
+    contacts.hear(profile_of("a", move=0, addresses={"b": "b:1"}))
+    assert contacts.client_address_of("b", "b:2") == "b:2"
+    assert contacts.client_address_of("b") == ""
+    assert contacts.addresses_of("b", "", "b:3") == ("b:1", "b:3")

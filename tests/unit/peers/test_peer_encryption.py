@@ -1,0 +1,216 @@
+"""Connections between replicas are encrypted, and nobody in between can change that or listen."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from msgspec.structs import replace
+from peer_node import Node
+from server_harness import free_address
+
+from raftcoord.peers import dialling
+from raftcoord.runtime import LoopNetwork, MonotonicClock
+from raftcoord.runtime.tls import NO_FILES, Certificate, TlsFiles, _own_certificate, certificate_of
+
+
+@pytest.fixture(autouse=True)
+def _as_on_a_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These replicas are on loopback, where they would speak plain text."""
+    monkeypatch.setattr(dialling, "is_loopback", lambda host: False)
+
+
+class Relay(asyncio.Protocol):
+    """Stands between two replicas: it passes on what each says, with a certificate of its own."""
+
+    def __init__(self, address: str, *, tls: bool) -> None:
+        self._address, self._tls = address, tls
+        self._far: Any = None
+        self._early: list[bytes] = []
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self._task = asyncio.get_running_loop().create_task(self._dial())
+
+    async def _dial(self) -> None:
+        relay = self
+
+        class Far(asyncio.Protocol):
+            def data_received(self, data: bytes) -> None:
+                relay._transport.write(data)
+
+            def connection_lost(self, error: Exception | None) -> None:
+                relay._transport.close()
+
+        host, _, port = self._address.rpartition(":")
+        self._far, _ = await LoopNetwork().connect(Far, host, int(port), tls=self._tls)
+        for data in self._early:
+            self._far.write(data)
+
+    def data_received(self, data: bytes) -> None:
+        if not self._tls and data[:1] == b"\x16":  # as somebody who does not know TLS
+            self._transport.close()
+        elif self._far is None:
+            self._early.append(data)
+        else:
+            self._far.write(data)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self._far is not None:
+            self._far.close()
+
+
+async def listen(address: str, make: Any, certificate: Certificate | None) -> asyncio.AbstractServer:
+    host, _, port = address.rpartition(":")
+    return await LoopNetwork().listen(make, host, int(port), certificate)
+
+
+async def test_replicas_that_are_not_on_one_machine_speak_tls(addresses: dict[str, str]) -> None:
+    a, b = (Node(name, addresses) for name in "ab")
+    await a.start()
+    await b.start()
+    await until(lambda: a.up == ["b"] and b.up == ["a"])
+    for node in (a, b):
+        (link,) = node.transport._links.values()
+        assert len(certificate_of(link._transport)) == 32
+
+
+@pytest.mark.parametrize("tls", [True, False])
+async def test_a_relay_is_noticed(tls: bool) -> None:
+    """With a certificate of its own, or one that speaks plain text as if the other side knew nothing else."""
+    own, of_relay, nowhere = free_address(), free_address(), free_address()
+    a, b = Node("a", {"a": nowhere, "b": of_relay}), Node("b", {"a": free_address(), "b": own})
+    certificate = Certificate(NO_FILES, MonotonicClock()) if tls else None
+    relay = await listen(of_relay, lambda: Relay(own, tls=tls), certificate)
+    await b.start()
+    await a.start()
+    await until(lambda: "somebody in between" in (a.transport.last_problem("b") or ""))
+    await let_pass(5)
+    assert a.events == b.events == []
+    relay.close()
+
+
+def as_first_release(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have a replica say and ask what release 0.1.0 does."""
+    make = node.handshake.make_profile
+
+    def make_profile(*arguments: Any, **options: Any) -> tuple[bytes, int]:
+        packed, epoch = make(*arguments, **options)
+        fields = msgpack.unpackb(packed)
+        for name in ("knows_tls", "wants_tls", "certificate", "witness", "proves_first"):
+            del fields[name]
+        return msgpack.packb(fields), epoch
+
+    monkeypatch.setattr(node.handshake, "make_profile", make_profile)
+    node.ignore_blank_profiles()
+    monkeypatch.setattr(node.handshake, "check_certificate", lambda *_, **__: None)
+
+
+class PlainNetwork(LoopNetwork):
+    """The network of release 0.1.0."""
+
+    async def listen(self, factory: Any, host: str, port: int, *options: Any) -> Any:
+        return await super().listen(factory, host, port)
+
+    async def connect(self, factory: Any, host: str, port: int, **options: Any) -> Any:
+        return await super().connect(factory, host, port)
+
+
+@pytest.mark.parametrize("old", ["a", "b"])
+async def test_a_replica_of_the_first_release_speaks_plain_text(
+    addresses: dict[str, str], old: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    networks = {old: PlainNetwork()}
+    nodes = {name: Node(name, addresses, network=networks.get(name)) for name in "ab"}
+    as_first_release(nodes[old], monkeypatch)
+    for node in nodes.values():
+        await node.start()
+    await until(lambda: all(node.up for node in nodes.values()))
+
+
+def own_files(folder: Path) -> TlsFiles:
+    """Write a new certificate and its key."""
+    folder.mkdir()
+    for name, data in zip(("cert", "key"), _own_certificate(), strict=True):
+        (folder / name).write_bytes(data)
+    return TlsFiles(str(folder / "cert"), str(folder / "key"))
+
+
+@pytest.mark.parametrize("is_signed", [True, False])
+async def test_with_an_authority_others_are_not_met(
+    addresses: dict[str, str], is_signed: bool, tmp_path: Path
+) -> None:
+    files = own_files(tmp_path / "files")
+    a, b = (Node(name, addresses) for name in "ab")
+    a.handshake.certificate = Certificate(replace(files, ca=files.cert), MonotonicClock())
+    if is_signed:
+        b.handshake.certificate = Certificate(files, MonotonicClock())
+    for node in (a, b):
+        await node.start()
+    if is_signed:
+        await until(lambda: a.up and b.up)
+    else:
+        await until(lambda: "self-signed" in (a.transport.last_problem("b") or ""))
+        await let_pass(5)
+        assert a.up == b.up == []
+
+
+async def test_authorities_change_while_a_replica_runs(addresses: dict[str, str], tmp_path: Path) -> None:
+    """The new ones count for new connections; open ones stay."""
+    authorities = tmp_path / "ca"
+    a, b = (Node(name, addresses) for name in "ab")
+    of_a, of_b = (own_files(tmp_path / name) for name in "ab")
+    a.handshake.certificate = Certificate(replace(of_a, ca=str(authorities)), LoopClock())
+    b.handshake.certificate = Certificate(of_b, LoopClock())
+    shutil.copy(of_a.cert, authorities)
+    for node in (a, b):
+        await node.start()
+    await until(lambda: "self-signed" in (a.transport.last_problem("b") or ""))
+
+    shutil.copy(of_b.cert, authorities)
+    await until(lambda: a.up == ["b"] and b.up == ["a"])
+
+    shutil.copy(of_a.cert, authorities)
+    await let_pass(5)
+    assert a.up == ["b"]
+    assert b.up == ["a"]
+    for link in a.transport._links.values():
+        link._transport.abort()
+    await until(lambda: "self-signed" in (a.transport.last_problem("b") or ""))
+    await let_pass(5)
+    assert a.up == b.up == []
+
+
+@pytest.mark.parametrize(
+    ("of_a", "of_b", "met"),
+    [
+        (("new", "old"), ("old", None), True),
+        (("old", None), ("new", "old"), True),
+        (("new", "old"), ("new", None), True),
+        (("new", None), ("new", "old"), True),
+        (("new", None), ("old", None), False),
+        (("new", None), ("", "old"), False),
+        (("new", ""), ("", None), True),
+        (("", None), ("new", ""), True),
+        (("new", ""), ("new", None), True),
+    ],
+)
+async def test_the_secret_is_changed_one_replica_after_the_other(
+    addresses: dict[str, str], of_a: tuple[str, str | None], of_b: tuple[str, str | None], met: bool
+) -> None:
+    nodes = [
+        Node(name, addresses, secret=secret, secret_old=secret_old)
+        for name, (secret, secret_old) in zip("ab", (of_a, of_b), strict=True)
+    ]
+    for node in nodes:
+        await node.start()
+    if met:
+        await until(lambda: all(node.up for node in nodes))
+    else:
+        await until(lambda: "secrets" in (nodes[0].transport.last_problem("b") or ""))
+        assert not any(node.up for node in nodes)

@@ -1,0 +1,42 @@
+"""How soon a replica is connected again that was away."""
+
+from __future__ import annotations
+
+import pytest
+from autojump_loop import jumping_loop, let_pass, until
+from engine_cluster import cluster
+from loopback import free_addresses
+
+CONNECTING_S = 0.05
+
+
+@pytest.mark.parametrize("away_s", [0.1, 0.2, 0.3, 0.4])
+async def test_whoever_comes_back_is_found_after_a_part_of_the_time(away_s: float) -> None:
+    """All replicas that were killed read their data, and are ready one after the other."""
+    async with cluster("ab") as two:
+        await two.write(b"value")
+        dialling, dialled = two["a"], two["b"]
+        for _ in range(5):
+            await dialled.kill()
+            await until(lambda: not dialling.engine._replication.connected)
+            await let_pass(away_s)
+            await dialled.start()
+            began = jumping_loop().time()
+            await until(lambda: dialling.engine._replication.connected)
+            assert jumping_loop().time() - began < 0.6 * away_s + CONNECTING_S
+
+
+async def test_the_problem_of_a_member_that_has_moved_names_its_new_address() -> None:
+    async with cluster() as three:
+        moved, (before, now) = three["c"], (three["c"].address, free_addresses(1)[0])
+        await moved.kill()
+        moved.move(now, a=three["a"].address, b=three["b"].address)
+        await moved.start()
+        await three.write(b"value")
+        await until(lambda: "c" in three["a"].engine._replication.connected)
+        await moved.kill()
+        for _ in range(20):
+            await let_pass(0.3)
+            problem = three["a"].engine._transport.last_problem("c") or ""
+            assert before not in problem
+        assert now in problem

@@ -1,0 +1,109 @@
+"""Text of others, as errors, logs and terminals show it."""
+
+from __future__ import annotations
+
+import ast
+import logging
+from pathlib import Path
+
+import pytest
+
+from raftcoord.admin.observer import ObserveError, RequestRefused
+from raftcoord.cli.exits import CommandError, report
+from raftcoord.cli.output import say
+from raftcoord.cli.tables import console_for_tables, table_of
+from raftcoord.client.logs import get_logger
+from raftcoord.client.token_source import TokenSource
+from raftcoord.protocol.addresses import parse_address
+from raftcoord.protocol.errors import EXCEPTION_BY_CODE, Code, exception_for
+from raftcoord.protocol.sanitize import visible, without_tokens
+from raftcoord.protocol.tokens import Token, check_token_name
+
+ROOT = Path(__file__).resolve().parents[3]
+HOSTILE = ["\x1b]0;obeyed\x07", "\x9b31m", "\u202ered", "\x7f\b", "\ud800", "a\rb"]
+TOKEN = Token("worker", bytes(range(32))).text
+SECRET = TOKEN.rpartition("_")[2]
+# What people have around a token, or make of it.
+TYPED = [
+    *(
+        f"{TOKEN}_",
+        f"_{TOKEN}_",
+        f"{TOKEN}{TOKEN}",
+        f"{TOKEN}_old",
+        f"'{TOKEN}'x",
+        f"{TOKEN} {TOKEN}",
+        TOKEN[:-1],
+    ),
+    *(
+        TOKEN.upper(),
+        f"{TOKEN[:-20]} {TOKEN[-20:]}",
+        f"{TOKEN[:20]}\n{TOKEN[20:]}",
+        f"http://x:{TOKEN}@host:7400",
+    ),
+    *(f"raftcoord:{SECRET}", f"{TOKEN},{TOKEN}", f"({TOKEN})", f"<{TOKEN}>"),
+]
+
+
+@pytest.mark.parametrize("text", HOSTILE)
+def test_a_terminal_obeys_no_error_table_or_line(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    shown = visible(text)
+    assert shown.isprintable()
+    for code in EXCEPTION_BY_CODE:
+        assert str(exception_for(code, f"it says {text}")) == f"it says {shown}"
+    assert str(RequestRefused(Code.REFUSED, text)) == f"answered REFUSED: {shown}"
+    assert str(ObserveError(f"host: {text}")) == f"host: {shown}"
+    report(CommandError(f"no {text}!"))
+    report(OSError(f"no {text}!"))
+    say(f"{text}\nnext")
+    console = console_for_tables()
+    console.print(text)
+    console.print(table_of(["name"], [[text]]))
+    found = capsys.readouterr()
+    lines = (found.out + found.err).splitlines()
+    assert len(lines) == 2 + 2 + 1 + 2
+    assert all(line.isprintable() for line in lines)
+
+
+def test_handlers_of_a_program_get_visible_text(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.INFO, "raftcoord.client.x"):
+        logger = get_logger("raftcoord.client.x")
+        logger.info("left address=%s count=%d error=%s", HOSTILE[0], 3, ValueError(HOSTILE[1]))
+        logger.info("text=%r", "a\nb")
+    record, quoted = caplog.records
+    assert quoted.getMessage() == r"text='a\nb'"
+    assert record.getMessage() == f"left address={visible(HOSTILE[0])} count=3 error={visible(HOSTILE[1])}"
+    assert record.msg == "left address=%s count=%d error=%s"
+
+
+def test_commands_print_through_one_function() -> None:
+    """Whatever prints otherwise would have to think of this itself."""
+    allowed = {"__init__.py", "output.py", "completion_command.py"}  # the latter prints its own source
+    for path in (ROOT / "raftcoord/cli").glob("*.py"):
+        calls = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Call)]
+        prints = [call.lineno for call in calls if getattr(call.func, "id", "") == "print"]
+        assert path.name in allowed or not prints, f"{path.name}:{prints}: use `say` or `announce`"
+
+
+@pytest.mark.parametrize("typed", TYPED)
+def test_no_error_has_a_token(typed: str, capsys: pytest.CaptureFixture[str]) -> None:
+    texts = []
+    for refuse in (TokenSource, Token.parse, parse_address, check_token_name):
+        with pytest.raises(ValueError, match=r".") as caught:
+            refuse(typed)
+        texts.append(str(caught.value))
+    variables = "RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"
+    texts += [TokenSource(environment={name: typed}).problem() for name in variables]
+    report(CommandError(f"there is no {typed!r}"))
+    texts.append(capsys.readouterr().err)
+    for text in texts:
+        assert text
+        for begin in range(0, len(SECRET) - 16, 4):
+            assert SECRET[begin : begin + 16] not in text.lower()
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["a token begins with 'raftcoord_'", "/etc/raftcoord_worker/token.txt", "raftcoord_nightly_job is set"],
+)
+def test_other_names_stay(text: str) -> None:
+    assert without_tokens(text) == text

@@ -1,0 +1,384 @@
+"""When a replica campaigns, whom it lets campaign, and how leadership moves on purpose."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from manual_cluster_fixtures import world
+from manual_replica import SeededRng
+from manual_world import SimClock, World, body_of, kind_of
+
+from raftcoord.peers import messages as m
+from raftcoord.raft.elections import Elections
+from raftcoord.raft.interface import EngineConfig, NotLeaderError, Role
+
+
+@pytest.fixture
+def three() -> Iterator[World]:
+    with world() as running:
+        yield running
+
+
+def expire(running: World, name: str) -> None:
+    running[name].set_election_deadline(running.clock.time_s - 0.01)
+    running[name].run()
+
+
+def kinds(running: World, sender: str, receiver: str) -> list[str]:
+    return [kind_of(message) for message in running.links[sender, receiver]]
+
+
+def test_1_a_term_rises_only_after_a_majority_said_that_it_would_vote(three: World) -> None:
+    expire(three, "A")
+    assert kinds(three, "A", "B") == [m.PRE_VOTE]
+    assert three["A"].term == 0
+    expire(three, "A")
+    assert three["A"].term == 0
+    three.deliver("A", "B")
+    assert three["B"].term == 0, "a pre-vote changes nothing at who is asked"
+    three.deliver("B", "A")
+    expire(three, "A")
+    assert three["A"].term == 1
+    assert m.VOTE_REQUEST in kinds(three, "A", "C")
+
+
+def test_1_a_replica_that_nobody_answers_asks_for_ever_and_raises_nothing(three: World) -> None:
+    three.isolate("A", noticed=False)
+    for _ in range(100):
+        three.advance(0.3)
+        expire(three, "A")
+    assert three["A"].term == 0
+    assert three["A"].engine.status().counters["pre_votes_started"] > 20
+
+
+def test_1_a_newer_term_is_learned_from_a_refusal(three: World) -> None:
+    expire(three, "A")
+    reply = {"type": m.PRE_VOTE_REPLY, "term": 1, "granted": False}
+    three["A"].receive("B", {"term": 7, "epoch": 0, "number": 0, "echo": None, "body": reply})
+    assert three["A"].term == 7
+    assert three["A"].core.leader is None
+
+
+def granted(running: World, sender: str, receiver: str) -> list[bool]:
+    return [
+        body_of(message)["granted"]
+        for message in running.links[sender, receiver]
+        if kind_of(message) == m.PRE_VOTE_REPLY
+    ]
+
+
+def test_no_pre_vote_while_the_leader_is_heard(three: World) -> None:
+    three.elect("A")
+    expire(three, "C")
+    three.deliver("C", "B")
+    three.deliver("C", "A")
+    assert granted(three, "B", "C") == [False]
+    assert granted(three, "A", "C") == [False]
+    assert three["A"].term == 1
+
+
+def test_of_two_that_ask_each_other_the_first_by_name_goes_on(three: World) -> None:
+    three.cut("AC", "BC")
+    expire(three, "A")
+    expire(three, "B")
+    three.deliver("A", "B")
+    assert granted(three, "B", "A") == [True]
+    three.deliver("B", "A")
+    assert granted(three, "A", "B") == [False]
+
+
+def test_2_nobody_votes_or_campaigns_before_all_members_have_met() -> None:
+    with world(joined=False) as running:
+        running.join("AB")
+        running.holds_elections = False
+        running.settle(5)
+        assert [replica.term for replica in running.replicas.values()] == [0, 0, 0]
+        assert not running.sent
+        running.join("AC", "BC")
+        running.settle(1, step_s=0.02)
+        assert len(running.leaders()) == 1
+
+
+def test_a_broken_connection_to_the_leader_starts_an_election_at_once(three: World) -> None:
+    three.elect("A")
+    three.write("A", b"value")
+    three.settle(0.3)
+    three.holds_elections = False
+    three.crash("A")
+    began = three.clock.time_s
+    while not three.leaders():
+        three.advance(0.005)
+        three.run()
+        three.deliver_all()
+        assert three.clock.time_s - began < 0.4, "no sooner than by the election timeout"
+    assert three["B"].applied == [b"value"]
+
+
+def test_who_notices_later_that_the_leader_is_gone_still_answers_the_first_question(three: World) -> None:
+    three.elect("A")
+    three.settle(0.3)
+    three.holds_elections = False
+    three.cut("AB")
+    three.advance(0.001)
+    three.run()
+    three.deliver_all()  # B has asked, and C hears the leader
+    assert three.leaders() == ["A"]
+    three.crash("A")
+    for _ in range(6):
+        three.run()
+        three.deliver_all()
+    assert three.leaders() == ["B"]
+
+
+def test_whose_log_is_longer_does_not_wait_for_the_one_before_it(three: World) -> None:
+    three.elect("A")
+    three.settle(0.3)
+    three.holds_elections = False
+    three.on_send = lambda _sender, receiver, _message: receiver != "B"
+    three.write("A", b"value")
+    three.run("A")
+    three.deliver("A", "C")
+    three.run("C")
+    three.on_send = lambda *_message: True
+    three.crash("A")
+    three.advance(0.001)
+    for _ in range(3):
+        three.run()
+        three.deliver_all()
+    three.advance(0.001)
+    for _ in range(6):
+        three.run()
+        three.deliver_all()
+    assert three.leaders() == ["C"]
+
+
+def test_leadership_is_handed_over_without_a_gap(three: World) -> None:
+    three.elect("A")
+    engine = three["A"].engine
+    task = three.loop.create_task(engine.transfer_leadership("C"))
+    began = three.clock.time_s
+    for _ in range(6):
+        three.run()
+        three.deliver_all()
+    assert three.leaders() == ["C"]
+    assert three.clock.time_s == began
+    assert three.loop.run_until_complete(task)
+
+
+def test_a_transfer_waits_until_its_target_holds_everything(three: World) -> None:
+    three.elect("A")
+    three.write("A", b"early")
+    task = three.loop.create_task(three["A"].engine.transfer_leadership("C"))
+    three.drain()
+    three.deliver("A", "B")
+    three.deliver("B", "A")
+    assert m.TIMEOUT_NOW not in kinds(three, "A", "C")
+    (late,) = three.write("A", b"late")
+    for _ in range(6):
+        three.run()
+        three.deliver_all()
+    assert three.leaders() == ["C"]
+    assert three["C"].applied == [b"early"]
+    assert not late.is_acked
+    assert len(late.answers) == 1
+    assert three.loop.run_until_complete(task)
+
+
+def test_a_transfer_to_one_that_does_not_answer_is_given_up(three: World) -> None:
+    three.elect("A")
+    three.on_send = lambda _sender, receiver, _message: receiver != "C"
+    three.write("A", b"value")
+    task = three.loop.create_task(three["A"].engine.transfer_leadership("C"))
+    three.settle(3)
+    assert task.done()
+    assert not three.loop.run_until_complete(task)
+    assert three.leaders() == ["A"]
+    (write,) = three.write("A", b"after")
+    three.settle(0.3)
+    assert write.is_acked
+
+
+def test_who_joins_a_transfer_does_not_outlast_it(three: World) -> None:
+    three.elect("A")
+    three.on_send = lambda _sender, receiver, _message: receiver != "C"
+    three.write("A", b"value")
+    engine = three["A"].engine
+    first, second = (three.loop.create_task(engine.transfer_leadership("C")) for _ in range(2))
+    three.run()
+    first.cancel()
+    three.run()
+    assert second.done()
+    assert not second.result()
+    (write,) = three.write("A", b"after")
+    three.settle(0.3)
+    assert write.is_acked
+
+
+def test_only_a_leader_hands_over_and_only_to_a_member(three: World) -> None:
+    three.elect("A")
+
+    def transfer(name: str, target: str) -> Any:
+        return three.loop.run_until_complete(three[name].engine.transfer_leadership(target))
+
+    with pytest.raises(NotLeaderError):
+        transfer("B", "A")
+    with pytest.raises(ValueError):
+        transfer("A", "Z")
+    with pytest.raises(ValueError):
+        transfer("A", "A")
+
+
+def test_a_stranger_to_the_leader_cannot_make_a_follower_campaign(three: World) -> None:
+    """Only who leads may hand over; C claims to."""
+    three.elect("A")
+    term = three["B"].term
+    body = {"type": m.TIMEOUT_NOW, "term": term}
+    three["B"].receive("C", {"term": term, "epoch": 0, "number": 0, "echo": None, "body": body})
+    three["B"].run()
+    assert three["B"].term == term
+
+
+@pytest.mark.parametrize("centre", "ABC")
+def test_who_alone_reaches_a_majority_is_elected_whatever_its_name(centre: str) -> None:
+    with world("ABCDE") as running:
+        running.elect("D")
+        running.write("D", b"x")
+        running.settle(0.5)
+        running.holds_elections = False
+        for name in "ABC":
+            running[name].set_election_deadline(running.clock.time_s + 0.3)
+        running.cut("".join(name for name in "ABC" if name != centre))
+        running.crash("D")
+        running.crash("E")
+        for _ in range(1000):
+            running.clock.time_s += 0.004
+            running.drain(4)
+            for link in sorted(running.links):
+                running.deliver(*link)
+            if running.leaders():
+                break
+        assert running.leaders() == [centre]
+
+
+def test_a_commit_takes_no_longer_if_many_entries_of_earlier_leaders_are_not_committed(three: World) -> None:
+    """Else a leader would take its followers for silent, and step down again and again."""
+    three.elect("A")
+    three.settle(0.3)
+    engine = three["A"].engine
+    journal, replication = engine._journal, engine._replication
+    calls: list[int] = []
+    for _ in range(2):
+        for _ in range(1000):
+            journal.append(b"x")
+        engine._core._SyncObj__setCurrentTerm(journal.term + 1, None)
+        replication._progress["B"].match_index = journal.last_index
+        before = journal.commit_index
+        calls.append(0)
+
+        def count(*event: Any) -> None:
+            calls[-1] += 1
+
+        sys.setprofile(count)
+        replication.commit()
+        sys.setprofile(None)
+        assert journal.commit_index == before
+    assert calls[1] < calls[0] + 20 < 500
+    journal.append(b"of this term")
+    replication._progress["B"].match_index = journal.last_index
+    replication.commit()
+    assert journal.commit_index == journal.last_index
+
+
+@pytest.mark.parametrize(
+    ("what_happened", "is_granted"),
+    [
+        ("it has not asked", True),
+        ("it asks", False),
+        ("its attempt is over", True),
+        ("it asked, then heard a leader, and has lost it", True),
+        ("it asked for an earlier term", True),
+    ],
+)
+def test_a_replica_refuses_others_while_it_asks(what_happened: str, is_granted: bool) -> None:
+    """Else nobody is elected until it asks again, which may be never."""
+    clock = SimClock()
+    asked: list[str] = []
+
+    journal: Any = SimpleNamespace(last_term=4, last_index=9, applied_index=9)
+    promise: Any = SimpleNamespace(reached=None, last=(0, 0))
+    runtime: Any = SimpleNamespace(clock=clock, rng=SeededRng("A"))
+    outbox: Any = SimpleNamespace(put=lambda peer, body: asked.append(peer))
+    core: Any = SimpleNamespace(
+        role=Role.FOLLOWER,
+        leader=None,
+        term=4,
+        hurries_until=0.0,
+        transfer_requested=False,
+        forget_transfer=lambda: None,
+        set_voters=lambda voters: None,
+    )
+    config = EngineConfig(name="A", data_dir="/data", peers={}, client_address="", election_timeout_ms=1000)
+    elections = Elections("A", config, runtime, core, journal, promise, outbox)
+    elections.set_voters("ABC")
+    elections.takes_part = True
+    if what_happened != "it has not asked":
+        assert not elections.may_campaign()
+        assert asked == ["B", "C"]
+    match what_happened:
+        case "its attempt is over":
+            clock.time_s += 1.0
+        case "it asked, then heard a leader, and has lost it":
+            core.leader = "C"
+            elections.leader_heard(committed=9)
+            core.leader = None
+        case "it asked for an earlier term":
+            core.term += 1
+    assert elections.grants_pre_vote("B", core.term + 1, (4, 9)) == is_granted
+
+
+@pytest.mark.parametrize("voters", ["BC", "BCD", "B"])
+@pytest.mark.parametrize("role", list(Role))
+def test_other_voters_void_votes_and_end_no_leadership(three: World, role: Role, voters: str) -> None:
+    core = three["A"].core
+    if role is Role.LEADER:
+        three.elect("A")
+    elif role is Role.CANDIDATE:
+        expire(three, "A")
+        three.deliver("A", "B")
+        three.deliver("B", "A")
+        expire(three, "A")
+    assert core.role is role
+    core.set_voters(voters)
+    has_ended = role is Role.CANDIDATE and voters != "BC"
+    assert core.role is (Role.FOLLOWER if has_ended else role)
+
+
+@pytest.mark.parametrize(
+    ("knowing", "views", "takes_part"),
+    [
+        ("", {}, False),
+        ("B", {}, True),
+        ("XY", {}, False),
+        ("XY", {"X": "AXY"}, True),
+        ("X", {"X": "AXY"}, True),
+        ("X", {"X": "AXYZ"}, False),
+        ("XY", {"X": "XY"}, False),  # by what X says, A is no member
+        ("B", {"X": "AXYZ"}, True),
+    ],
+)
+def test_after_a_restart_a_majority_by_the_own_log_or_by_that_of_a_member_is_enough(
+    three: World, knowing: str, views: dict[str, str], takes_part: bool
+) -> None:
+    """All others may have been replaced while A was down: then nobody whom it knows ever answers."""
+    three.crash("A")
+    three.restart("A")
+    engine = three["A"].engine
+    engine._participation.contacts.views.update({sender: frozenset(view) for sender, view in views.items()})
+    for peer in knowing:
+        engine._recovered.lives.stored_by(peer)
+    three.run("A")
+    assert engine._elections.takes_part == takes_part

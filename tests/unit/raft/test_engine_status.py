@@ -1,0 +1,146 @@
+"""What an engine says of itself is what happened."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock, until
+from engine_cluster import Cluster, SlowValues, cluster
+
+from raftcoord.raft import applier
+from raftcoord.raft.engine import RaftEngine
+from raftcoord.raft.interface import EngineStatus, Role
+from raftcoord.runtime import Runtime
+from raftcoord.storage.errors import FatalError
+
+
+def _statuses(running: Cluster) -> dict[str, EngineStatus]:
+    return {name: member.engine.status() for name, member in running.members.items()}
+
+
+async def test_a_leader_knows_how_far_the_others_are_and_nobody_else_does(running: Cluster) -> None:
+    await running.write(b"1", b"2")
+    await running.agree()
+    leader = await running.leader()
+    last = leader.engine.status().last_index
+    await until(lambda: all(peer.match_index == last for peer in leader.engine.status().peers))
+    for name, status in _statuses(running).items():
+        assert status.role is (Role.LEADER if name == leader.name else Role.FOLLOWER)
+        assert status.ready == (name == leader.name)
+        assert status.leader == leader.name
+        assert [peer.name for peer in status.peers] == sorted(set(running.members) - {name})
+        assert {peer.match_index for peer in status.peers} == {last if status.ready else None}
+        assert all(peer.connected for peer in status.peers)
+
+
+def test_counters_count_what_happened() -> None:
+    async def work() -> None:
+        async with cluster("a", heartbeat_ms=5000, election_timeout_ms=20_000) as one:
+            member = await one.leader()
+            before = member.engine.status().counters
+            for number in range(5):
+                await one.write(b"%d" % number)
+                assert await member.user.barrier()
+            await member.engine.snapshot()
+            now = member.engine.status().counters
+            grown = {name: now[name] - before[name] for name in now}
+            assert grown["read_rounds"] == 5
+            assert grown["syncs"] == 5
+            assert grown["snapshots_written"] == 1
+            assert grown["pre_votes_started"] == grown["peers_refused"] == 0
+            assert 0 < grown["sync_seconds"] < 10
+            assert 0 < grown["snapshot_seconds"] < 10
+
+    asyncio.run(work())  # on a clock that runs while the disk works
+
+
+async def test_counters_begin_at_zero_with_each_start(one: Cluster) -> None:
+    await one.write(b"1", b"2")
+    member = one["a"]
+    await member.engine.snapshot()
+    assert member.engine.status().counters["syncs"] > 0
+    await member.kill()
+    engine = RaftEngine(member.config, Runtime(clock=LoopClock(), disk=member.disk), SlowValues())
+    assert not any(engine.status().counters.values())
+    await engine.start(lambda: None)  # it gets no turn
+    try:
+        assert not any(engine.status().counters.values())
+        assert "syncs" in engine.status().counters
+    finally:
+        await engine.stop()
+
+
+async def test_indexes_are_in_order_while_a_replica_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(applier, "SLICE_S", -1)  # one entry in each turn
+    async with cluster("a") as one:
+        member = await one.leader()
+        writing = asyncio.ensure_future(one.write(*(b"%d" % number for number in range(50))))
+        seen: list[EngineStatus] = []
+        while not writing.done():
+            seen.append(member.engine.status())
+            await asyncio.sleep(0)
+        indexes = [(s.first_index, s.applied_index, s.commit_index, s.last_index) for s in seen]
+        assert all(list(each) == sorted(each) for each in indexes)
+        assert any(applied < commit for _, applied, commit, _ in indexes)
+        await writing
+
+
+async def test_an_engine_comes_to_rest_whatever_was_written() -> None:
+    async with cluster("a", snapshot_log_entries=7, trailing_log_bytes=0) as one:
+        member = await one.leader()
+        for number in range(30):  # through more than one file of the log
+            await one.write(b"%d" % number * 3000)
+            await until(lambda: not member.engine.at_work())
+
+
+async def test_who_leads_alone_cannot_hand_over_and_says_so_at_once(one: Cluster) -> None:
+    leader = await one.leader()
+    assert not await asyncio.wait_for(leader.engine.transfer_leadership(), 1)
+    await one.write(b"after")
+
+
+async def test_a_snapshot_that_the_machine_refuses_ends_the_start_and_is_named() -> None:
+    class Choosy(SlowValues):
+        def restore(self, chunks: Iterable[bytes]) -> None:
+            raise ValueError("not one of mine")
+
+    async with cluster("a") as one:
+        await one.write(b"v")
+        member = one["a"]
+        await member.engine.snapshot()
+        await member.engine.stop()
+        with pytest.raises(FatalError, match=r"/data/snapshots?/\S+ cannot be restored: not one of mine"):
+            await member.start(Choosy())
+        assert not member.disk.open_files
+
+
+async def test_who_has_lost_the_majority_knows_no_leader(running: Cluster) -> None:
+    await running.write(b"1")
+    await running.agree()
+    leader, (survivor, other) = await running.leader(), await running.followers()
+    await until(lambda: survivor.engine.status().leader == leader.name)
+    await leader.kill()
+    await other.kill()
+    await until(lambda: survivor.engine.status().leader is None)
+    assert survivor.engine.status().leader_client_address is None
+
+
+@pytest.mark.parametrize("options", [{}, {"snapshot_log_entries": 20, "trailing_log_bytes": 0}])
+async def test_a_replica_is_behind_until_it_has_what_its_leader_has(options: dict[str, Any]) -> None:
+    async with cluster(**options) as running:
+        leader, (away, _) = await running.leader(), await running.followers()
+        await away.kill()
+        await running.write(*(b"%d" % number * 1000 for number in range(100)))
+        if options:
+            await leader.engine.snapshot()  # the newcomer has to install that
+        committed = leader.engine.status().commit_index
+        await away.start()
+        seen: list[EngineStatus] = []
+        while not seen or seen[-1].leader is None or seen[-1].behind:
+            seen.append(away.engine.status())
+            await asyncio.sleep(0)
+        assert any(status.leader and status.behind for status in seen)
+        assert seen[-1].applied_index >= committed

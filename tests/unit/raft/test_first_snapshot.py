@@ -1,0 +1,65 @@
+"""When a replica writes its first snapshot after a start."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from autojump_loop import jumping_loop, let_pass, until
+from engine_cluster import Member, cluster
+
+from raftcoord.raft import compaction
+
+ENTRIES = 30  # in a log that is long enough for a snapshot
+
+
+@asynccontextmanager
+async def restarted(monkeypatch: pytest.MonkeyPatch, **options: int) -> AsyncIterator[Member]:
+    """Yield a member alone, just started, with 20 entries behind its snapshot."""
+    async with cluster("a", snapshot_log_entries=ENTRIES, **options) as one:
+        member = one["a"]
+        await one.write(*(b"%d" % number + b"." * 1000 for number in range(20)))
+        await member.engine.snapshot()
+        await one.write(*(b"%d" % number for number in range(20)))
+        await member.kill()
+        monkeypatch.setattr(compaction, "FIRST_BYTES_PER_S", 2000)  # so the 20 kB of the snapshot take 10 s
+        await member.start()
+        await one.leader()
+        yield member
+
+
+async def write(member: Member, count: int, size_bytes: int = 1) -> None:
+    for _ in range(count):
+        await member.user.outcome(b"." * size_bytes)
+
+
+async def test_after_a_start_clients_come_before_the_next_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with restarted(monkeypatch) as member:
+        before = member.engine.status().snapshot_index
+        await write(member, 20)
+        await let_pass(8)
+        assert member.engine.status().snapshot_index == before
+        await until(lambda: member.engine.status().snapshot_index > before)
+
+
+async def is_written_soon(member: Member, count: int, size_bytes: int = 1) -> bool:
+    """Write entries, and return whether the next snapshot comes before those 10 s are over."""
+    before, began = member.engine.status().snapshot_index, jumping_loop().time()
+    await write(member, count, size_bytes)
+    await until(lambda: member.engine.status().snapshot_index > before)
+    return jumping_loop().time() - began < 8
+
+
+async def test_a_log_that_grows_fast_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with restarted(monkeypatch) as member:
+        assert await is_written_soon(member, 2 * ENTRIES)
+
+
+async def test_a_disk_without_room_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The old files of the log can go only after a snapshot."""
+    async with restarted(monkeypatch) as member:
+        reserves = member.engine._recovered.reserves
+        await until(lambda: reserves.is_at_rest)  # else they may be made after that: then there is room
+        reserves.refused(OSError("no room"))
+        assert await is_written_soon(member, 2, member.config.segment_bytes // 4)

@@ -1,0 +1,208 @@
+"""What a follower makes of what it is told; the numbers are those of the invariants of `raft/follower.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from manual_cluster_fixtures import world
+from manual_replica import OurReplica
+from manual_world import World, body_of, kind_of
+
+from raftcoord.peers import messages as m
+from raftcoord.storage.errors import FatalError
+
+TERM = 5
+APPEND = {
+    "type": m.APPEND,
+    "term": TERM,
+    "commit_index": 1,
+    "prevLogIdx": 1,
+    "prevLogTerm": 0,
+    "entries": [[b"\x00w", 2, 1]],
+}
+
+
+class Follower:
+    """Replica B of three, and what A, as leader of term 5, says to it."""
+
+    def __init__(self, running: World) -> None:
+        self.world = running
+        self.replica: OurReplica = running["B"]
+        self.number = 0
+
+    def tell(self, body: dict[str, Any], *, term: int = TERM, echo: list[int] | None = None) -> None:
+        self.number += 1
+        envelope = {"term": term, "epoch": 0, "number": self.number, "echo": echo, "body": body}
+        self.replica.receive("A", envelope)
+
+    def append(self, previous: int, terms: list[int], *, commit: int = 1, previous_term: int = TERM) -> None:
+        entries = [[b"\x00v%d" % term, previous + 1 + n, term] for n, term in enumerate(terms)]
+        place = {"prevLogIdx": previous, "prevLogTerm": previous_term if previous > 1 else 0}
+        self.tell({**APPEND, **place, "commit_index": commit, "entries": entries})
+
+    def ask_vote(self, *, transfer: bool = False) -> None:
+        """Have C ask for its vote, in the next term."""
+        request = {"type": m.VOTE_REQUEST, "term": TERM + 1, "last_log_index": 2, "last_log_term": TERM}
+        envelope = {"term": TERM + 1, "epoch": 0, "number": 1, "echo": None}
+        self.replica.receive("C", {**envelope, "body": {**request, "transfer": transfer}})
+
+    def answers(self, kind: str = m.APPEND_REPLY) -> list[dict[str, Any]]:
+        """Take what it sent to A since the last call."""
+        queue = self.world.links["B", "A"]
+        taken = [body_of(message) for message in queue if kind_of(message) == kind]
+        queue.clear()
+        return taken
+
+    @property
+    def terms(self) -> list[int]:
+        return [term for _, _, term in self.replica.log]
+
+
+@pytest.fixture
+def follower() -> Iterator[Follower]:
+    with world() as running:
+        for link in running.links.values():
+            link.clear()
+        yield Follower(running)
+
+
+def reply(next_index: int, *, success: bool = True) -> dict[str, Any]:
+    return {"type": m.APPEND_REPLY, "next_node_idx": next_index, "reset": not success, "success": success}
+
+
+def test_1_a_conflicting_tail_is_replaced(follower: Follower) -> None:
+    follower.append(1, [4, 4, 4])
+    follower.append(2, [5], previous_term=4)
+    assert follower.terms == [0, 4, 5]
+
+
+def test_1_what_is_committed_is_never_replaced_not_even_for_a_leader(follower: Follower) -> None:
+    follower.append(1, [4, 4], commit=3)
+    assert follower.replica.commit_index == 3
+    follower.append(1, [5, 5])  # at or below the commit index: taken for matching
+    assert follower.terms == [0, 4, 4]
+    follower.append(2, [4, 5], previous_term=4)
+    assert follower.terms == [0, 4, 4, 5]
+    assert not follower.replica.user.failures
+
+
+def test_2_an_append_beyond_the_log_is_answered_with_where_to_go_on(follower: Follower) -> None:
+    follower.append(9, [5])
+    assert follower.answers() == [reply(2, success=False)]
+    assert follower.terms == [0]
+
+
+def test_2_an_append_behind_another_entry_starts_again_behind_the_commit_index(follower: Follower) -> None:
+    follower.append(1, [3, 3, 3, 3], commit=2)
+    follower.answers()
+    follower.append(5, [5], previous_term=4)
+    assert follower.answers() == [reply(3, success=False)]
+
+
+def test_a_half_received_snapshot_goes_when_its_leader_continues_from_the_log(follower: Follower) -> None:
+    chunk = {"index": 50, "index_term": TERM, "size_bytes": 30, "offset": 0, "data": b"x" * 10}
+    follower.tell({"type": m.SNAPSHOT_CHUNK, "term": TERM, **chunk})
+    installer = follower.replica.engine._follower
+    follower.append(40, [5])  # a heartbeat in the middle of the transfer, which this follower cannot take
+    assert not installer.is_at_rest
+    follower.append(1, [5])
+    assert installer.is_at_rest
+
+
+def test_while_a_snapshot_replaces_its_log_it_takes_nothing(follower: Follower) -> None:
+    chunk = {"index": 50, "index_term": TERM, "size_bytes": 10, "offset": 0, "data": b"x" * 10}
+    follower.replica.engine._follower._spawn = lambda work: work.close()  # it takes long
+    follower.tell({"type": m.SNAPSHOT_CHUNK, "term": TERM, **chunk})
+    follower.append(1, [5])
+    assert follower.answers() == [reply(2, success=False)]
+
+
+def test_an_older_leader_is_told_and_takes_over_the_term(follower: Follower) -> None:
+    follower.append(1, [5])
+    follower.answers()
+    follower.tell({**APPEND, "term": 3}, term=3)
+    assert follower.answers(m.STALE) == [{"type": m.STALE}]
+    assert follower.terms == [0, 5]
+    other = follower.world["C"]
+    other.receive("B", {"term": TERM, "epoch": 0, "number": 1, "echo": None, "body": {"type": m.STALE}})
+    assert other.term == TERM
+    assert other.core.leader is None
+
+
+def test_votes_of_strangers_and_before_forming_count_for_nothing() -> None:
+    with world(joined=False) as running:
+        running.join("AB")
+        assert not running["B"].engine._recovered.members.is_formed
+        lonely = Follower(running)
+        request = {"type": m.VOTE_REQUEST, "term": 9, "last_log_index": 9, "last_log_term": 8}
+        lonely.tell({**request, "transfer": False}, term=9)
+        lonely.tell({**request, "transfer": True}, term=9)
+        lonely.append(1, [5])
+        assert not running.links["B", "A"]
+        assert lonely.replica.term == 0
+        assert lonely.terms == [0]
+
+
+def test_a_report_counts_also_before_forming() -> None:
+    """It is sent once to a leader, which may have been restarted and lead again."""
+    with world(joined=False) as running:
+        running.join("AB")
+        Follower(running).tell({"type": m.REPORT, "data": b"there is room"})
+        assert running["B"].engine._reports.received == {"A": b"there is room"}
+
+
+def test_no_vote_while_a_leader_is_heard_unless_it_hands_over(follower: Follower) -> None:
+    follower.append(1, [5])
+    links = follower.world.links
+    follower.ask_vote()
+    assert not links["B", "C"]
+    assert follower.replica.term == TERM
+    follower.world.advance(0.5)
+    follower.append(1, [5])
+    follower.ask_vote(transfer=True)
+    assert [kind_of(message) for message in links["B", "C"]] == [m.VOTE_REPLY]
+    assert follower.replica.term == 6
+
+
+def test_a_vote_is_given_when_the_leader_is_silent(follower: Follower) -> None:
+    follower.append(1, [5])
+    follower.world.advance(0.5)
+    follower.ask_vote()
+    assert [kind_of(message) for message in follower.world.links["B", "C"]] == [m.VOTE_REPLY]
+
+
+def test_a_leader_with_another_history_stops_this_replica(follower: Follower) -> None:
+    """The check of messages lets no such entries through; the guard does not rely on that."""
+    follower.append(1, [4, 4], commit=3)
+    body = {**APPEND, "entries": [[b"\x00w", 10, 5]]}
+    envelope = {"term": TERM, "epoch": 0, "number": 99, "echo": None, "body": body}
+    with pytest.raises(FatalError, match="diverged"):
+        follower.replica.engine._receive("A", envelope)
+    assert follower.terms == [0, 4, 4]
+
+
+def test_two_leaders_of_one_term_are_not_believed(follower: Follower) -> None:
+    follower.world.elect("B")
+    term = follower.replica.term
+    follower.tell({**APPEND, "term": term}, term=term)
+    assert follower.replica.is_leader
+    assert b"\x00w" not in [command for command, _, _ in follower.replica.log]
+
+
+@pytest.mark.parametrize(
+    ("index", "term", "commit"),
+    [(2, 4, 3), (2, 3, 3), (3, 4, 3), (5, 4, 5)],
+    ids=["below the commit index", "of another term", "at the commit index", "held in the log"],
+)
+def test_no_snapshot_replaces_newer_state(follower: Follower, index: int, term: int, commit: int) -> None:
+    follower.append(1, [4, 4, 4, 4, 4], commit=3)
+    follower.answers()
+    chunk = {"index": index, "index_term": term, "size_bytes": 10, "offset": 0, "data": b"x" * 10}
+    follower.tell({"type": m.SNAPSHOT_CHUNK, "term": TERM, **chunk})
+    (answer,) = follower.answers(m.SNAPSHOT_REPLY)
+    assert answer["next_index"] == commit + 1
+    assert follower.replica.commit_index == commit
+    assert follower.terms == [0, 4, 4, 4, 4, 4]
+    assert follower.replica.engine._recovered.store.latest is None

@@ -1,0 +1,217 @@
+"""Disks that are full: replicas wait for room, lose nothing, and go on."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TypeVar
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from engine_cluster import Member, cluster
+from manual_replica import Values
+from msgspec.structs import replace
+from server_harness import NAME, RawClient, make_config
+
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.errors import Code
+from raftcoord.raft import applier
+from raftcoord.raft.engine import RaftEngine
+from raftcoord.runtime import Runtime
+from raftcoord.server.replica import STOP_TIMEOUT_S, ReplicaServer
+from raftcoord.server.runner import run_replica
+from raftcoord.storage.errors import FatalError
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+_T = TypeVar("_T")
+
+
+class Bag(Values):
+    """Values that can all be deleted; `begun` has how many there were when a snapshot began."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.begun: list[int] = []
+
+    def apply_entry(self, payload: bytes) -> int:
+        if payload == b"delete all":
+            self.applied.clear()
+            return 0
+        return super().apply_entry(payload)
+
+    def begin_snapshot(self) -> Iterator[bytes]:
+        self.begun.append(len(self.applied))
+        return super().begin_snapshot()
+
+
+async def restarted(member: Member, bag: Bag) -> RaftEngine:
+    """Start a member again, with snapshots that are due soon."""
+    await member.engine.stop()
+    member.config = replace(member.config, snapshot_log_bytes=5000, trailing_log_bytes=0)
+    member.engine = RaftEngine(member.config, Runtime(disk=member.disk), bag)
+    member.user = type(member.user)(member.engine)
+    await member.user.start()
+    return member.engine
+
+
+async def test_a_restart_on_a_full_disk_snapshots_no_deleted_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else each start would end in the middle of the replay, where the disk has no room for the state."""
+    monkeypatch.setattr(applier, "SLICE_S", -1)
+    async with cluster("a") as one:
+        member = one["a"]
+        await one.write(*(b"%d" % number + b"." * 1000 for number in range(40)))
+        await one.write(b"delete all", b"one more")
+        bag = Bag()
+        member.disk.capacity_bytes = sum(map(len, member.disk.contents().values())) + 5000
+        engine = await restarted(member, bag)
+        await until(lambda: bag.begun)
+        assert max(bag.begun) <= 2
+        await until(lambda: engine.status().snapshot_index > 40)
+        await one.write(b"after")
+        assert not member.user.failures
+
+
+async def test_there_is_always_room_held_for_the_next_snapshot_however_large_the_store_becomes() -> None:
+    async with cluster("a", trailing_log_bytes=0) as one:
+        engine = (await one.leader()).engine
+        for number in range(4):
+            await one.write(*(b"%d" % number + b"." * 1000 for _ in range(100)))
+            needed_bytes = 100_000 * (number + 1)  # nothing is ever deleted
+            await let_pass(1)
+            assert engine._recovered.reserves.snapshot.size_bytes >= needed_bytes
+            await engine.snapshot()
+            assert engine._recovered.store.latest is not None
+            assert engine._recovered.store.latest.size_bytes >= needed_bytes
+
+
+class StallingDisk(FaultyDisk):
+    """A disk on which the next work in a thread takes until `goes_on` is set, if `stalls`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.stalls, self.goes_on = False, asyncio.Event()
+
+    async def run(self, function: Callable[[], _T]) -> _T:
+        if self.stalls:
+            self.stalls = False
+            await self.goes_on.wait()
+        return await super().run(function)
+
+
+class Process:
+    """What `raftcoord serve` does, on a disk that can be full.
+
+    Attributes:
+        made: the replicas that it began to start, one after the other.
+        started: those that have started.
+    """
+
+    def __init__(self, folder: Path, capacity_bytes: int | None = None) -> None:
+        self.disk = StallingDisk()
+        self.disk.capacity_bytes = capacity_bytes
+        self.made: list[ReplicaServer] = []
+        self.started: list[ReplicaServer] = []
+        self._config = make_config(folder, segment_bytes=64 * 1024)
+        self._stopping = asyncio.Event()
+        self._running = asyncio.ensure_future(run_replica(self._make, self.started.append, self._stopping))
+
+    def _make(self) -> ReplicaServer:
+        self.made.append(ReplicaServer(self._config, Runtime(clock=LoopClock(), disk=self.disk)))
+        return self.made[-1]
+
+    async def serves(self, count: int) -> ReplicaServer:
+        """Wait until so many replicas have started, and the last one serves clients."""
+        await until(lambda: len(self.started) == count and self.started[-1].gateway.is_serving)
+        return self.started[-1]
+
+    @property
+    def is_running(self) -> bool:
+        return not self._running.done()
+
+    async def stop(self) -> None:
+        self._stopping.set()
+        assert await asyncio.wait_for(self._running, 2 * STOP_TIMEOUT_S) is None
+
+    async def ends(self) -> BaseException | None:
+        """Wait until it ends by itself; return the error."""
+        return await asyncio.wait_for(self._running, 60)
+
+
+async def test_a_replica_waits_for_room_and_loses_nothing(tmp_path: Path) -> None:
+    process = Process(tmp_path)
+    disk, made = process.disk, process.made
+    client = await RawClient.with_session(await process.serves(1))
+    assert (await client.ask([1, 0, variable.Set(NAME, b"kept")]))[1] == Code.OK
+    disk.fail_with(errno.ENOSPC, kind="sync")
+    disk.capacity_bytes = 0
+    client.send([2, 1, variable.Set(b"other", b"unknown")])
+    assert await client.rest() == [[0, Code.NOT_LEADER, None]]
+    await let_pass(20)
+    tries = len(made)  # its reserve may be good for one more start
+    await let_pass(60)
+    assert len(made) == tries <= 2
+
+    observer = await RawClient.observer(made[-1])
+    _, code, status = await observer.ask([-1, "status"])
+    assert (code, status["disk_has_room"], status["ready"]) == (Code.OK, False, False)
+    assert "No space left on device" in status["problem"]
+    assert status["missing"] == []
+    assert made[-1].observe().is_waiting
+
+    disk.capacity_bytes = None
+    again = await RawClient.with_session(await process.serves(2), session=client.session)
+    assert (await again.ask([3, 1, variable.Get(NAME)]))[2][0] == b"kept"
+    await process.stop()
+
+
+@pytest.mark.parametrize("stops", [False, True])
+async def test_a_full_and_slow_disk_is_left_before_a_new_start(tmp_path: Path, stops: bool) -> None:
+    process = Process(tmp_path)
+    disk, made = process.disk, process.made
+    client = await RawClient.with_session(await process.serves(1))
+    await let_pass(5)  # its reserves are made
+    disk.stalls = True
+    snapshot = asyncio.ensure_future(made[0]._engine.snapshot())
+    await until(lambda: not disk.stalls)
+    disk.fail_with(errno.ENOSPC, kind="sync")
+    client.send([1, 0, variable.Set(NAME, b"unknown")])
+    await client.rest()
+    await let_pass(10 * STOP_TIMEOUT_S)
+    assert (len(made), process.is_running) == (1, True)
+    if not stops:
+        disk.goes_on.set()
+        await process.serves(2)
+    await process.stop()
+    disk.goes_on.set()
+    with pytest.raises(FatalError, match="no snapshot was written"):
+        await snapshot
+
+
+async def test_a_start_on_a_full_disk_waits_as_well(tmp_path: Path) -> None:
+    process = Process(tmp_path, capacity_bytes=0)
+    await let_pass(20)
+    assert (len(process.made), len(process.started)) == (1, 0)
+    observer = await RawClient.observer(process.made[0])
+    assert "No space left" in (await observer.ask([-1, "status"]))[2]["problem"]
+    process.disk.capacity_bytes = None
+    await process.serves(1)
+    await process.stop()
+
+
+async def test_a_replica_that_waits_can_be_stopped(tmp_path: Path) -> None:
+    process = Process(tmp_path, capacity_bytes=0)
+    await let_pass(5)
+    await process.stop()
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
+async def test_after_any_other_failure_of_the_disk_the_process_ends(tmp_path: Path, number: int) -> None:
+    process = Process(tmp_path)
+    client = await RawClient.with_session(await process.serves(1))
+    process.disk.fail_with(number, kind="sync")
+    client.send([1, 0, variable.Set(NAME, b"unknown")])
+    error = await process.ends()
+    assert isinstance(error, FatalError)
+    assert len(process.made) == 1

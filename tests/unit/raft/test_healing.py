@@ -1,0 +1,332 @@
+"""Replicas whose disks are damaged go on, keep what they promised, and lose nothing for the cluster."""
+
+from __future__ import annotations
+
+import errno
+import random
+import zlib
+from functools import partial
+
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Cluster, Member, SlowValues, cluster, unstarted
+from msgspec.structs import replace
+from test_lost_folders import settled
+
+from raftcoord.backup.offline_reader import read_folder
+from raftcoord.members import eligibility_actions
+from raftcoord.members.membership import expecting, removing
+from raftcoord.peers import messages as m
+from raftcoord.storage.errors import FatalError
+from raftcoord.storage.journal.journal import JournalDamaged
+from raftcoord.storage.journal.segment import HEADER_BYTES
+from raftcoord.storage.snapshot.store import SnapshotDamaged
+from raftcoord.storage.space_reserve import is_out_of_room
+from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, _journal_places, find_rot
+
+PROMISE = "/data/promise"
+
+
+def flip(member: Member, value: bytes, *, among: str = JOURNAL) -> None:
+    """Flip a bit of a value in a replica's journal, or in another folder."""
+    for path, inode in member.disk.files.items():
+        at = inode.current.rfind(value)
+        if path.startswith(among) and at >= 0:
+            for data in (inode.current, inode.durable):
+                data[at] ^= 1
+            return
+    pytest.fail(f"{value!r} is not in {among} of {member.name}")
+
+
+async def acknowledged_by_two(members: Cluster, *, idle_s: float = 0) -> tuple[Member, Member, Member]:
+    """Have a value acknowledged while one replica is down, and kill the others; return that one last."""
+    await members.write(b"first")
+    await members.agree()
+    await let_pass(0.5)  # the journals change to files of the second format
+    leader = await members.leader()
+    other, absent = await members.followers()
+    await members.write(b"second")
+    await absent.kill()
+    await members.write(b"acknowledged")
+    await let_pass(idle_s)
+    await leader.kill()
+    await other.kill()
+    return leader, other, absent
+
+
+async def test_a_flipped_bit_in_the_last_write_loses_nothing(running: Cluster) -> None:
+    first, damaged, absent = await acknowledged_by_two(running)
+    flip(damaged, b"acknowledged")
+    await damaged.start()
+    await absent.start()
+    await let_pass(10)
+    assert not any(member.engine.is_ready_leader for member in running.running)
+    assert PROMISE in damaged.disk.files
+    await damaged.kill()
+    await damaged.start()  # damage stays damage
+    await let_pass(5)
+    assert not any(member.engine.is_ready_leader for member in running.running)
+    await first.start()
+    await running.agree()
+    assert b"acknowledged" in absent.values.applied
+    await until(lambda: PROMISE not in damaged.disk.files)
+    assert any(path.startswith("/data/damaged/") for path in damaged.disk.files)
+    await first.kill()  # from now on the others can do without it
+    await running.write(b"later")
+
+
+def lose_end(member: Member) -> None:
+    """Have the disk forget the sectors of the last write."""
+    path, start, end = _journal_places(member.disk)[-1]
+    for data in (member.disk.files[path].current, member.disk.files[path].durable):
+        data[start:end] = bytes(end - start)
+
+
+async def test_a_lost_end_stops_no_replica_that_is_alone(caplog: pytest.LogCaptureFixture) -> None:
+    async with cluster("a") as members:
+        await members.write(b"first")
+        await members.write(b"lost")
+        await let_pass(0.5)
+        await members["a"].kill()
+        lose_end(members["a"])
+        await members["a"].start()
+        members.acked.clear()
+        await members.write(b"later")
+    assert "end_of_log_lost" in caplog.text
+
+
+@pytest.mark.parametrize("what", ["journal", "snapshot"])
+async def test_damage_anywhere_is_healed_while_the_others_run(running: Cluster, what: str) -> None:
+    await running.write(b"first")
+    await running.agree()
+    await let_pass(0.5)
+    for seed in range(12):
+        victim = (await running.followers())[seed % 2]
+        await running.write(b"value %d" % seed)
+        await victim.engine.snapshot()
+        await running.write(b"behind %d" % seed)
+        await victim.kill()
+        rot = find_rot(victim.disk, what, random.Random(seed))
+        assert rot is not None
+        rot.begin(victim.disk)
+        await victim.start()
+        await running.agree()
+        await until(lambda: PROMISE not in victim.disk.files)  # noqa: B023
+
+
+@pytest.mark.parametrize("what", ["journal", "snapshot"])
+async def test_without_enough_others_nothing_is_changed(what: str) -> None:
+    async with cluster("ab") as members:
+        await members.write(b"first")
+        await members.agree()
+        await let_pass(0.5)
+        victim = (await members.followers())[0]
+        await victim.engine.snapshot()
+        await members.write(b"second")
+        await members.write(b"third")
+        await victim.kill()
+        rot = find_rot(victim.disk, what, random.Random(2))
+        assert rot is not None
+        rot.begin(victim.disk)
+        before = victim.disk.contents()
+        with pytest.raises((JournalDamaged, SnapshotDamaged)):
+            await victim.start()
+        changed = {path for path, data in victim.disk.contents().items() if before.get(path) != data}
+        assert changed <= {"/data/starts", "/data/lock"}
+
+
+async def test_a_leader_of_before_may_complain_late(running: Cluster) -> None:
+    """It says that the folder is an older copy, and this replica has caught up with the next leader."""
+    _, damaged, absent = await acknowledged_by_two(running)
+    flip(damaged, b"acknowledged")
+    for member in running.members.values():
+        await member.start()
+    await running.agree()
+    await until(lambda: PROMISE not in damaged.disk.files)
+    older = {"term": 1, "epoch": 1, "number": 1, "echo": None, "body": {"type": m.OLDER}}
+    damaged.engine.peer_message("a", older)
+    absent.engine.peer_message("a", older)
+    assert damaged in running.running
+    assert absent not in running.running
+
+
+async def test_what_a_damaged_replica_still_lacks_is_a_flaw_of_its_folder(running: Cluster) -> None:
+    """Else `raftcoord recover` would say that every acknowledged write is there."""
+    _, damaged, _ = await acknowledged_by_two(running)
+    assert read_folder(damaged.disk, "/data").flaws == ()
+    last = read_folder(damaged.disk, "/data").last[1]
+    flip(damaged, b"acknowledged")
+    await damaged.start()
+    await damaged.kill()
+    (flaw,) = read_folder(damaged.disk, "/data").flaws
+    assert f"entries up to {last}" in flaw
+
+
+async def test_a_founder_may_be_told_to_join_the_others(one: Cluster) -> None:
+    """The setting is for the day on which its folder is lost. By the log that is left, it is alone."""
+    await one.write(b"alone")
+    await let_pass(0.5)
+    founder = one["a"]
+    for name in "bc":
+        newcomer = await one.member(name, join=founder.address)
+        await one.change(partial(expecting, name=name, address=newcomer.address, learner=False))
+    await until(lambda: len(founder.engine._elections.others) == 2)
+    await one.write(b"later")
+    await founder.kill()
+    flip(founder, b"alone")
+    founder.config = replace(founder.config, join=(newcomer.address,))
+    await founder.start()
+    await one.agree()
+    await until(lambda: PROMISE not in founder.disk.files)
+
+
+@pytest.mark.parametrize("what", ["journal", "snapshot"])
+async def test_files_of_a_newer_release_are_no_damage(running: Cluster, what: str) -> None:
+    """Else replicas that go back to an older release would set all that they have aside."""
+    await running.write(b"first")
+    await running.agree()
+    await let_pass(0.5)
+    await running.write(b"second")
+    victim = (await running.followers())[0]
+    await victim.engine.snapshot()
+    await victim.kill()
+    suffix, checked_bytes = (".log", 4092) if what == "journal" else (".snap", 32)
+    for path, inode in victim.disk.files.items():
+        if path.endswith(suffix):
+            for data in (inode.current, inode.durable):
+                data[8] = 99  # the number of the format
+                crc = zlib.crc32(data[:checked_bytes])
+                data[checked_bytes : checked_bytes + 4] = crc.to_bytes(4, "little")
+    before = victim.disk.contents()
+    with pytest.raises(FatalError, match="release that used this folder last"):
+        await victim.start()
+    changed = {path for path, data in victim.disk.contents().items() if before.get(path) != data}
+    assert changed <= {"/data/starts", "/data/lock"}
+
+
+async def test_healing_that_is_turned_off_changes_nothing() -> None:
+    async with cluster(heal=False) as members:
+        _, damaged, _ = await acknowledged_by_two(members)
+        flip(damaged, b"acknowledged")
+        with pytest.raises(JournalDamaged, match="new member"):
+            await damaged.start()
+        assert PROMISE not in damaged.disk.files
+
+
+@pytest.mark.parametrize("what", ["last write", "old write", "snapshot"])
+async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After each operation of the disk in turn, the power fails; the next start goes on."""
+    monkeypatch.setattr(SlowValues, "version", 1)
+    # Where a disk fails that is to be healed, a new member may take its place: see test_lost_folders.py.
+    monkeypatch.setattr(eligibility_actions, "is_at_its_place", lambda *_: False)
+    async with cluster() as members:
+        await members.write(b"old")
+        await members.write(b"older format")
+        await members.agree()
+        monkeypatch.setattr(SlowValues, "version", 2)
+        first, damaged, absent = await acknowledged_by_two(members)
+        if what == "snapshot":
+            await damaged.start()
+            await first.start()
+            await members.agree()
+            await damaged.engine.snapshot()
+            await first.kill()
+            await damaged.kill()
+            rot = find_rot(damaged.disk, what, random.Random(1))
+            assert rot is not None
+            rot.begin(damaged.disk)
+        else:
+            flip(damaged, b"old" if what == "old write" else b"acknowledged")
+        before = damaged.disk.contents()
+        await absent.start()
+        operations = 0
+        while True:
+            damaged.disk.put(before)
+            damaged.disk.fail_with(5, after=operations)
+            try:
+                await damaged.start()
+                break  # it needs no more operations than that
+            except FatalError:
+                damaged.disk.lose_power(random.Random(operations))
+            await damaged.start()
+            await let_pass(0.5)
+            assert not any(member.engine.is_ready_leader for member in members.running), operations
+            await damaged.kill()
+            operations += 1
+        assert operations > 20
+        await damaged.kill()
+        await damaged.start()
+        await first.start()
+        await members.agree()
+        assert b"acknowledged" in absent.values.applied
+
+
+@pytest.mark.parametrize("what", ["journal", "snapshot"])
+async def test_the_only_member_that_is_left_is_not_healed(what: str) -> None:
+    """The cluster had three voters once, and there may be no other copy of what came since."""
+    async with cluster(trailing_log_bytes=0) as members:
+        await members.write(b"first")
+        await members.agree()
+        await let_pass(0.5)
+        last = await members.leader()
+        await members.write(b"damaged")
+        for other in await members.followers():
+            await members.change(partial(removing, name=other.name))
+        await members.write(b"later")
+        if what == "snapshot":
+            await last.engine.snapshot()
+            await members.write(b"behind")
+        await last.kill()
+        if what == "journal":
+            flip(last, b"damaged")
+        else:
+            flip(last, b"later", among="/data/snapshots")
+        with pytest.raises((JournalDamaged, SnapshotDamaged)):
+            await last.start()
+        assert PROMISE not in last.disk.files
+
+
+async def test_a_disk_without_room_for_healing_is_no_reason_to_end(running: Cluster) -> None:
+    """The process waits for room, and starts the replica again: with its folder, and with its promise."""
+    _, damaged, _ = await acknowledged_by_two(running)
+    flip(damaged, b"acknowledged")
+    for path in [path for path in damaged.disk.files if path.endswith(".reserve")]:
+        del damaged.disk.files[path]
+    damaged.disk.capacity_bytes = sum(map(len, damaged.disk.contents().values())) + 3000
+    with pytest.raises(FatalError) as refused:
+        await damaged.start()
+    assert is_out_of_room(refused.value)
+    damaged.disk.capacity_bytes = None
+    await damaged.start()
+    assert PROMISE in damaged.disk.files
+
+
+async def test_before_its_cluster_has_formed_a_replica_does_not_heal() -> None:
+    """An operator can empty its folder, and nobody knows yet who would have a copy."""
+    async with unstarted("abc") as members:
+        await members["a"].start()
+        await let_pass(2)
+        await members["a"].kill()
+        for journal in [path for path in members["a"].disk.files if path.endswith(".log")]:
+            for data in (members["a"].disk.files[journal].current, members["a"].disk.files[journal].durable):
+                data[HEADER_BYTES:] = bytes(len(data) - HEADER_BYTES)
+        with pytest.raises(JournalDamaged, match="had been synced"):
+            await members["a"].start()
+
+
+async def test_no_folder_is_given_up_if_only_the_copy_of_the_damage_has_no_room(running: Cluster) -> None:
+    await settled(running)  # so that it could take its own place as a new member
+    _, damaged, _ = await acknowledged_by_two(running)
+    flip(damaged, b"acknowledged")
+
+    def refuse_copies(kind: str, path: str) -> None:
+        if kind == "create" and path.startswith("/data/damaged/"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    damaged.disk.on_operation = refuse_copies
+    with pytest.raises(FatalError) as refused:
+        await damaged.start()
+    assert is_out_of_room(refused.value)
+    damaged.disk.on_operation = None
+    await damaged.start()
+    assert PROMISE in damaged.disk.files

@@ -1,0 +1,318 @@
+"""What stock PySyncObj does wrong, and what shows that raftcoord does not.
+
+Names in brackets are other files of this folder, or broken variants that the simulation must catch. The tests
+of all other lines are below.
+
+Votes and logs
+    doubled votes and those of strangers count
+    a deposed leader campaigns at its next tick
+    an answer from an earlier leadership commits with two of five copies
+    a follower that lost its tail stays counted for it
+    a deposed leader with a conflicting tail never catches up               [test_following]
+    after an old request to start again, a follower is sent nothing more    [test_replication]
+Members
+    two changes at once make two majorities that do not meet                [test_membership]
+    added members are forgotten at a restart                                [test_members_in_force]
+    a removed replica campaigns for ever                                    [test_member_changes]
+    a snapshot holds a change that was never committed
+    applying an older change overrides a newer one                          [changes_count_from_their_commit]
+Disks and snapshots
+    a kill during a compaction loses nearly all of the log                  [test_journal_crashes]
+    a kill behind a snapshot makes the restart clear the log                [log_compacted_before_snapshot]
+    a log is accepted without its snapshot                                  [test_journal_damage]
+    a commit index from beyond a lost tail lets a leader acknowledge alone  (raftcoord stores none)
+    a torn transfer is installed, and success is answered                   [test_snapshot_store]
+    offsets have 32 bits, and a full disk is SIGBUS
+    a snapshot that fails is not reported, and the log grows
+    large entries are cut into pieces wrongly; a lost piece raises
+Applying
+    an exception in apply repeats its effects at every tick
+    an entry of an unknown kind shifts the applied index
+    the whole log is replayed in the first tick
+    after a step-down, callbacks never fire, or report a commit as failed   [test_engine]
+    an exception in a callback applies the entry twice                      [test_turns]
+Costs and clocks
+    a write waits for the next period: 102 ms
+    sending a batch copies the whole backlog
+    a follower is flooded with empty messages
+    entries in flight are sent again at each answer                         [test_replication]
+    clocks of hosts and clients decide about compaction and locks
+Strangers
+    pickles of anybody are executed, and frames buffered without a bound    [test_peer_link]
+    any connection may claim any name, change the members or read the log   [test_handshake, test_peer_guard]
+"""
+
+from __future__ import annotations
+
+import ast
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from manual_cluster_fixtures import world
+from manual_world import Fate, World, kind_of
+
+import raftcoord
+from raftcoord.members.membership import Membership, removing
+from raftcoord.raft.replication import Replication
+from raftcoord.runtime import RealDisk
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.space_reserve import Reserves
+
+
+def values(count: int, size_bytes: int = 60) -> list[bytes]:
+    return [(b"%d" % number).ljust(size_bytes) for number in range(count)]
+
+
+def without_time(running: World, name: str, rounds: int) -> None:
+    """Let one replica run and all messages arrive, while no time passes."""
+    for _ in range(rounds):
+        running.run(name)
+        running.deliver_all()
+
+
+def test_a_vote_counts_once_and_only_that_of_a_member() -> None:
+    with world("ABCDE") as running:
+        running.candidacy("A", "ABC")
+        running.deliver("A", "B")
+        vote = next(message for message in running.links["B", "A"] if kind_of(message) == "response_vote")
+        for voter in "BBZ":
+            running["A"].receive(voter, vote)
+        assert not running["A"].is_leader, "two of five votes made a leader"
+        running.deliver("A", "C")
+        running.deliver("C", "A")
+        assert running["A"].is_leader
+
+
+@pytest.mark.parametrize("how", ["stale", "vote_request"])
+def test_a_deposed_leader_does_not_campaign_at_once(how: str) -> None:
+    with world() as running:
+        running.elect("A")
+        running.settle(2)
+        replica = running["A"]
+        replica.set_election_deadline(running.clock.time_s - 10)  # leaders never draw a new one
+        term = replica.term + 1
+        request = {"type": "request_vote", "term": term, "last_log_index": 1, "last_log_term": 0}
+        body = {"type": "stale"} if how == "stale" else {**request, "transfer": True}
+        replica.receive("C", {"term": term, "epoch": 0, "number": 0, "echo": None, "body": body})
+        assert not replica.is_leader
+        replica.run()
+        assert replica.term == term
+
+
+def test_an_answer_counts_only_in_its_own_leadership() -> None:
+    """B's answers to A's first leadership arrive in A's next one, when B no longer matches."""
+    with world("ABCDE") as running:
+        running.elect("A")
+        running.cut("AC", "AD", "AE", noticed=False)
+        running.write("A", *values(20))
+        running.deliver("A", "B")
+        stalled = list(running.links["B", "A"])
+        assert stalled
+        running.isolate("B", noticed=False)
+        running.elect("C", "CDE")
+        running.join("AC", "AD", "AE")
+        running.settle(1, "ACDE")
+        running.crash("C")
+        running.elect("A", "ADE")
+        running.cut("AE", noticed=False)
+        for message in stalled:
+            running["A"].receive("B", message)
+        (write,) = running.write("A", b"new")
+        running.settle(0.3, "AD")
+        assert not write.is_acked, "two of five have it"
+
+
+def test_a_follower_that_comes_back_with_less_is_counted_for_less() -> None:
+    with world() as running:
+        running.elect("A")
+        running.cut("AC", "BC")
+        older = running["B"].disk_state()
+        running.write("A", *values(10))
+        running.settle(0.3, "AB")
+        running.crash("B")
+        running["B"].set_disk_state(older)
+        running.restart("B", "A")
+        running.settle(0.1, "A")
+        running.deliver("A", "B", 1)
+        running.deliver("B", "A")
+        assert running["A"].match_index("B") <= running["B"].log[-1][1] < running["A"].log[-1][1]
+
+
+def test_a_new_connection_is_no_restart() -> None:
+    with world() as running:
+        running.elect("A")
+        with mock.patch.object(running["A"].engine._replication, "_restarted") as restarted:
+            running.cut("AB")
+            running.join("AB")
+            restarted.assert_not_called()
+            running.crash("B")
+            running.restart("B", "A")
+            restarted.assert_called_once_with("B")
+
+
+def test_a_snapshot_has_the_members_as_of_its_end() -> None:
+    with world() as running:
+        running.elect("A")
+        running.write("A", b"value")
+        running.settle(1)
+        running.isolate("A", noticed=False)
+        leader = running["A"]
+        with mock.patch.object(Replication, "last_answer_at", return_value=float("inf")):  # just before
+            change = running.loop.create_task(leader.engine.change_members(partial(removing, name="C")))
+            change.add_done_callback(lambda task: task.cancelled() or task.exception())
+            without_time(running, "A", 2)
+        assert [node.id for node in leader.core.otherNodes] == ["B"]
+        leader.snapshot()
+        latest = leader.engine._recovered.store.latest
+        assert latest is not None
+        assert Membership.decode(latest.members).voters == ["A", "B", "C"]
+
+
+def test_the_journal_has_its_space_before_it_uses_it_and_indexes_have_64_bits(tmp_path: Path) -> None:
+    open_journal = partial(Journal.open, disk=RealDisk(), directory=str(tmp_path), segment_bytes=1 << 20)
+    journal = open_journal(snapshot=None)
+    (path,) = tmp_path.glob("*.log")
+    assert 512 * path.stat().st_blocks >= path.stat().st_size == 1 << 20
+    journal.reset_to(2**40, 7)
+    journal.add(b"value", 2**40 + 1, 7)
+    journal.sync()
+    journal.close()
+    journal = open_journal(snapshot=(2**40, 7))
+    assert journal.last_index == 2**40 + 1
+    journal.close()
+
+
+def test_a_snapshot_that_fails_is_reported_by_the_engine() -> None:
+    with world("A", snapshot_log_entries=50) as running:
+        replica = running["A"]
+        with mock.patch.object(replica.state_machine, "begin_snapshot", return_value=iter([object()])):
+            running.elect("A")
+            running.write("A", *values(60))
+            running.drain(60)
+        assert [type(error).__name__ for error in replica.user.failures] == ["SnapshotFailed"]
+        (write,) = running.write("A", b"after")
+        assert write.fate is Fate.REFUSED
+
+
+def test_large_entries_arrive_whole_though_a_message_is_lost() -> None:
+    with world() as running:
+        running.elect("A")
+        writes = running.write("A", *values(5, 600_000), bytes(2 * 2**20 - 20))
+        assert len(running.links["A", "B"]) > 3
+        del running.links["A", "B"][2]
+        running.settle(1.5)
+        assert running["B"].applied == [write.value for write in writes]
+
+
+def test_an_entry_that_cannot_be_applied_stops_the_replica() -> None:
+    with world() as running:
+        running.elect("A")
+        running["A"].state_machine.poison = b"poison"  # it raises half way through its effects
+        (write,) = running.write("A", b"poison")
+        running.settle(1)
+        assert running["A"].applied == [b"partial"]
+        assert [str(error) for error in running["A"].user.failures] == ["poison"]
+        assert write.answers == [Fate.UNKNOWN]
+
+
+def test_an_entry_of_an_unknown_kind_is_never_skipped() -> None:
+    with world() as running:
+        running.elect("A")
+        running.write("A", b"first")
+        running.settle(0.5)
+        running["A"].journal.append(b"\x7fan entry of a release to come")
+        running.write("A", b"second")
+        running.settle(2)
+        [failure] = running["A"].user.failures
+        assert "of kind 127, which this release does not know: install the release" in str(failure)
+        assert running["C"].applied == [b"first"]
+
+
+def test_a_replay_leaves_room_for_other_work() -> None:
+    with world("A") as running:
+        running.elect("A")
+        running.write("A", *values(2000, 8))
+        running.settle(3)
+        running.crash("A")
+        running.restart("A")
+        running.slow_apply_s = 0.001
+        running["A"].set_election_deadline(running.clock.time_s - 1)
+        for _ in range(400):
+            before = running.clock.time_s
+            running["A"].want_tick()
+            running.drain(2)
+            assert running.clock.time_s - before <= 0.05
+        assert len(running["A"].applied) == 2000
+
+
+def test_a_write_waits_for_messages_only() -> None:
+    with world() as running:
+        running.elect("A")
+        (write,) = running.write("A", b"value")
+        without_time(running, "A", 2)
+        assert write.is_acked
+
+
+@pytest.mark.parametrize("from_snapshot", [False, True])
+def test_catching_up_waits_for_no_heartbeat(from_snapshot: bool) -> None:
+    """A backlog of several windows goes out in round trips."""
+    with world(snapshot_chunk_bytes=1000) as running:
+        running.elect("A")
+        running.cut("AB", "BC")
+        running.write("A", *(values(100, 1000) if from_snapshot else values(20, 700_000)))
+        running.settle(0.5, "AC")
+        if from_snapshot:
+            running["A"].snapshot()
+        running.join("AB")
+        running.advance(0.2)
+        without_time(running, "B", 60)
+        assert running["B"].log[-1][1:] == running["A"].log[-1][1:]
+        assert (running.sent["A", "B", "snapshot_chunk"] > 90) == from_snapshot
+
+
+def test_sending_a_batch_touches_only_that_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    count, touched, get = 10_000, 0, Journal.__getitem__
+
+    def counted(journal: Journal, item: Any) -> Any:
+        nonlocal touched
+        result = get(journal, item)
+        touched += len(result) if isinstance(item, slice) else 1
+        return result
+
+    with world() as running:
+        running.elect("A")
+        running.cut("AB")
+        running.write("A", *values(count, 100))
+        running.settle(1, "AC")
+        monkeypatch.setattr(Journal, "__getitem__", counted)
+        running.join("AB")
+        running.settle(1)
+        assert len(running["B"].log) > count
+        assert touched <= 5 * count
+
+
+def test_an_idle_leader_sends_one_heartbeat_a_period_and_leaves_its_reserves_alone() -> None:
+    with world() as running:
+        running.elect("A")
+        running.settle(1)
+        running.sent.clear()
+        with mock.patch.object(Reserves, "follow") as follow:
+            running.settle(2, step_s=0.01)
+        follow.assert_not_called()
+        sent = sum(count for (sender, _, _), count in running.sent.items() if sender == "A")
+        assert sent <= 2 * (2.02 / 0.075 + 2)
+
+
+@pytest.mark.parametrize("package", ["storage", "members", "peers", "raft", "machine"])
+def test_neither_engine_nor_machine_reads_a_clock_of_its_own(package: str) -> None:
+    files = list((Path(raftcoord.__file__).parent / package).rglob("*.py"))
+    assert files
+    for file in files:
+        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+            names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
+            if isinstance(node, ast.ImportFrom):
+                names = [node.module or ""]
+            assert "time" not in names, f"{file.name} imports the time module"

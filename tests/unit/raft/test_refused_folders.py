@@ -1,0 +1,85 @@
+"""If a folder is refused in part, the state machine keeps nothing of its snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pytest
+from autojump_loop import until
+from engine_cluster import Member, SlowValues, cluster
+
+from raftcoord.storage.errors import FatalError
+from raftcoord.testing.simulation.faults.bit_rot import JOURNAL
+
+SNAPSHOTS = "/data/snapshots"
+
+
+class OneByOne(SlowValues):
+    """Takes each slice as it comes, as the real machine does."""
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        self.applied = []
+        for chunk in chunks:
+            self.applied.append(bytes(chunk[1:]))
+
+
+def damage(member: Member, folder: str, value: bytes) -> None:
+    """Flip a bit of a value in a file of this folder."""
+    (inode,) = (
+        inode
+        for path, inode in member.disk.files.items()
+        if path.startswith(folder) and value in inode.current
+    )
+    for data in (inode.current, inode.durable):
+        data[data.rfind(value)] ^= 1
+
+
+@pytest.mark.parametrize("place", [(SNAPSHOTS, b"second"), (JOURNAL, b"third")])
+async def test_nothing_stays_of_a_snapshot_whose_folder_is_refused(place: tuple[str, bytes]) -> None:
+    async with cluster("a", trailing_log_bytes=0) as members:
+        member = members["a"]
+        await members.write(b"first")
+        await members.write(b"second")
+        await member.engine.snapshot()
+        await members.write(b"third")
+        await members.write(b"fourth")
+        await member.kill()
+        damage(member, *place)
+        values = OneByOne()
+        with pytest.raises(FatalError):
+            await member.start(values)
+        assert values.applied == []
+        assert not member.disk.open_files
+
+
+async def test_a_replica_with_a_damaged_snapshot_begins_with_an_empty_state() -> None:
+    async with cluster(trailing_log_bytes=0) as members:
+        await members.write(b"first")
+        await members.write(b"second")
+        await members.agree()
+        (member, _) = await members.followers()
+        await member.engine.snapshot()
+        await member.kill()
+        damage(member, SNAPSHOTS, b"second")
+        values = OneByOne()
+        await member.start(values)
+        await members.write(b"third")
+        await until(lambda: b"third" in values.applied)
+        assert values.applied == [b"first", b"second", b"third"]
+
+
+async def test_the_file_of_a_snapshot_that_is_refused_does_not_stay_open(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def refuse(values: SlowValues, chunks: Iterable[bytes]) -> None:
+        next(iter(chunks))
+        raise ValueError("install raftcoord 7.0.0 or newer")
+
+    async with cluster("a") as running:
+        await running.write(b"1", b"2")
+        await running["a"].engine.snapshot()
+        await running["a"].engine.stop()
+        monkeypatch.setattr(SlowValues, "restore", refuse)
+        with pytest.raises(FatalError, match=r"install raftcoord 7\.0\.0 or newer"):
+            await running["a"].start()
+        assert not running["a"].disk.open_files

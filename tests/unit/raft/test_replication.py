@@ -1,0 +1,231 @@
+"""What a leader sends to each follower, and what the answers may change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from manual_cluster_fixtures import world
+from manual_world import Message, World, body_of, kind_of
+
+from raftcoord.peers import messages as m
+from raftcoord.raft.replication import CHUNKS_IN_FLIGHT, WINDOW, SnapshotSender
+from raftcoord.raft.reports import RawReports
+from raftcoord.storage.snapshot.transfer import SnapshotMeta, SnapshotReader
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+
+@pytest.fixture
+def led_by_a() -> Iterator[World]:
+    with world() as running:
+        running.elect("A")
+        running.settle(0.3)
+        yield running
+
+
+def appends(running: World) -> list[Message]:
+    return [
+        message
+        for message in running.links["A", "B"]
+        if kind_of(message) == m.APPEND and body_of(message)["entries"]
+    ]
+
+
+def test_1_no_more_than_a_window_is_unanswered(led_by_a: World) -> None:
+    for number in range(3 * WINDOW):
+        led_by_a.write("A", b"%d" % number)
+    assert len(appends(led_by_a)) == WINDOW
+    led_by_a.settle(1)
+    assert len(led_by_a["B"].applied) == 3 * WINDOW
+
+
+def test_1_every_entry_is_sent_once(led_by_a: World) -> None:
+    seen: list[int] = []
+
+    def note(_sender: str, receiver: str, message: Message) -> bool:
+        if receiver == "B" and kind_of(message) == m.APPEND:
+            seen.extend(index for _, index, _ in body_of(message)["entries"])
+        return True
+
+    led_by_a.on_send = note
+    for number in range(30):
+        led_by_a.write("A", b"%d" % number)
+        if number % 5 == 0:
+            led_by_a.settle(0.2)
+    led_by_a.settle(1)
+    assert len(seen) == len(set(seen)) == 30
+
+
+def test_1_one_append_carries_a_bounded_number_of_bytes(led_by_a: World) -> None:
+    led_by_a.cut("AB")
+    led_by_a.write("A", *(bytes([number]) * 400_000 for number in range(6)))
+    led_by_a.settle(0.3, "AC")
+    led_by_a.join("AB")
+    sizes = [sum(len(entry[0]) for entry in body_of(message)["entries"]) for message in appends(led_by_a)]
+    led_by_a.settle(1)
+    assert all(size <= 1024 * 1024 for size in sizes)
+    assert len(led_by_a["B"].applied) == 6
+
+
+def test_2_after_a_restart_older_answers_are_not_obeyed(led_by_a: World) -> None:
+    """One lost append makes B ask to start again for each that follows; only the first is obeyed."""
+    for number in range(6):
+        led_by_a.write("A", b"%d" % number)
+    del led_by_a.links["A", "B"][0]
+    led_by_a.deliver("A", "B")
+    resets = sum(body_of(message)["reset"] for message in led_by_a.links["B", "A"])
+    assert resets == 5
+    led_by_a.deliver("B", "A")
+    again = [index for message in appends(led_by_a) for _, index, _ in body_of(message)["entries"]]
+    assert len(again) == len(set(again)) == 6
+    led_by_a.settle(0.5)
+    assert led_by_a["B"].applied == led_by_a["A"].applied
+
+
+def test_an_answer_beyond_the_log_is_ignored(led_by_a: World) -> None:
+    replication = led_by_a["A"].engine._replication
+    before = led_by_a["A"].match_index("B")
+    body = {"type": m.APPEND_REPLY, "next_node_idx": 10**6, "reset": False, "success": True}
+    replication.on_append_reply("B", 1, body)
+    assert led_by_a["A"].match_index("B") == before
+
+
+@pytest.mark.parametrize("next_index", [0, 1])
+def test_an_answer_to_a_snapshot_that_nobody_sends_is_ignored(led_by_a: World, next_index: int) -> None:
+    """It comes late, or twice: the transfer has ended, or a newer snapshot has taken its place."""
+    replication = led_by_a["A"].engine._replication
+    before = replication._progress["B"].next_index
+    replication.on_snapshot_reply("B", 1, {"index": 1, "next_index": next_index, "offset": 0})
+    assert replication._progress["B"].next_index == before > 1
+
+
+def test_3_a_quorum_has_answered_only_what_a_majority_answered(led_by_a: World) -> None:
+    replication, outbox = led_by_a["A"].engine._replication, led_by_a["A"].engine._outbox
+    assert replication.quorum_answered(outbox.number)
+    led_by_a.write("A", b"value")
+    newest = outbox.number
+    assert not replication.quorum_answered(newest)
+    led_by_a.deliver("A", "B")
+    led_by_a.deliver("B", "A")
+    assert replication.quorum_answered(newest - 1)
+    replication.reset()
+    assert not replication.quorum_answered(1)
+    assert replication.quorum_answered(0)
+
+
+def test_an_answer_does_not_take_back_what_is_on_its_way(led_by_a: World) -> None:
+    led_by_a.write("A", b"first")
+    led_by_a.write("A", b"second")
+    led_by_a.deliver("A", "B", 1)
+    led_by_a.deliver("B", "A")
+    led_by_a.run("A")
+    assert sum(len(body_of(message)["entries"]) for message in appends(led_by_a)) == 1
+
+
+def offsets(sender: SnapshotSender) -> list[int]:
+    return [body["offset"] for body in sender.next_chunks()]
+
+
+def test_a_snapshot_is_sent_a_few_chunks_ahead_and_goes_back_when_told() -> None:
+    disk = FaultyDisk()
+    disk.put({"/snapshot": bytes(100)})
+    reader = SnapshotReader(disk, disk.open("/snapshot"), SnapshotMeta(7, 2, 100, "/snapshot"))
+    sender = SnapshotSender(reader, chunk_bytes=10)
+    assert offsets(sender) == [10 * n for n in range(CHUNKS_IN_FLIGHT)]
+    assert offsets(sender) == []
+    sender.on_answer(10)
+    sender.on_answer(20)
+    assert offsets(sender) == [40, 50]
+    sender.on_answer(0)  # the follower has lost what it had
+    assert offsets(sender) == [0, 10, 20, 30]
+    sender.on_answer(1000)  # more than was ever sent
+    assert offsets(sender) == [40, 50, 60, 70]
+    sender.close()
+    assert not disk.open_files
+
+
+def write_a_snapshot(running: World) -> None:
+    """Let the leader have a snapshot of much that B lacks."""
+    running.write("A", *(bytes([number]) * 300 for number in range(30)))
+    running.settle(0.3, "AC")
+    running["A"].snapshot()
+
+
+@pytest.fixture
+def far_behind() -> Iterator[World]:
+    """B is connected again, and begins to get a snapshot."""
+    with world(snapshot_chunk_bytes=500) as running:
+        running.elect("A")
+        running.cut("AB", "BC")
+        write_a_snapshot(running)
+        running.join("AB")
+        yield running
+
+
+def test_a_follower_far_behind_is_sent_a_snapshot_also_across_a_broken_connection(far_behind: World) -> None:
+    for _ in range(3):
+        far_behind.deliver("A", "B", 2)
+        far_behind.deliver("B", "A")
+    far_behind.cut("AB")
+    far_behind.join("AB")
+    far_behind.settle(2)
+    assert far_behind["B"].applied == far_behind["A"].applied
+    assert far_behind["B"].engine.status().snapshot_index > 0
+
+
+def test_a_snapshot_that_was_replaced_meanwhile_is_followed_by_the_newer_one(far_behind: World) -> None:
+    far_behind.deliver("A", "B")
+    write_a_snapshot(far_behind)
+    far_behind.settle(3)
+    assert far_behind["B"].applied == far_behind["A"].applied
+
+
+# What a replica reports reaches its leader, whichever that is, and again after a broken connection.
+
+
+class Outbox:
+    def __init__(self) -> None:
+        self.sent: list[tuple[str, bytes]] = []
+
+    def queue(self, peer: str, body: m.Body) -> int:
+        m.require_valid({"term": 1, "epoch": 1, "number": 1, "echo": None, "body": body})
+        self.sent.append((peer, body["data"]))
+        return 0
+
+
+def test_a_leader_gets_each_report_once() -> None:
+    outbox = Outbox()
+    reports = RawReports(outbox.queue)
+    reports.send("A", {"A", "B"})
+    assert not outbox.sent  # there is nothing to report yet
+    reports.own = b"1"
+    for leader, connected in ((None, {"A"}), ("A", {"B"}), ("A", {"A"}), ("A", {"A"})):
+        reports.send(leader, connected)
+    assert outbox.sent == [("A", b"1")]
+    reports.own = b"2"
+    reports.send("A", {"A"})
+    reports.send("B", {"A", "B"})
+    assert outbox.sent[1:] == [("A", b"2"), ("B", b"2")]
+
+
+def test_a_report_is_sent_again_after_a_broken_connection() -> None:
+    outbox = Outbox()
+    reports = RawReports(outbox.queue)
+    reports.own = b"1"
+    reports.send("A", {"A"})
+    reports.disconnected("B")
+    reports.send("A", {"A"})
+    assert len(outbox.sent) == 1
+    reports.disconnected("A")
+    reports.send("A", {"A"})
+    assert outbox.sent == [("A", b"1")] * 2
+
+
+def test_only_connected_replicas_count() -> None:
+    reports = RawReports(Outbox().queue)
+    reports.own = b"mine"
+    reports.arrived("B", b"old")
+    reports.arrived("B", b"new")
+    assert reports.all_of("A") == {"A": b"mine", "B": b"new"}
+    reports.disconnected("B")
+    assert reports.all_of("A") == {"A": b"mine"}

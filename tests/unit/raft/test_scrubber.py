@@ -1,0 +1,190 @@
+"""Damage on the disk of a replica that runs is found, and written anew from memory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import random
+from functools import partial
+from pathlib import Path
+
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Member, cluster
+
+from raftcoord.members.membership import expecting
+from raftcoord.peers.messages import SNAPSHOT_REFUSED
+from raftcoord.raft import scrubber
+from raftcoord.raft.scrubber import RENEW_AGAIN_S
+from raftcoord.runtime import RealDisk
+from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.journal.segment import CHECKED_BYTES, check_segment, segment_name
+from raftcoord.testing.simulation.faults.bit_rot import Rot, find_rot
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+EVERY_S = 1.0
+
+
+def rot_of(member: Member, what: str, seed: int) -> Rot:
+    rot = find_rot(member.disk, what, random.Random(seed))
+    rot.begin(member.disk)
+    return rot
+
+
+async def rounds(member: Member, count: int) -> None:
+    """Wait for so many more rounds."""
+    scrubber = member.engine._scrubber
+    wanted = scrubber.rounds + count
+    await until(lambda: scrubber.rounds >= wanted and not scrubber._is_looking)
+
+
+@pytest.mark.parametrize("what", ["journal", "snapshot"])
+@pytest.mark.parametrize("names", ["a", "abc"])
+async def test_damage_is_found_and_written_anew(what: str, names: str) -> None:
+    async with cluster(names, scrub_every_s=EVERY_S) as members:
+        for seed in range(2):
+            await members.write(b"value %d" % seed)
+            leader = await members.leader()
+            await leader.engine.snapshot()
+            await members.write(b"behind %d" % seed)
+            rot = rot_of(leader, what, seed)
+            damages = leader.engine._scrubber.damages
+            await rounds(leader, 2)
+            assert leader.engine._scrubber.damages == damages + 1
+            assert rot.path not in leader.disk.files or not rot.is_there(leader.disk)
+            await members.write(b"later %d" % seed)
+            await leader.kill()  # what is on its disk is whole, and has everything
+            await leader.start()
+            await members.agree()
+
+
+@pytest.mark.parametrize("name", ["identity", "starts", "promise"])
+async def test_small_files_are_written_anew(name: str) -> None:
+    async with cluster("a", scrub_every_s=EVERY_S) as members:
+        await members.write(b"value")
+        a, path = members["a"], f"/data/{name}"
+        if name == "promise":
+            a.engine._recovered.promise.make(Reached(9, 9, 9999))
+        before = a.disk.contents()[path]
+        for data in (a.disk.files[path].current, a.disk.files[path].durable):
+            data[3] ^= 1
+        assert a.engine.status().disk_checked_ago_s is None
+        await until(lambda: a.disk.contents()[path] == before)
+        await rounds(a, 1)
+        assert a.engine._scrubber.damages == 1
+        assert a.engine.status().disk_checked_ago_s is not None
+
+
+async def test_with_healing_off_damage_is_only_told(caplog: pytest.LogCaptureFixture) -> None:
+    async with cluster("a", scrub_every_s=EVERY_S, heal=False) as members:
+        await members.write(b"value")
+        await members["a"].engine.snapshot()
+        engine = members["a"].engine
+        members["a"].disk.files["/data/identity"].current[3] ^= 1
+        rot = rot_of(members["a"], "snapshot", 3)
+        engine._receive("b", {"body": {"type": SNAPSHOT_REFUSED, "index": engine._compaction.snapshot_index}})
+        await rounds(members["a"], 2)
+        assert rot.is_there(members["a"].disk)
+        assert engine._scrubber.damages >= 2
+    assert "snapshot_refused" in caplog.text
+
+
+async def test_nothing_is_changed_where_nothing_is_damaged() -> None:
+    async with cluster("a", scrub_every_s=EVERY_S) as members:
+        await members.write(b"value")
+        await members["a"].engine.snapshot()
+        await members.write(b"behind")
+        await let_pass(0.5)
+        before = members["a"].disk.contents()
+        await rounds(members["a"], 3)
+        assert members["a"].disk.contents() == before
+        assert members["a"].engine.status().counters["disk_checks"] >= 3
+        assert members["a"].engine.status().counters["disk_damages"] == 0
+
+
+async def test_a_refused_snapshot_is_written_anew() -> None:
+    """A newcomer gets the data, although the leader's snapshot is damaged."""
+    async with cluster("a", trailing_log_bytes=0) as members:
+        await members.write(*(b"value %d" % number for number in range(20)))
+        await members["a"].engine.snapshot()
+        rot_of(members["a"], "snapshot", 3)
+        newcomer = await members.member("b", join=members["a"].address)
+        change = partial(expecting, name="b", address=newcomer.address, learner=True)
+        await members.change(change)
+        await members.agree()
+
+
+async def test_a_refused_snapshot_is_written_anew_once() -> None:
+    async with cluster("a") as members:
+        await members.write(b"value")
+        await members["a"].engine.snapshot()
+        engine = members["a"].engine
+        for refusals in (1, 2):
+            body = {"type": SNAPSHOT_REFUSED, "index": engine._compaction.snapshot_index}
+            engine._receive("b", {"body": body})
+            await let_pass(2.1 * RENEW_AGAIN_S)
+            assert engine._compaction.written == 1 + refusals
+
+
+async def test_a_snapshot_that_is_due_meanwhile_waits() -> None:
+    """Two at the same time would end each other, and with that the replica."""
+    async with cluster("a") as members:
+        await members.write(*(b"value %d" % number for number in range(20)))
+        engine = members["a"].engine
+        for turns in range(8):
+            renewal = asyncio.create_task(engine._compaction.renew())
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            await engine.snapshot()
+            await renewal
+            await members.write(b"after %d turns" % turns)
+
+
+def test_what_is_read_directly_is_what_was_written(tmp_path: Path) -> None:
+    data = random.Random(1).randbytes(300_001)
+    path = tmp_path / "file"
+    path.write_bytes(data)
+    spans = [(0, 10), (0, 400_000), (4095, 2), (131_071, 140_000), (300_000, 9), (400_000, 1)]
+    with contextlib.closing(RealDisk().open_directly(str(path))) as file:
+        for offset, length in spans:
+            assert file.pread(length, offset) == data[offset : offset + length]
+
+
+async def test_a_renewal_without_room_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scrubber, "SOON_S", 10.0)
+    async with cluster("a", scrub_every_s=1000) as members:
+        a = members["a"]
+        await members.write(*(b"%d" % number + b"." * 1000 for number in range(100)))
+        await a.engine.snapshot()
+        rot = rot_of(a, "snapshot", 3)
+
+        def refuse(kind: str, path: str) -> None:
+            if kind == "pwrite" and "write-" in path:
+                raise OSError(errno.ENOSPC, "no room")
+
+        a.disk.on_operation = refuse
+        await rounds(a, 1)
+        assert rot.is_there(a.disk)
+        a.disk.on_operation = None
+        await rounds(a, 1)
+        assert rot.path not in a.disk.files or not rot.is_there(a.disk)
+
+
+def test_a_file_with_many_batches_is_checked_in_short_steps() -> None:
+    disk = FaultyDisk()
+    disk.make_directory("/j")
+    journal = Journal.open(disk=disk, directory="/j", segment_bytes=1 << 16, snapshot=None)
+    for index in range(1, 401):
+        journal.add(b"value", index, 1)
+        journal.sync()
+    [(number, end)] = journal.places()
+    data = disk.contents()[f"/j/{segment_name(number)}"]
+    steps = list(check_segment(data, number, end))
+    assert sum(steps) > (end or 0) / 2
+    assert max(steps) < 2 * CHECKED_BYTES
+    damaged = bytearray(data)
+    damaged[(end or 0) - 20] ^= 1
+    with pytest.raises(ValueError, match="does not verify"):
+        list(check_segment(bytes(damaged), number, end))

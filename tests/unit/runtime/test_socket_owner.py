@@ -1,0 +1,112 @@
+"""Whose a connection over loopback is, and that a program's cluster lets in only its user."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from autojump_loop import until
+from server_harness import LoopClock, RawClient, make_config
+
+from raftcoord.protocol.errors import Code
+from raftcoord.runtime import Runtime, socket_owner
+from raftcoord.runtime.socket_owner import GONE, owner_of
+from raftcoord.server.auth import authorizer
+from raftcoord.server.auth.authorizer import OF_ANOTHER_USER, users_of_this_process
+from raftcoord.server.replica import ReplicaServer
+
+OTHER = 4321
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell")
+
+
+@pytest.fixture(params=["_ask", "_look_up"])
+def _way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use either way to find out."""
+    monkeypatch.setattr(socket_owner, "_way", lambda: getattr(socket_owner, request.param))
+
+
+@pytest.fixture(params=["127.0.0.1", "::1", "::ffff:127.0.0.1"])
+def ends(request: pytest.FixtureRequest) -> Iterator[tuple[socket.socket, socket.socket]]:
+    """Yield a client's socket and the server's, over each kind of address."""
+    family = socket.AF_INET6 if ":" in request.param else socket.AF_INET
+    served = "::1" if request.param == "::1" else "127.0.0.1"
+    try:
+        listening = socket.create_server(
+            (served, 0), family=socket.AF_INET6 if served == "::1" else socket.AF_INET
+        )
+    except OSError:
+        pytest.skip("there is no IPv6 here")
+    with listening, socket.socket(family) as client:
+        client.connect((request.param, listening.getsockname()[1]))
+        accepted, _ = listening.accept()
+        with accepted:
+            yield client, accepted
+
+
+@on_linux
+@pytest.mark.usefixtures("_way")
+def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket, socket.socket]) -> None:
+    client, accepted = ends
+    known = accepted.getpeername(), accepted.getsockname()
+    assert owner_of(*known) == os.geteuid()
+    client.send(b"a request whose sender does not wait for the answer")
+    client.close()
+    assert owner_of(*known) == GONE, "Linux says that it is root's"
+
+
+@on_linux
+@pytest.mark.usefixtures("_way")
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can be another user")
+def test_a_socket_of_another_user(ends: tuple[socket.socket, socket.socket]) -> None:
+    first, accepted = ends
+    with socket.create_server((accepted.getsockname()[0], 0), family=accepted.family) as listening:
+        os.seteuid(OTHER)
+        try:
+            client = socket.socket(first.family)
+        finally:
+            os.seteuid(0)
+        with client:
+            client.connect((first.getpeername()[0], listening.getsockname()[1]))
+            connection, address = listening.accept()
+            with connection:
+                assert owner_of(address, connection.getsockname()) == OTHER
+
+
+def test_whoever_uses_sudo_still_gets_in(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 0, raising=False)
+    monkeypatch.setenv("SUDO_UID", "1000")
+    assert users_of_this_process() == {0, 1000}
+    monkeypatch.setattr(os, "geteuid", lambda: 7)
+    assert users_of_this_process() == {0, 7}, "anybody can set this variable"
+
+
+@pytest.mark.parametrize(
+    ("user", "is_of_program", "is_let_in"),
+    [
+        *((OTHER, True, False), (GONE, True, False), (None, True, True), (0, True, True)),
+        (os.geteuid(), True, True),
+        (OTHER, False, True),  # a service has programs of many users
+    ],
+)
+async def test_a_cluster_of_a_program_belongs_to_its_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user: int | None, is_of_program: bool, is_let_in: bool
+) -> None:
+    tell: Callable[..., int | None] = lambda client, server: user  # noqa: E731
+    monkeypatch.setattr(authorizer, "owner_of", tell)
+    server = ReplicaServer(make_config(tmp_path), Runtime(clock=LoopClock()), ends_with_owner=is_of_program)
+    await server.start()
+    try:
+        await until(lambda: server.gateway.is_serving)
+        for kind in ("observer", "session"):
+            client = await RawClient.connect(server)
+            answer = await client.hello(kind, {"session": 0, "nonce": bytes(16)})
+            if is_let_in:
+                assert answer[2] == Code.OK
+            else:
+                assert answer[2:] == [Code.UNAUTHENTICATED, OF_ANOTHER_USER]
+    finally:
+        await server.stop()

@@ -1,0 +1,498 @@
+"""TLS as a transport: it understands that of Python, and bounds what the other side can do.
+
+The second half carries the bytes between two ends in memory, cut anywhere, also for peers that misbehave.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from autojump_loop import jumping_loop, run, until
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from server_harness import free_address
+
+from raftcoord.runtime import LoopNetwork, MonotonicClock
+from raftcoord.runtime.network import HANDSHAKE_S
+from raftcoord.runtime.tls import NO_FILES, Certificate, TlsError, _contexts, client_context
+from raftcoord.runtime.tls_transport import _IDLE_BYTES_MAX, TlsTransport
+
+LARGE = bytes(range(256)) * 20_000
+
+
+class Recorder(asyncio.Protocol):
+    """Notes what it is told; `reaction` is what it does with data."""
+
+    def __init__(self, reaction: Callable[[Any], object] = lambda transport: None) -> None:
+        self.events: list[str] = []
+        self.data = bytearray()
+        self.transport: Any = None
+        self.reaction = reaction
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = transport
+        self.events.append("made")
+
+    def data_received(self, data: bytes) -> None:
+        assert data, "without data there is nothing to tell"
+        self.data += data
+        self.reaction(self.transport)
+
+    def eof_received(self) -> None:
+        self.events.append("eof")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.events.append("lost")
+
+    def pause_writing(self) -> None:
+        self.events.append("paused")
+
+    def resume_writing(self) -> None:
+        self.events.append("resumed")
+
+
+class Door:
+    """A listener that speaks TLS, and the protocols of its connections."""
+
+    def __init__(self) -> None:
+        self.protocols: list[Recorder] = []
+        self.host, _, port = free_address().rpartition(":")
+        self.port = int(port)
+
+    def _make(self) -> Recorder:
+        self.protocols.append(Recorder())
+        return self.protocols[-1]
+
+    async def __aenter__(self) -> Door:
+        certificate = Certificate(NO_FILES, MonotonicClock())
+        self.listener = await LoopNetwork().listen(self._make, self.host, self.port, certificate)
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        self.listener.close()
+        await self.listener.wait_closed()
+
+    async def stream(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect as Python does it."""
+        return await asyncio.open_connection(self.host, self.port, ssl=client_context())
+
+
+@pytest.fixture
+def door() -> Door:
+    return Door()
+
+
+async def test_it_understands_the_tls_of_python_in_both_directions(door: Door) -> None:
+    reader, writer = await door.stream()
+    writer.write(LARGE)
+    near = door.protocols[0]
+    await until(lambda: len(near.data) == len(LARGE))
+    assert near.data == LARGE
+    near.transport.write(LARGE)
+    near.transport.writelines([b"and ", memoryview(b"so on")])
+    assert await reader.readexactly(len(LARGE) + 9) == LARGE + b"and so on"
+    writer.close()
+    await until(lambda: near.events[-1] == "lost")
+    events = [event for event in near.events if event not in ("paused", "resumed")]
+    assert events == ["made", "eof", "lost"]
+
+
+async def test_what_was_written_before_a_close_arrives_and_nothing_after_it(door: Door) -> None:
+    reader, writer = await door.stream()
+    await until(lambda: bool(door.protocols[0].events))
+    transport = door.protocols[0].transport
+    transport.write(LARGE)
+    transport.close()
+    transport.write(b"too late")
+    assert transport.is_closing()
+    assert await reader.read(-1) == LARGE
+    writer.close()
+
+
+async def test_both_ends_pause_a_writer_whose_peer_does_not_read(door: Door) -> None:
+    client, protocol = await LoopNetwork().connect(Recorder, door.host, door.port, tls=True)
+    await until(lambda: bool(door.protocols[0].events))
+    near = door.protocols[0].transport
+    for writer, reader, events in (
+        (client, near, protocol.events),
+        (near, client, door.protocols[0].events),
+    ):
+        reader.pause_reading()
+        while "paused" not in events:
+            writer.write(LARGE)
+            await asyncio.sleep(0)
+        assert writer.get_write_buffer_size() > 0
+        reader.resume_reading()
+        await until(lambda seen=events: seen[-1] == "resumed")
+    client.abort()
+    await until(lambda: door.protocols[0].events[-1] == "lost")
+    assert protocol.events[-1] == "lost"
+
+
+@pytest.mark.parametrize("said", [b"\x16\x03\x01\x00\x05hello", b"\x16"])
+async def test_who_speaks_no_tls_after_all_reaches_no_protocol(door: Door, said: bytes) -> None:
+    reader, writer = await asyncio.open_connection(door.host, door.port)
+    writer.write(said)
+    await reader.read(-1)
+    writer.close()
+    await until(lambda: not door.listener._waiting)
+    assert all(not protocol.events for protocol in door.protocols)
+
+
+@pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
+async def test_a_client_says_that_the_other_side_speaks_no_tls(answer: bytes) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.write(answer)
+        writer.close()
+
+    host, _, port = free_address().rpartition(":")
+    async with await asyncio.start_server(serve, host, int(port)):
+        protocol = Recorder()
+        with pytest.raises(TlsError, match="the TLS handshake failed"):
+            await LoopNetwork().connect(lambda: protocol, host, int(port), tls=True)
+        assert protocol.events == []
+
+
+async def test_a_changed_record_ends_the_connection_and_is_not_passed_on(door: Door) -> None:
+    reader, writer = await asyncio.open_connection(door.host, door.port)
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    far = client_context().wrap_bio(incoming, outgoing)
+    while True:
+        try:
+            far.do_handshake()
+            break
+        except ssl.SSLWantReadError:
+            writer.write(outgoing.read())
+            incoming.write(await reader.read(65_536))
+    far.write(b"as it was said")
+    far.write(b"on the way")
+    sent = bytearray(outgoing.read())
+    sent[-1] ^= 1
+    near = door.protocols[0]
+    answers: list[None] = []
+    near.reaction = lambda transport: answers.append(transport.write(b"nobody can encrypt this any more"))
+    writer.write(sent)
+    await until(lambda: near.events == ["made", "lost"])
+    assert len(answers) == 1
+    assert near.data == b"as it was said"
+    writer.close()
+
+
+async def test_a_client_gives_up_on_a_handshake_that_never_ends() -> None:
+    closed = asyncio.Event()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(ConnectionError):
+            await reader.read(-1)
+        writer.close()
+        closed.set()
+
+    host, _, port = free_address().rpartition(":")
+    async with await asyncio.start_server(serve, host, int(port)):
+        began, protocol = jumping_loop().time(), Recorder()
+        with pytest.raises(TimeoutError):
+            await LoopNetwork().connect(lambda: protocol, host, int(port), tls=True)
+        assert HANDSHAKE_S <= jumping_loop().time() - began < HANDSHAKE_S + 1
+        await closed.wait()
+        assert protocol.events == []
+
+
+async def test_nobody_is_served_with_an_older_tls() -> None:
+    older = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    older.check_hostname, older.verify_mode = False, ssl.CERT_NONE
+    older.maximum_version = ssl.TLSVersion.TLSv1_2
+    async with Door() as door:
+        with pytest.raises(ssl.SSLError, match="PROTOCOL_VERSION"):
+            await asyncio.open_connection(door.host, door.port, ssl=older)
+        assert all(not protocol.events for protocol in door.protocols)
+
+
+async def test_a_protocol_may_pause_whenever_it_gets_data() -> None:
+    class Slow(Recorder):
+        """Reads on one turn later, each time."""
+
+        is_paused = False
+
+        def data_received(self, data: bytes) -> None:
+            assert not self.is_paused
+            self.is_paused = True
+            self.data += data
+            self.transport.pause_reading()
+            asyncio.get_running_loop().call_later(0.01, self._go_on)
+
+        def _go_on(self) -> None:
+            self.is_paused = False
+            self.transport.resume_reading()
+
+    async with Door() as door:
+        _, slow = await LoopNetwork().connect(Slow, door.host, door.port, tls=True)
+        await until(lambda: bool(door.protocols[0].events))
+        door.protocols[0].transport.write(LARGE)
+        door.protocols[0].transport.close()
+        await until(lambda: "lost" in slow.events)
+        assert (slow.data, slow.events) == (LARGE, ["made", "eof", "lost"])
+
+
+ACCEPTING: Final = _contexts(b"", b"", b"")[0]
+DATA, HANDSHAKE = 23, 22  # types of records
+
+
+class Below(asyncio.Transport):
+    """A plain connection, of which the test carries the bytes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.written = bytearray()
+        self.ending = ""
+
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
+        if not self.ending:
+            self.written += data
+
+    def close(self) -> None:
+        self.ending = self.ending or "closed"
+
+    def abort(self) -> None:
+        self.ending = "aborted"
+
+
+class End:
+    """A transport with what is above and below it."""
+
+    def __init__(self, above: Recorder, host: str | None = None) -> None:
+        self.above, self.below = above, Below()
+        self.transport = TlsTransport(above, ACCEPTING if host is None else client_context(), host)
+        self.transport.connection_made(self.below)
+
+    def take(self, data: bytes) -> None:
+        if not self.below.ending:
+            self.transport.data_received(data)
+
+    def end(self) -> None:
+        """The other side has closed."""
+        if not self.below.ending:
+            self.transport.eof_received()
+            self.below.close()
+        self.transport.connection_lost(None)
+
+
+def carry(sender: End, receiver: End, sizes: Callable[[], int] = lambda: 1 << 30) -> bool:
+    """Bring over what was written, in pieces of these sizes; return whether that was anything."""
+    data = bytes(sender.below.written)
+    sender.below.written.clear()
+    start = 0
+    while start < len(data):
+        size = sizes()
+        receiver.take(data[start : start + size])
+        start += size
+    return bool(data)
+
+
+class Peer:
+    """Speaks as a client of Python does, and afterwards says whatever a test wants."""
+
+    def __init__(self, near: End, folder: Path) -> None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.keylog_filename = str(folder / "keys")
+        self._near = near
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing)
+        while not near.above.events:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                self._tls.do_handshake()
+            near.take(self._outgoing.read())
+            self._hear()
+        assert self._tls.cipher() == ("TLS_AES_256_GCM_SHA384", "TLSv1.3", 256)
+        lines = [line.split() for line in (folder / "keys").read_text().splitlines()]
+        (secret,) = (words[2] for words in lines if words[0] == "CLIENT_TRAFFIC_SECRET_0")
+        self._use(bytes.fromhex(secret))
+
+    def record(self, kind: int, content: bytes) -> bytes:
+        """Return an encrypted record of any type."""
+        inner = content + bytes([kind])
+        header = b"\x17\x03\x03" + (len(inner) + 16).to_bytes(2, "big")
+        nonce = (int.from_bytes(self._iv, "big") ^ self._count).to_bytes(12, "big")
+        self._count += 1
+        return header + self._cipher.encrypt(nonce, inner, header)
+
+    def new_key(self) -> bytes:
+        """Return the record after which this side has another key, and which asks for the same."""
+        record = self.record(HANDSHAKE, b"\x18\0\0\1\1")
+        self._use(_expand(self._secret, b"traffic upd", 48))
+        return record
+
+    def heard(self) -> bytes:
+        self._hear()
+        return self._tls.read(1 << 20)
+
+    def closing(self) -> bytes:
+        return self.record(21, b"\1\0")
+
+    def _hear(self) -> None:
+        self._incoming.write(bytes(self._near.below.written))
+        self._near.below.written.clear()
+
+    def _use(self, secret: bytes) -> None:
+        self._secret, self._count = secret, 0
+        self._cipher, self._iv = AESGCM(_expand(secret, b"key", 32)), _expand(secret, b"iv", 12)
+
+
+def _expand(secret: bytes, label: bytes, size: int) -> bytes:
+    """HKDF-Expand-Label of RFC 8446, for at most one hash."""
+    label = b"tls13 " + label
+    text = size.to_bytes(2, "big") + bytes([len(label)]) + label + b"\0\1"
+    return hmac.digest(secret, text, "sha384")[:size]
+
+
+SIZES = st.sampled_from([1, 2, 5, 21, 22, 23, 300, 16_384, 16_406, 40_000, 300_000])
+
+
+@settings(max_examples=40)
+@given(data=st.data())
+def test_whatever_the_cuts_all_arrives_in_order_and_then_the_end(data: st.DataObject) -> None:
+    async def scenario() -> None:
+        near = End(Recorder())
+        far = End(Recorder(), "replica")
+        sizes = data.draw(st.lists(SIZES, min_size=1, max_size=5))
+        if min(sizes) < 300:
+            sizes.append(16_384)  # else it takes for ever
+        turns = iter(range(1 << 30))
+
+        def cut() -> int:
+            return sizes[next(turns) % len(sizes)]
+
+        while carry(far, near, cut) or carry(near, far, cut):
+            pass
+        said = {near: b"", far: b""}
+        for sender, other in data.draw(st.lists(st.sampled_from([(near, far), (far, near)]), max_size=5)):
+            text = data.draw(st.binary(min_size=1, max_size=3)) * data.draw(SIZES)
+            sender.transport.write(text)
+            said[sender] += text
+            if data.draw(st.booleans()):
+                carry(sender, other, cut)
+        first, second = data.draw(st.sampled_from([(near, far), (far, near)]))
+        carry(second, first, cut)
+        first.transport.close()
+        first.transport.write(b"too late")
+        assert first.below.ending == "closed"
+        carry(first, second, cut)
+        second.end()
+        first.end()
+        assert (near.above.data, far.above.data) == (said[far], said[near])
+        assert (first.above.events, second.above.events) == (["made", "lost"], ["made", "eof", "lost"])
+
+    run(scenario())
+
+
+async def test_a_huge_write_leaves_at_once_and_arrives() -> None:
+    near, far = End(Recorder()), End(Recorder(), "replica")
+    while carry(far, near) or carry(near, far):
+        pass
+    text = bytes(range(251)) * 100_000
+    far.transport.write(text)
+    carry(far, near, lambda: 256_000)
+    assert near.above.data == text
+
+
+@pytest.mark.parametrize("says_so", [True, False])
+async def test_the_end_in_the_middle_of_a_record_is_told_once_and_without_the_record(
+    tmp_path: Path, says_so: bool
+) -> None:
+    near = End(Recorder())
+    peer = Peer(near, tmp_path)
+    near.take(peer.record(DATA, b"whole") + (peer.closing() if says_so else peer.record(DATA, b"half")[:-1]))
+    assert near.above.events == (["made", "eof"] if says_so else ["made"])
+    near.end()
+    assert (near.above.data, near.above.events) == (b"whole", ["made", "eof", "lost"])
+    assert near.transport.is_closing()
+
+
+def fail(transport: Any) -> None:
+    raise ValueError("of the protocol")
+
+
+@pytest.mark.parametrize(
+    ("reaction", "ending"), [(TlsTransport.close, "closed"), (TlsTransport.abort, "aborted")]
+)
+async def test_who_closes_while_data_arrives_hears_no_more(
+    tmp_path: Path, reaction: Callable[[Any], object], ending: str
+) -> None:
+    near = End(Recorder(reaction))
+    peer = Peer(near, tmp_path)
+    near.take(peer.record(DATA, b"one") + peer.record(DATA, b"two") + peer.closing())
+    assert (near.above.data, near.below.ending) == (b"onetwo", ending)
+    near.end()
+    assert near.above.events == ["made", "lost"]
+
+
+async def test_who_aborts_as_soon_as_the_connection_is_made_hears_no_data() -> None:
+    class Hasty(Recorder):
+        def connection_made(self, transport: Any) -> None:
+            super().connection_made(transport)
+            transport.abort()
+
+    near, far = End(Hasty()), End(Recorder(), "replica")
+    carry(far, near)
+    carry(near, far)
+    far.transport.write(b"right behind the handshake")
+    carry(far, near)
+    assert (near.above.data, near.above.events, near.below.ending) == (b"", ["made"], "aborted")
+
+
+async def test_an_error_of_the_protocol_reaches_the_connection_below_which_ends_it(tmp_path: Path) -> None:
+    near = End(Recorder(fail))
+    peer = Peer(near, tmp_path)
+    with pytest.raises(ValueError, match="of the protocol"):
+        near.take(peer.record(DATA, b"one"))
+
+
+async def test_both_sides_may_take_new_keys_at_any_time(tmp_path: Path) -> None:
+    near = End(Recorder(lambda transport: transport.write(b"answer")))
+    peer = Peer(near, tmp_path)
+    for count in range(1, 200):
+        near.take(peer.new_key() + peer.record(DATA, b"x"))
+        assert (peer.heard(), near.above.data) == (b"answer", b"x" * count)
+
+
+@pytest.mark.parametrize("data", [b"", b"x"])
+async def test_who_only_asks_for_new_keys_is_cut_off(tmp_path: Path, data: bytes) -> None:
+    near = End(Recorder())
+    peer = Peer(near, tmp_path)
+    flood = [peer.new_key() + (peer.record(DATA, data) if data else b"") for _ in range(5_000)]
+    near.take(b"".join(flood))
+    assert near.below.ending == "closed"
+    assert len(near.above.data) < _IDLE_BYTES_MAX / 20
+
+
+@settings(max_examples=40)
+@given(
+    st.lists(
+        st.tuples(st.sampled_from([20, 21, 22, 23]), st.integers(0, 17_000), st.binary(max_size=8)),
+        max_size=20,
+    ),
+    st.booleans(),
+)
+def test_before_the_handshake_ends_at_most_a_record_is_kept(
+    records: list[tuple[int, int, bytes]], begins_well: bool
+) -> None:
+    async def scenario() -> None:
+        near = End(Recorder())
+        if begins_well:
+            carry(End(Recorder(), "replica"), near)
+        for kind, size, begin in records:
+            near.take(bytes([kind, 3, 3]) + size.to_bytes(2, "big") + begin.ljust(size, b"\0"))
+            assert near.below.ending or near.transport._incoming.pending < 17_000
+        near.end()
+        assert near.above.events == []
+
+    run(scenario())

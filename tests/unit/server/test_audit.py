@@ -1,0 +1,109 @@
+"""Strangers cannot fill the audit log, and nobody pushes out what administrators did."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import let_pass
+
+from raftcoord.server.auth import audit_file
+from raftcoord.server.auth.audit import (
+    ARGUMENTS_LENGTH_MAX,
+    COUNTED_MAX,
+    COUNTED_S,
+    REFUSALS_MAX,
+    Audit,
+    audit_logger,
+)
+from raftcoord.server.auth.audit_file import FILE_NAME, OPERATORS_FILE_NAME, write_audit_log
+
+
+@pytest.fixture
+def written(caplog: pytest.LogCaptureFixture) -> list[Any]:
+    caplog.set_level(logging.INFO, audit_logger.name)
+    caplog.clear()
+
+    class Entries(list[Any]):
+        def __iter__(self) -> Iterator[Any]:
+            return (record.args for record in caplog.records)
+
+        def __len__(self) -> int:
+            return len(caplog.records)
+
+    return Entries()
+
+
+def texts(folder: Path) -> dict[str, str]:
+    return {path.name: path.read_text() for path in folder.iterdir()}
+
+
+async def test_refusals_of_a_host_for_a_reason_make_one_line_a_minute(written: list[Any]) -> None:
+    audit = Audit()
+    for port in range(1000):
+        audit.refused("", f"a name at 10.0.0.{port % 2}", "connect", "a token")
+        audit.refused("worker", f"10.0.0.1:{port}", "variable_set", "--write x")
+        await let_pass(0.2)  # 200 s in all
+    audit.close()
+    counts: dict[tuple[str, str], list[int]] = {}
+    for entry in written:
+        counts.setdefault((entry["peer"].partition(":")[0], entry["missing"]), []).append(entry["count"])
+    assert {key: sum(each) for key, each in counts.items()} == {
+        ("a name at 10.0.0.0", "a token"): 500,
+        ("a name at 10.0.0.1", "a token"): 500,
+        ("10.0.0.1", "--write x"): 1000,
+    }
+    assert {len(each) for each in counts.values()} == {5}  # at once, after each minute, and at the end
+
+
+async def test_few_lines_come_of_strangers_with_many_addresses_and_names(written: list[Any]) -> None:
+    audit = Audit()
+    for number in range(3000):
+        audit.refused("", f"a name at [2001:db8::{number:x}]", "connect", "a token")
+        audit.would_refuse("", f"n{number} at 10.0.{number // 250}.{number % 250}", "a token")
+    await let_pass(COUNTED_S + 1)
+    assert len(written) <= COUNTED_MAX + 4
+    assert sum(entry["count"] for entry in written) == 6000
+    assert {entry["event"] for entry in written if entry["peer"] == "others"} == {"refused", "would_refuse"}
+    assert len(audit.refusals) == REFUSALS_MAX
+
+
+async def test_a_host_that_is_refused_again_and_again_hides_no_other_one() -> None:
+    audit = Audit()
+    audit.refused("worker", "10.0.0.1:5", "queue_put", "--write jobs")
+    for number in range(3 * REFUSALS_MAX):
+        audit.refused(f"stranger-{number}", f"10.0.0.2:{number}", "connect", "a token of this cluster")
+    assert ("worker", "", "queue_put", "--write jobs") in audit.refusals
+    audit.close()
+
+
+async def test_the_arguments_of_a_request_are_cut(written: list[Any]) -> None:
+    Audit().asked("ops", "10.0.0.1:5", "token_add", ["x" * 2 * ARGUMENTS_LENGTH_MAX], "ok")
+    [entry] = written
+    assert len(str(entry)) < 1000
+
+
+async def test_nobody_pushes_out_what_administrators_did(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_file, "FILE_BYTES_MAX", 2000)
+    for name in ("handlers", "propagate", "level"):
+        monkeypatch.setattr(audit_logger, name, getattr(audit_logger, name))
+    write_audit_log(str(tmp_path))
+    audit = Audit(all_writes=True)
+    audit.asked("ops", "10.0.0.1:5", "token_add", ["thief"], "ok")
+    for number in range(1000):
+        audit.refused("", f"10.0.0.{number}", "connect", "a token")
+        await let_pass(COUNTED_S)
+    audit.close()
+    for handler in audit_logger.handlers:
+        handler.close()
+    files = texts(tmp_path)
+    entry = json.loads(files.pop(OPERATORS_FILE_NAME))
+    assert (entry["event"], entry["request"], entry["arguments"]) == ("operator", "token_add", ["thief"])
+    assert FILE_NAME in files
+    assert "thief" not in "".join(files.values())  # what the other file was made for

@@ -1,0 +1,560 @@
+"""Settings: where they come from, which wins, and that every mistake is told in one clear line."""
+
+from __future__ import annotations
+
+import argparse
+import codecs
+import re
+import socket
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from raftcoord.protocol.addresses import parse_address
+from raftcoord.server.__main__ import main
+from raftcoord.server.config.settings import (
+    ConfigError,
+    ServerConfig,
+    checked,
+    refuse_open_beginning,
+    warnings_of,
+)
+from raftcoord.server.config.sources import LoadedConfig, add_arguments, load_config
+
+THREE = {"a": "127.0.0.1:7001", "b": "127.0.0.1:7002", "c": "127.0.0.1:7003"}
+MINIMAL = ["--name", "a", "--data-dir", "/data"]
+
+
+def parse(flags: Sequence[str], environment: Mapping[str, str]) -> LoadedConfig:
+    """Read the configuration as a replica's process does."""
+    parser = argparse.ArgumentParser(allow_abbrev=False)
+    add_arguments(parser)
+    return load_config(parser.parse_args(flags), environment)
+
+
+def load(data: bytes | str, folder: Path, *flags: str, **environment: str) -> LoadedConfig:
+    path = folder / "replica.toml"
+    path.write_bytes(data if isinstance(data, bytes) else data.encode())
+    return parse(["--config", str(path), *flags], environment)
+
+
+def refused(*flags: str, **environment: str) -> str:
+    with pytest.raises(ConfigError) as caught:
+        parse([*MINIMAL, *flags], environment)
+    assert "\n" not in str(caught.value)
+    return str(caught.value)
+
+
+def test_defaults_describe_a_cluster_of_one() -> None:
+    config = parse(MINIMAL, {}).config
+    assert config.listen == config.client_address == "127.0.0.1:7400"
+    assert config.members == {"a": "127.0.0.1:7401"}
+    assert config.limits.connections_max == 10_000
+    assert parse(MINIMAL, {}).warnings == ()
+
+
+def test_flags_win_over_environment_and_environment_over_file(tmp_path: Path) -> None:
+    text = 'name = "file"\ndata_dir = "/file"\nheartbeat_ms = 50\nlog_level = "error"\n'
+    loaded = load(text, tmp_path, "--name", "flag", RAFTCOORD_NAME="env", RAFTCOORD_DATA_DIR="/env")
+    assert (loaded.config.name, loaded.config.data_dir) == ("flag", "/env")
+    assert (loaded.config.heartbeat_ms, loaded.config.log_level) == (50, "error")
+
+
+def test_tables_are_merged_key_by_key_and_peers_are_replaced(tmp_path: Path) -> None:
+    text = '[peers]\na = "h:1"\nold = "h:2"\n[limits]\nin_flight_max = 7\nconnections_max = 8\n'
+    flags = [
+        *MINIMAL,
+        "--limits-connections-max",
+        "9",
+        "--peer",
+        "a=h:1",
+        "--peer",
+        "b=h:2",
+        "--peer",
+        "c=h:3",
+    ]
+    config = load(text, tmp_path, *flags).config
+    assert (config.limits.in_flight_max, config.limits.connections_max) == (7, 9)
+    assert config.peers == {"a": "h:1", "b": "h:2", "c": "h:3"}
+
+
+def test_environment_reaches_peers_and_limits() -> None:
+    peers = ",".join(f"{name}={address}" for name, address in THREE.items())
+    config = parse(
+        MINIMAL, {"RAFTCOORD_PEERS": peers, "RAFTCOORD_LIMITS_IN_FLIGHT_MAX": "12", "PATH": "/bin"}
+    ).config
+    assert config.peers == THREE
+    assert config.limits.in_flight_max == 12
+
+
+def test_the_engine_is_told_what_was_configured() -> None:
+    flags = ["--advertise", "example.org:9", "--peer-listen", "0.0.0.0:8", "--peer", "a=h:1", "--secret", "s"]
+    engine = parse([*MINIMAL, *flags], {}).config.engine_config()
+    assert (engine.client_address, engine.listen, engine.secret) == ("example.org:9", "0.0.0.0:8", "s")
+    assert engine.peers == {"a": "h:1"}
+
+
+def test_the_secret_is_not_shown() -> None:
+    assert "hush" not in repr(parse([*MINIMAL, "--secret", "hush"], {}).config)
+
+
+def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+    assert "No such file" in refused("--config", str(tmp_path / "missing"))
+    assert "directory" in refused("--config", str(tmp_path))
+    (tmp_path / "binary").write_bytes(b"\x7fELF\x00")
+    assert "is not text in UTF-8" in refused("--config", str(tmp_path / "binary"))
+    (tmp_path / "huge").write_bytes(b"#" * (1024 * 1024 + 1))
+    assert "is larger than" in refused("--config", str(tmp_path / "huge"))
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        (["--listen", "nowhere"], "listen: 'nowhere' is not an address; write host:port"),
+        (["--listen", ":7400"], "listen: ':7400' is not an address"),
+        (["--listen", "::1:7400"], "is not an address"),
+        (["--listen", "h:70000"], "listen: '70000' is not a port"),
+        (["--peer", "a=h:0"], "peers.a: '0' is not a port"),
+        (["--listen", "h:x"], "listen: 'x' is not a port"),
+        (["--listen", "0.0.0.0:7400"], "advertise: must be set"),
+        (["--listen", "127.0.0.1:7401"], "listen and peer_listen are the same address"),
+        (["--ops-listen", "127.0.0.1:7400"], "listen and ops_listen are the same address"),
+        (["--peer", "b=h:1"], "this replica, 'a', is missing; there are b"),
+        (["--peer", "b=h:1", "--join", "h:1"], "this replica, 'a', is missing; there are b"),
+        (["--peer", "a=h:1", "--peer", "b=h:1"], "'a' and 'b' have the same address h:1"),
+        (["--peer", "a=h:1", "--peer", "a=h:2"], "--peer: 'a' occurs twice"),
+        (["--peer", "10.0.0.1:1"], "--peer: '10.0.0.1:1' is not NAME=HOST:PORT"),
+        (["--peer", "h{1..2}.{1..3}:1"], "--peer: 'h{1..2}.{1..3}:1' has no useful range; write {1..3}"),
+        (["--peer", "h{3..1}:1"], "has no useful range"),
+        (["--peer", "h{1..999999999}:1"], "has no useful range"),
+        (["--join", "h{3..1}:1"], "--join: 'h{3..1}:1' has no useful range"),
+        (["--peer", "a=h"], "peers.a: 'h' is not an address"),
+        (["--name", "no spaces"], "name: 'no spaces' is not a name"),
+        (["--data-dir", ""], "--data-dir: is empty; give it a value, or leave it out"),
+        (["--join", ""], "--join: is empty"),
+        (["--join", " , "], "--join: is empty"),
+        (["--join", "h:1", "--join", ""], "--join: is empty"),
+        (["--secret", ""], "--secret: is empty"),
+        (["--peer", ""], "--peer: '' is not NAME=HOST:PORT"),
+        (["--election-timeout-ms", "299"], "election_timeout_ms: 299 is too short for heartbeat_ms 75"),
+        (["--heartbeat-ms", "fast"], "--heartbeat-ms: 'fast' is not a time"),
+        (
+            ["--limits-session-ttl-ms-default", "5000", "--limits-session-ttl-ms-max", "4000"],
+            "is not between",
+        ),
+        (["--limits-session-ttl-ms-min", "1"], "expected int >= 500"),
+    ],
+)
+def test_flag_mistakes(flags: list[str], expected: str) -> None:
+    assert expected in refused(*flags)
+
+
+@pytest.mark.parametrize("empty", ["", " ", ",", " , "])
+def test_an_empty_variable_replaces_nothing(empty: str, tmp_path: Path) -> None:
+    text = 'secret = "s"\njoin = "h:7"\nheartbeat_ms = 50\n[peers]\na = "h:1"\nb = "h:2"\nc = "h:3"\n'
+    names = ("PEERS", "JOIN", "SECRET", "HEARTBEAT_MS", "LIMITS_IN_FLIGHT_MAX")
+    loaded = load(text, tmp_path, *MINIMAL, **{f"RAFTCOORD_{name}": empty for name in names})
+    assert loaded.config == load(text, tmp_path, *MINIMAL).config
+    ignored = {text.partition(":")[0] for text in loaded.warnings if text.endswith("because it is empty")}
+    assert ignored == {f"RAFTCOORD_{name}" for name in names}
+
+
+def test_without_an_address_for_http_there_is_none() -> None:
+    assert parse([*MINIMAL, "--ops-listen", ""], {}).config.ops_listen == ""
+    assert parse(MINIMAL, {"RAFTCOORD_OPS_LISTEN": ""}).config.ops_listen == ""
+
+
+def test_environment_mistakes_name_the_variable() -> None:
+    assert refused(RAFTCOORD_HEARTBEAT_MS="x").startswith("RAFTCOORD_HEARTBEAT_MS: 'x' is not a time")
+    assert refused(RAFTCOORD_PEERS="a").startswith("RAFTCOORD_PEERS: 'a' is not NAME=HOST:PORT")
+
+
+@pytest.mark.parametrize(("missing", "flag"), [("name", "--data-dir"), ("data_dir", "--name")])
+def test_what_has_no_default_must_be_given(missing: str, flag: str) -> None:
+    with pytest.raises(ConfigError, match=f"{missing}: must be set"):
+        parse([flag, "x"], {})
+
+
+def test_warnings_for_what_is_allowed_but_odd() -> None:
+    loaded = parse([*MINIMAL, "--peer", "a=10.0.0.1:1", "--peer", "b=10.0.0.2:1"], {"RAFTCOORD_TYPO": "1"})
+    texts = " | ".join(loaded.warnings)
+    assert "RAFTCOORD_TYPO: is ignored, because there is no such setting" in texts
+    assert "2 members survive no more failures than 1 would" in texts
+    assert "secret: is not set" in texts
+
+
+@pytest.mark.parametrize("hosts", [("127.0.0.1", "localhost", "::1"), ("127.0.0.1", "10.0.0.2", "10.0.0.3")])
+@pytest.mark.parametrize("count", [1, 2, 3])
+@pytest.mark.parametrize("secret", ["", "short", "s" * 16])
+def test_there_is_a_warning_exactly_where_one_is_due(hosts: tuple[str, ...], count: int, secret: str) -> None:
+    peers = {
+        name: f"[{host}]:{number}" for number, (name, host) in enumerate(zip("abc", hosts, strict=True), 1)
+    }
+    config = ServerConfig(name="a", data_dir="/d", secret=secret, peers=dict(list(peers.items())[:count]))
+    about = {text.partition(":")[0] for text in warnings_of(config)}
+    is_open = len(secret) < 16 and any(host.startswith("10.") for host in hosts[:count])
+    is_remote = any(host.startswith("10.") for host in hosts[:count])
+    due = {"secret": is_open, "advertise": is_remote, "peers": count == 2}
+    assert about == {name for name in due if due[name]}
+
+
+def test_other_programs_variables_are_left_alone() -> None:
+    environment = {
+        "RAFTCOORD_ADDRESS": "h:1",
+        "RAFTCOORD_LOCK_FENCE": "3",
+        "RAFTCOORD_QUEUE_ITEM": "3",
+        "OTHER": "x",
+    }
+    assert parse(MINIMAL, environment).warnings == ()
+
+
+def test_every_setting_has_a_flag_and_a_variable() -> None:
+    changed: dict[str, Any] = {
+        "heartbeat_ms": 10,
+        "segment_bytes": 1 << 20,
+        "log_format": "json",
+        "secret": "s",
+    }
+    flags = [part for key, value in changed.items() for part in (f"--{key.replace('_', '-')}", str(value))]
+    environment = {f"RAFTCOORD_{key.upper()}": str(value) for key, value in changed.items()}
+    by_flag: ServerConfig = parse([*MINIMAL, *flags], {}).config
+    assert by_flag == parse(MINIMAL, environment).config
+    assert by_flag != parse(MINIMAL, {}).config
+
+
+def test_a_replica_founds_a_cluster_or_joins_one() -> None:
+    for flags in (["--found"], ["--found", "true"], ["--found", "--log-level", "info"]):
+        assert parse([*MINIMAL, *flags], {}).config.engine_config().found
+    assert parse(MINIMAL, {"RAFTCOORD_FOUND": "true"}).config.found
+    assert not parse([*MINIMAL, "--found", "false"], {"RAFTCOORD_FOUND": "true"}).config.engine_config().found
+    assert "found: a replica with `join`" in refused("--found", "--join", "h:1", "--peer", "a=h:2")
+
+
+def test_all_replicas_may_have_the_same_line_with_those_to_join() -> None:
+    join = ["--join", "h1:7401,h2:7401"]
+    assert parse([*MINIMAL, *join, "--peer", "a=h1:7401"], {}).config.engine_config().join == ("h2:7401",)
+    # Whoever has nobody else to join must not found a cluster for that.
+    alone = [*MINIMAL, "--join", "h1:7401", "--peer", "a=h1:7401"]
+    assert parse(alone, {}).config.engine_config().join == ("h1:7401",)
+
+
+SAME = 'data_dir = "/d"\nlisten = "0.0.0.0:7400"\npeer_listen = "0.0.0.0:7401"\nsecret = "0123456789abcdef"\n'
+
+
+@pytest.mark.parametrize("host", ["node-1", "node-1.east.example.org", "NODE-1"])
+def test_all_may_have_the_same_file(host: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: host)
+    addresses = {f"node-{number}": f"node-{number}.east.example.org:7401" for number in range(3)}
+    for peers in ("node-{0..2}.east.example.org:7401", ", ".join(addresses.values())):
+        loaded = load(f'{SAME}peers = "{peers}"', tmp_path)
+        assert loaded.config.peers == addresses
+        assert loaded.config.name == "node-1"
+        assert loaded.config.client_address == "node-1.east.example.org:7400"
+        assert loaded.warnings == ()
+    joined = load(f'{SAME}peers = "{peers}"\njoin = "node-{{0..2}}.east.example.org:7401"', tmp_path)
+    others = (addresses["node-0"], addresses["node-2"])
+    assert joined.config.engine_config().join == others
+
+
+def test_a_host_names_the_one_replica_on_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "h2")
+    named = '[peers]\nr1 = "h1:1"\nr2 = "h2:1"\nr3 = "h3:1"'
+    assert load(SAME + named, tmp_path).config.name == "r2"
+    assert load(SAME + named, tmp_path, "--name", "r3").config.name == "r3"
+    for peers in ('peers = "h{3..5}:1"', '[peers]\na = "h2:1"\nb = "h2:2"'):
+        with pytest.raises(ConfigError, match=r"name: must be set.*; none of `peers` alone is on this.*'h2'"):
+            load(SAME + peers, tmp_path)
+    for peers in ("peers = 5", "[peers]\na = 5"):
+        with pytest.raises(ConfigError, match="name: must be set"):
+            load(SAME + peers, tmp_path)
+
+
+def test_ranges_keep_their_zeros_and_count_together() -> None:
+    environment = {"RAFTCOORD_PEERS": "r{8..10}=host{08..10}:7401", "RAFTCOORD_NAME": "r9"}
+    peers = parse(["--data-dir", "/d"], environment).config.peers
+    assert peers == {"r8": "host08:7401", "r9": "host09:7401", "r10": "host10:7401"}
+
+
+def test_a_variable_may_name_a_file_with_the_value(tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("from a file\n")
+    assert parse(MINIMAL, {"RAFTCOORD_SECRET_FILE": str(tmp_path / "secret")}).config.secret == "from a file"
+    assert "RAFTCOORD_SECRET_FILE: cannot read '/no'" in refused(RAFTCOORD_SECRET_FILE="/no")
+    (tmp_path / "secret").write_text("\n")
+    loaded = parse(MINIMAL, {"RAFTCOORD_SECRET_FILE": str(tmp_path / "secret")})
+    assert loaded.warnings == ("RAFTCOORD_SECRET_FILE: is ignored, because it is empty",)
+
+
+def test_members_to_join_may_be_given_one_by_one() -> None:
+    flags = [*MINIMAL, "--peer", "a=host:7401", "--join", "h1:7401", "--join", "h2:7401, h3:7401"]
+    assert parse(flags, {}).config.engine_config().join == ("h1:7401", "h2:7401", "h3:7401")
+    (warning,) = parse([*flags, "--advertise", "h:7400"], {}).warnings
+    assert "secret" in warning
+    assert parse(MINIMAL, {"RAFTCOORD_JOIN": "h1:7401"}).config.engine_config().join == ("h1:7401",)
+    assert "join: 'h1' is not an address" in refused("--join", "h1")
+    assert "add --peer a=HOST:PORT" in refused("--join", "h1:7401", "--peer-listen", "0.0.0.0:7401")
+
+
+def test_a_new_cluster_on_a_network_needs_a_secret_that_cannot_be_guessed() -> None:
+    def config(**changes: Any) -> ServerConfig:
+        return ServerConfig(name="a", data_dir="/d", **{"peers": {"a": "10.0.0.1:1"}, **changes})
+
+    for secret in ("", "fifteen letters"):
+        with pytest.raises(ConfigError, match="at least 16 characters"):
+            refuse_open_beginning(config(secret=secret), is_new=True)
+        refuse_open_beginning(config(secret=secret), is_new=False)  # as release 0.1.0 did
+        refuse_open_beginning(config(secret=secret, join="10.0.0.2:1"), is_new=True)
+        refuse_open_beginning(config(secret=secret, peers={"a": "127.0.0.1:1"}), is_new=True)
+    refuse_open_beginning(config(secret="sixteen letters!"), is_new=True)
+
+
+@pytest.mark.parametrize(
+    ("listen", "local"),
+    [("0.0.0.0:1", "127.0.0.1:1"), ("[::]:1", "[::1]:1"), ("10.0.0.1:1", "10.0.0.1:1")],
+)
+def test_programs_on_its_machine_reach_a_replica_where_it_listens(listen: str, local: str) -> None:
+    assert (
+        ServerConfig(name="a", data_dir="/d", listen=listen, advertise="db.example:1").local_address == local
+    )
+
+
+@pytest.mark.parametrize("setting", ["listen", "advertise", "peer_listen"])
+def test_a_replica_that_others_reach_through_a_proxy_is_not_on_loopback(setting: str) -> None:
+    assert ServerConfig(name="a", data_dir="/d").is_on_loopback
+    assert not ServerConfig(name="a", data_dir="/d", **{setting: "db.example:1"}).is_on_loopback  # type: ignore[arg-type]
+    beyond = ServerConfig(name="a", data_dir="/d", peers={"a": "db.example:1"}, peer_listen="127.0.0.1:1")
+    assert not beyond.is_on_loopback
+
+
+@pytest.mark.parametrize(
+    ("files", "missing"),
+    [({"tls_cert": "c"}, "tls_key"), ({"tls_key": "k"}, "tls_cert"), ({"tls_ca": "a"}, "tls_cert")],
+)
+def test_files_for_tls_come_together(files: dict[str, str], missing: str) -> None:
+    with pytest.raises(ConfigError, match=f"{missing}: must be set"):
+        checked(ServerConfig(name="a", data_dir="/d", **files))  # type: ignore[arg-type]
+
+
+# Files as editors and people save them.
+
+
+TEXT = """# Größe and place of the log
+name = "r1"
+data_dir = "data-r1"
+listen = "127.0.0.1:7500"
+[limits]
+connections_max = 500
+"""
+RIGHT = {"name": "r1", "data_dir": "data-r1", "listen": "127.0.0.1:7500"}
+
+
+def refusal(data: bytes | str, folder: Path, *flags: str) -> str:
+    with pytest.raises(ConfigError) as caught:
+        load(data, folder, *flags)
+    assert "\n" not in str(caught.value)
+    return str(caught.value).removeprefix(f"{folder / 'replica.toml'}: ")
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        TEXT.encode(),
+        codecs.BOM_UTF8 + TEXT.encode(),
+        TEXT.encode("utf-16"),
+        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
+        TEXT.encode("utf-32"),
+        TEXT.replace("\n", "\r\n").encode(),
+        TEXT.replace("\n", "\r").encode(),
+    ],
+    ids=["plain", "mark", "utf-16", "utf-16-be", "utf-32", "crlf", "cr"],
+)
+def test_encodings_and_line_ends_do_not_matter(data: bytes, tmp_path: Path) -> None:
+    config = load(data, tmp_path).config
+    assert {name: getattr(config, name) for name in RIGHT} == RIGHT
+    assert config.limits.connections_max == 500
+
+
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (TEXT.encode("latin-1"), "line 1 is not in UTF-8; save the file as UTF-8"),
+        (TEXT.encode("utf-16-le"), "line 1 is not in UTF-8; save the file as UTF-8"),
+        ("name".encode("utf-16-le"), "is not text in UTF-8; save the file as UTF-8"),
+        ("data_dir = \u201cx\u201d", 'line 1 has typographic quotes; write "'),
+        ("name\u00a0= 'r1'", "line 1 has a space that is not a plain one"),
+        (
+            'name = "r1"\ndata_dir = "d"\nname = "r2"\n',
+            "'name' is there twice, in lines 1 and 3; remove one of them",
+        ),
+        (
+            "[limits]\nin_flight_max = 1\n\n'in_flight_max' = 2",
+            "'limits.in_flight_max' is there twice, in lines 2 and 4; remove one of them",
+        ),
+        (
+            "[limits]\nin_flight_max = 1\n[peers]\na = 'h:1'\n[limits]\nconnections_max = 1\n",
+            "'limits' is there twice, in lines 1 and 5; remove one of them",
+        ),
+        (
+            "limits.in_flight_max = 1\nlimits.in_flight_max = 2",
+            "'limits.in_flight_max' is there twice, in lines",
+        ),
+        (
+            "[limits]\nlog_level = 'info'",
+            "'log_level' stands below [limits]; it belongs above the first [table]",
+        ),
+        ("[peers]\nlisten = 'h:1'", "'listen' stands below [peers]; it belongs above the first [table]"),
+        ("[peers]\nin_flight_max = 1", "'in_flight_max' stands below [peers]; it belongs below [limits]"),
+        ("in_flight_max = 1", "'in_flight_max' stands above the tables; it belongs below [limits]"),
+        ("[server]\nname = 'r1'", "unknown key 'server'; settings stand above the first [table]"),
+        ("Data-Dir = 'x'", "unknown key 'Data-Dir'; did you mean 'data_dir'?"),
+        ("name = 'r1'\ndata_dir = 'x'\nverify_every_s = nan", "verify_every_s: expected float >= 0"),
+        ("name = 'r1'\ndata_dir = 'x'\npeers = ''", "peers: expected object, got str"),
+        ("heart_beat_ms = 5", "unknown key 'heart_beat_ms'; did you mean 'heartbeat_ms'?"),
+        ("[limits]\nnonsense = 5", "unknown key 'limits.nonsense'"),
+        ('heartbeat_ms = "fast"', "heartbeat_ms: 'fast' is not a time: write a number of milliseconds"),
+        ("limits = 5", "limits: expected object, got int"),
+        ("peers = 5", "peers: expected object, got int"),
+        ("[limits]\nconnections_max = 0", "limits.connections_max: expected int >= 1"),
+        ('log_level = "loud"', "log_level: 'loud' is unknown; write debug, info, warning or error"),
+        ("= 5", "is not valid TOML"),
+    ],
+)
+def test_a_refusal_names_place_and_cure(data: bytes | str, expected: str, tmp_path: Path) -> None:
+    assert expected in refusal(data if isinstance(data, bytes) else data + "\n", tmp_path, *MINIMAL)
+
+
+@pytest.mark.parametrize(
+    ("setting", "text", "value"),
+    [
+        ("segment_bytes", "16MB", 16_000_000),
+        ("segment_bytes", "16 MiB", 16 * 1024 * 1024),
+        ("segment_bytes", "0.5 gib", 512 * 1024 * 1024),
+        ("segment_bytes", "100kB", 100_000),
+        ("segment_bytes", "131072", 131_072),
+        ("heartbeat_ms", "75", 75),
+        ("heartbeat_ms", "0.08s", 80),
+        ("election_timeout_ms", "1 s", 1000),
+        ("verify_every_s", "5 min", 300.0),
+        ("verify_every_s", "500ms", 0.5),
+        ("snapshot_log_entries", " 1000 ", 1000),
+        ("log_level", "INFO", "info"),
+        ("log_level", "Warn", "warning"),
+        ("log_format", "JSON", "json"),
+    ],
+)
+def test_a_text_means_the_same_everywhere(setting: str, text: str, value: Any, tmp_path: Path) -> None:
+    flag = "--" + setting.replace("_", "-")
+    found = [
+        load(f'{setting} = "{text}"\nname = "a"\ndata_dir = "/data"\n', tmp_path).config,
+        parse([*MINIMAL, flag, text], {}).config,
+        parse(MINIMAL, {f"RAFTCOORD_{setting.upper()}": text}).config,
+    ]
+    assert [getattr(config, setting) for config in found] == [value] * 3
+
+
+@pytest.mark.parametrize("text", ["16M", "16 Mio", "1,5MB", "-1", "1e9", "MB", "0.5", "٣"])
+def test_a_size_that_is_not_clear_is_refused(text: str, tmp_path: Path) -> None:
+    message = refusal(f'segment_bytes = "{text}"', tmp_path)
+    assert message.startswith(f"segment_bytes: {text!r} is not a ")
+
+
+def test_members_may_be_given_as_lists_and_as_text(tmp_path: Path) -> None:
+    text = 'name = "a"\ndata_dir = "d"\npeers = "a=h:1, b=h:2, c=h:3"\njoin = ["h:2", "h:3"]\n'
+    config = load(text, tmp_path).config
+    assert config.peers == {"a": "h:1", "b": "h:2", "c": "h:3"}
+    assert config.engine_config().join == ("h:2", "h:3")
+
+
+def test_a_tilde_is_the_home_folder_and_never_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    text = 'name = "r1"\ndata_dir = "~/data-r1"\n'
+    assert load(text, tmp_path).config.data_dir == str(tmp_path / "home" / "data-r1")
+    assert "names no home folder" in refusal(text.replace("~", "~nobody-has-this-name"), tmp_path)
+    assert "begins with a variable" in refusal(text.replace("~", "$HOME"), tmp_path)
+    (tmp_path / "~" / "data-r1").mkdir(parents=True)  # release 0.1.0 took the text for a name
+    message = refusal(text, tmp_path)
+    assert f"has stored the data in {str(tmp_path / '~' / 'data-r1')!r}" in message
+    assert load(text.replace("~", "./~"), tmp_path).config.data_dir == "./~/data-r1"
+
+
+def test_port_0_is_any_free_port_of_a_listener(tmp_path: Path) -> None:
+    flags = ["--listen", "127.0.0.1:0", "--ops-listen", "localhost:0", "--peer-listen", "[::1]:0"]
+    config = parse([*MINIMAL, *flags], {}).config
+    addresses = [parse_address(text) for text in (config.listen, config.ops_listen, config.peer_listen)]
+    assert [host for host, _ in addresses] == ["127.0.0.1", "localhost", "::1"]
+    assert config.client_address == config.listen
+    with socket.create_server(addresses[0]):
+        pass
+    with pytest.raises(ConfigError, match="peer_listen: '0' is not a port"):
+        parse([*MINIMAL, "--peer", "a=127.0.0.1:1", "--peer-listen", "127.0.0.1:0"], {})
+
+
+@pytest.mark.parametrize("secret", ["shared by all members", "the same long random text on all members"])
+def test_the_example_of_a_manual_is_no_secret(secret: str) -> None:
+    """Older clusters go on with it, and are warned."""
+    on_network = ServerConfig(
+        name="a", data_dir="/d", listen="10.0.0.1:1", peer_listen="10.0.0.1:2", secret=secret
+    )
+    with pytest.raises(ConfigError, match="example of the manual"):
+        refuse_open_beginning(on_network, is_new=True)
+    refuse_open_beginning(on_network, is_new=False)
+    assert any("example of the manual" in warning for warning in warnings_of(on_network))
+
+
+def test_no_page_shows_a_secret_that_works() -> None:
+    """People paste what they see."""
+    root = Path(__file__).resolve().parents[3]
+    for page in (*root.glob("docs/**/*.md"), *root.glob("cluster/*"), root / "README.md"):
+        if page.is_file():
+            assert not re.search(r'^secret = "[^"]', page.read_text(), re.MULTILINE), page
+
+
+def test_a_cluster_that_began_on_loopback_needs_a_secret_before_a_network_reaches_it() -> None:
+    config = ServerConfig(name="a", data_dir="/d", peer_listen="127.0.0.1:2")
+    refuse_open_beginning(config, is_new=False, is_ours=True)
+    for change in (
+        {"advertise": "example.org:7400"},
+        {"listen": "10.0.0.1:1"},
+        {"peer_listen": "10.0.0.1:2"},
+    ):
+        served = replace(config, join="10.0.0.2:1", **change)
+        with pytest.raises(ConfigError, match="began on loopback needs one of at least 16"):
+            refuse_open_beginning(served, is_new=False, is_ours=True)
+        refuse_open_beginning(served, is_new=False)  # of an older release
+        refuse_open_beginning(replace(served, secret="s" * 16), is_new=False, is_ours=True)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be-marked", "utf-32"])
+@pytest.mark.parametrize("end", ["", "\n", "\r\n", " \r"])
+def test_a_secret_in_a_file_means_the_same_whatever_editor_saved_it(
+    tmp_path: Path, encoding: str, end: str
+) -> None:
+    text = f"sixteen lettérs!{end}"
+    marked = codecs.BOM_UTF16_BE + text.encode("utf-16-be")
+    (tmp_path / "secret").write_bytes(marked if "marked" in encoding else text.encode(encoding))
+    config = parse(MINIMAL, {"RAFTCOORD_SECRET_FILE": str(tmp_path / "secret")}).config
+    assert config.secret == "sixteen lettérs!"
+
+
+def test_a_replica_of_0_2_0_counts_the_mark_of_a_file_as_part_of_the_secret(tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("sixteen letters!", "utf-8-sig")
+    environment = {"RAFTCOORD_SECRET_FILE": str(tmp_path / "secret")}
+    loaded = parse(MINIMAL, environment)
+    assert loaded.config.engine_config().secret_old == "\ufeffsixteen letters!"
+    assert any("byte-order mark" in warning for warning in loaded.warnings)
+    changing = parse([*MINIMAL, "--secret-old", "the one before it"], environment).config
+    assert (changing.secret, changing.secret_old) == ("\ufeffsixteen letters!", "the one before it")
+
+
+@pytest.mark.parametrize(
+    "flags", [["--secret", "one", "two three"], ["--secret=one", "two three"], ["--secrt=two three"]]
+)
+def test_a_command_line_that_is_wrong_is_refused_without_the_secret(
+    flags: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main([*MINIMAL, *flags])
+    assert "two three" not in capsys.readouterr().err

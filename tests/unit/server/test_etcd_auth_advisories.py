@@ -1,0 +1,163 @@
+"""Holes that were found in the permissions of etcd, tried here.
+
+| in etcd | here |
+|---|---|
+| nested transactions skip all checks (GHSA-rfx7-8w68-q57q) | a transaction needs what its parts need |
+| previous values without a right to read (GHSA-x35m-3gp4-4fh5) | writing includes reading |
+| a watch "from this key on" shows all others (GHSA-xg4h-6gfc-h4m8) | an area needs a grant for all of it |
+| members, alarms and leases without a login (GHSA-q8m4-xhhv-38mg) | nobody says hello without a token |
+| a lease tells the names of keys that nobody may read (GHSA-3p4g-rcw5-8298) | `test_small_grants.py` |
+| a gateway lends the name in its certificate (CVE-2018-16886) | a token or the `secret` says who asks |
+| a proxy answers others with what one may read | whoever gets an answer was judged himself |
+| rights are checked, taken away, and then used | the session ends in the log, and reads are judged again |
+| the login of somebody else is good again after a restart | each connection has new nonces |
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, get_args
+
+import pytest
+from msgspec.structs import replace
+from server_harness import RawClient, serving, session_options
+from test_permissions import NEEDED
+from test_server_tokens import JOB, KEY, SECRET, _believing, administrator, asked, connected
+
+from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.semaphore import operations as semaphore
+from raftcoord.objects.store import operations as store
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol import authentication
+from raftcoord.protocol.authentication import ReplicaSide
+from raftcoord.protocol.authorization import RevokeRights
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.permissions import Rights, needed_by
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.values import pack_name
+
+__all__ = ["_believing"]  # a fixture: each client is who it says
+
+
+def test_a_transaction_needs_all_that_its_parts_need() -> None:
+    changes: list[Any] = [operation for operation, _ in NEEDED if type(operation) in get_args(store.Change)]
+    parts = [replace(change, wait=False) if change.waits else change for change in changes]
+    assert len({type(part) for part in parts}) == len(get_args(store.Change))
+    for part in parts:
+        assert list(needed_by(store.Commit([], [part]))) == list(needed_by(part))
+    assert store.Commit not in get_args(store.Change)
+
+
+@pytest.mark.parametrize(
+    "area",
+    [
+        store.List(None, "", None, "", 10),
+        store.List(None, "j", None, "", 10),
+        store.List(None, "jobs", None, "", 10),
+        store.List(None, "", pack_name("jobs/1"), "", 10),
+        store.List(pack_name("other"), "jobs/", None, "", 10),
+        store.Changes(None, "j", 0),
+        store.Changes(pack_name("other"), "jobs/", 0),
+    ],
+    ids=repr,
+)
+def test_no_area_is_larger_than_the_grant(area: Any) -> None:
+    for grants in (("jobs/",), ("jobs/1",), ("j",), ("jobs",)):
+        assert Rights(grants, grants).lack_for(area) is not None
+
+
+async def test_a_list_of_one_prefix_has_no_names_of_a_namespace_or_beyond_the_prefix(tmp_path: Path) -> None:
+    async with serving(tmp_path, secret=SECRET) as server:
+        client, _ = await connected(server, "")
+        names = [pack_name(name) for name in ("jobs/1", ("other", "jobs/1"), "jobs0", "z")]
+        for sequence, name in enumerate(names, 1):
+            assert (await client.ask([sequence, 0, variable.Set(name, b"\x01")]))[1] == Code.OK
+        for after, found in ((None, names[:1]), (names[0], []), (names[2], []), (names[1], [])):
+            question = store.List(None, "jobs/", after, "", 10)
+            _, code, payload = await client.ask([10, 0, question])
+            assert (code, [entry[0] for entry in payload[2]]) == (Code.OK, found)
+
+
+async def test_what_somebody_else_holds_is_not_released_with_its_number(tmp_path: Path) -> None:
+    """The numbers can be guessed, and these operations need no grant."""
+    async with serving(tmp_path, secret=SECRET) as server:
+        admin = await administrator(server)
+        await asked(admin, "token_add", "worker", KEY, Rights((), ("jobs/",)))
+        await asked(admin, "token_add", "thief", KEY, Rights())
+        worker, thief = (await connected(server, "worker"))[0], (await connected(server, "thief"))[0]
+        fences = []
+        for sequence, operation in enumerate(
+            (lock.Acquire([JOB]), semaphore.Acquire(JOB, 1), queue.Put(JOB, [b"\x01"]), queue.Claim(JOB)), 1
+        ):
+            _, code, payload = await worker.ask([sequence, 0, operation])
+            assert code == Code.OK
+            fences.append(payload[0] if type(payload) is list else payload)
+        stolen = (
+            lock.Release(fences[0]),
+            semaphore.Release(JOB, fences[1]),
+            queue.Ack(JOB, fences[3]),
+            queue.Nack(JOB, fences[3]),
+            store.Commit([store.Holds(fences[0])], []),
+        )
+        for sequence, attempt in enumerate(stolen, 1):
+            assert (await thief.ask([sequence, 0, attempt]))[1] != Code.OK
+        assert (await worker.ask([9, 0, lock.Release(fences[0])]))[1] == Code.OK
+        assert (await worker.ask([10, 0, queue.Ack(JOB, fences[3])]))[1] == Code.OK
+
+
+async def test_without_a_token_nobody_learns_who_the_members_are_or_touches_a_session(tmp_path: Path) -> None:
+    async with serving(tmp_path, secret=SECRET) as server:
+        await asked(await administrator(server), "token_add", "worker", KEY, Rights())
+        worker, _ = await connected(server, "worker")
+        for kind, options in (
+            ("observer", {}),
+            ("session", session_options()),
+            ("session", session_options(session=worker.session)),
+        ):
+            stranger = await RawClient.connect(server)
+            _, _, code, text = await stranger.hello(kind, {**options, "as": ""})
+            assert code == Code.UNAUTHENTICATED
+            assert server.config.name not in text
+            assert server.config.listen not in text
+        for request in ("session_end", "member_remove", "transfer", "snapshot", "backup_open"):
+            arguments = [worker.session] if request == "session_end" else []
+            _, code, _ = await worker.ask([-1, request, *arguments])
+            assert code != Code.OK
+
+
+async def test_a_read_without_its_right_is_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving(tmp_path, secret=SECRET) as server:
+        admin, gateway = await administrator(server), server.gateway
+        await asked(admin, "token_add", "worker", KEY, Rights(("jobs/",)))
+        await asked(admin, "token_add", "owner", KEY, Rights((), ("jobs/",)))
+        worker, owner = (await connected(server, "worker"))[0], (await connected(server, "owner"))[0]
+        add = gateway.barrier.add
+
+        def add_and_revoke(*arguments: Any, **options: Any) -> bool:
+            """The next entry takes the right away, and then has what the worker must not see."""
+            monkeypatch.undo()
+            later = (
+                Command(0, 0, 0, RevokeRights("worker", Rights(("jobs/",)))),
+                Command(owner.session, 1, 0, variable.Set(JOB, b"\x07")),
+            )
+            for command in later:
+                assert gateway.batcher.submit(lambda *answer: None, command)
+            return add(*arguments, **options)
+
+        monkeypatch.setattr(type(gateway.barrier), "add", lambda self, *a, **o: add_and_revoke(*a, **o))
+        answer = await worker.ask([1, 0, variable.Get(JOB, wait=False)])
+        assert answer[:2] == [0, Code.SESSION_LOST]
+
+
+def test_a_proof_that_was_overheard_is_worth_nothing_on_another_connection() -> None:
+    def replica(nonce: bytes) -> ReplicaSide:
+        return ReplicaSide("worker", (KEY,), b"c" * 32, nonce, b"certificate")
+
+    heard = replica(b"1" * 32)
+    parts = (b"worker", b"c" * 32, b"1" * 32, b"certificate")
+    said = authentication.proof(KEY, authentication._CLIENT, parts)
+    assert heard.is_proven(said)
+    assert not replica(b"2" * 32).is_proven(said)
+    for answer in heard.answer(leads=True)["proofs"]:
+        assert not heard.is_proven(answer)  # what the replica says is no proof of a client

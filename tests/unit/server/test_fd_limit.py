@@ -1,0 +1,92 @@
+"""All that strangers and clients can have a replica keep open fits into the files that it asks for."""
+
+from __future__ import annotations
+
+import os
+import resource
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from server_harness import free_address, make_config
+
+from raftcoord.protocol.addresses import parse_address
+from raftcoord.runtime import Runtime
+from raftcoord.server.host import fd_limit
+from raftcoord.server.host.fd_limit import (
+    OPS_FILES,
+    OWN_FILES,
+    PEER_FILES,
+    Shares,
+    raise_file_limit,
+    shares_within,
+)
+from raftcoord.server.replica import ReplicaServer
+
+
+@pytest.fixture
+def file_limit() -> Iterator[int]:
+    """Return the hard limit, and restore the soft one."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    yield hard
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def files() -> int:
+    return len(os.listdir("/proc/self/fd"))
+
+
+@pytest.mark.parametrize("said", [b"", b"\0", b"G", b"\x16\x03\x01"], ids=repr)
+async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
+    tmp_path: Path, said: bytes
+) -> None:
+    shares = Shares(clients=20, surplus=10, waiting=15)
+    config = make_config(tmp_path, ops_listen=free_address())
+    server = ReplicaServer(config, Runtime(clock=LoopClock()), shares=shares)
+    await server.start()
+    flood = []
+    try:
+        await until(lambda: server.gateway.is_serving)
+        before = files()
+        for address in (config.listen, config.members[config.name], config.ops_listen):
+            for _ in range(250):
+                one = socket.create_connection(parse_address(address))
+                one.send(said)
+                flood.append(one)
+            await let_pass(0.01)
+            taken = files() - before - len(flood)
+            assert taken <= shares.files - OWN_FILES
+        assert taken > 20  # the test does what its name says
+    finally:
+        for one in flood:
+            one.close()
+        await server.stop()
+
+
+@pytest.mark.parametrize("allowed", [500, 700, 1024, 4096, 10_000, 11_100, 20_000])
+def test_if_the_system_allows_fewer_files_the_shares_shrink(allowed: int) -> None:
+    wanted = Shares(10_000)
+    shares = shares_within(allowed, wanted)
+    assert shares.files <= allowed
+    assert (shares == wanted) == (allowed >= wanted.files)
+    assert min(shares.clients, shares.surplus, shares.waiting) > 0
+
+
+def test_the_system_is_asked_for_all_files_and_else_the_replica_says_what_it_does(
+    file_limit: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connections = min(file_limit, 20_000) // 2
+    resource.setrlimit(resource.RLIMIT_NOFILE, (600, file_limit))
+    assert raise_file_limit(connections) == Shares(connections)
+    assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] == Shares(connections).files
+    assert not caplog.records
+    system = SimpleNamespace(
+        RLIMIT_NOFILE=None, RLIM_INFINITY=-1, getrlimit=lambda _: (600, 700), setrlimit=lambda *_: None
+    )
+    monkeypatch.setattr(fd_limit, "resource", system)
+    shares = raise_file_limit(connections)
+    assert shares.clients < 700 - PEER_FILES - OPS_FILES - OWN_FILES
+    assert f"file_limit_low files=700 needed={Shares(connections).files}" in caplog.text

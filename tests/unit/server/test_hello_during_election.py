@@ -1,0 +1,46 @@
+"""What clients hear that come while the replicas elect a leader."""
+
+from __future__ import annotations
+
+import asyncio
+
+from autojump_loop import jumping_loop, until
+from server_harness import RawClient, leader_and_followers, leader_of, session_options
+
+from raftcoord.protocol.errors import Code
+from raftcoord.server.api.handshake import HELD_S
+from raftcoord.server.replica import ReplicaServer
+
+
+async def test_whoever_comes_in_an_election_is_told_its_result(servers: list[ReplicaServer]) -> None:
+    leader, followers = await leader_and_followers(servers)
+    await RawClient.with_session(leader)  # from now on the cluster is not new
+    clients = [await RawClient.connect(server) for server in followers]
+    await leader.stop(graceful=False)
+    await until(lambda: any(server._engine.expects_leader for server in followers))
+    answers = await asyncio.gather(*(client.hello("session", session_options()) for client in clients))
+    successor = leader_of(followers)
+    for server, answer in zip(followers, answers, strict=True):
+        if server is successor:
+            assert answer[2] == Code.OK
+        else:
+            assert answer[2:] == [Code.NOT_LEADER, successor.config.listen]
+
+
+async def test_nobody_waits_long_for_a_leader_that_cannot_come(servers: list[ReplicaServer]) -> None:
+    leader, (last, other) = await leader_and_followers(servers)
+    client, gone = await RawClient.connect(last), await RawClient.connect(last)
+    await other.stop(graceful=False)
+    await leader.stop(graceful=False)
+    await until(lambda: last._engine.expects_leader)
+    gone.send(["raftcoord", 2, "session", session_options()])
+    began = jumping_loop().time()
+    asking = asyncio.ensure_future(client.hello("session", session_options()))
+    await gone.close()
+    assert (await asking)[2:] == [Code.NOT_LEADER, None]
+    assert HELD_S / 2 < jumping_loop().time() - began < 2 * HELD_S
+    later = await RawClient.connect(last)
+    await until(lambda: not last._engine.expects_leader)
+    began = jumping_loop().time()
+    assert (await later.hello("session", session_options()))[2:] == [Code.NOT_LEADER, None]
+    assert jumping_loop().time() - began < HELD_S / 2

@@ -1,0 +1,43 @@
+"""How many batches are in flight: as many as pay."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcoord.server.proposals import inflight_window
+from raftcoord.server.proposals.inflight_window import Pipeline
+
+
+def after(flight_s: float, work_s: float, batches: int = 200) -> Pipeline:
+    seen = Pipeline()
+    for _ in range(batches):
+        seen.note(flight_s, work_s)
+    return seen
+
+
+def test_a_leader_begins_with_one() -> None:
+    assert Pipeline().width == 1
+
+
+@pytest.mark.parametrize(
+    ("flight_ms", "work_ms", "width"),
+    [
+        (1.2, 0.8, 1),
+        (5, 4, 1),
+        (3.7, 1.2, 2),
+        (12, 4, 2),
+        (4, 0.8, 3),
+        (7, 0.8, 6),
+        (500, 0.8, 8),
+        (3, 0, 1),
+    ],
+)
+def test_the_further_away_the_followers_the_more(flight_ms: float, work_ms: float, width: int) -> None:
+    assert after(flight_ms / 1000, work_ms / 1000).width == width
+
+
+def test_one_long_pause_changes_little() -> None:
+    seen = after(0.0012, 0.0008)
+    seen.note(0.010, 0.0008)
+    assert seen.width == 1
+    assert seen.width <= inflight_window.BATCHES_IN_FLIGHT_MAX

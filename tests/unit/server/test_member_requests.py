@@ -1,0 +1,224 @@
+"""What operators say and see: `Admin` and `raftcoord member`, with real replicas in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from server_harness import RawClient, free_address, leader_of, make_config
+
+from raftcoord import Admin
+from raftcoord.admin.member_list import members_of
+from raftcoord.admin.observer import ObserveError, RequestRefused
+from raftcoord.aio import Client
+from raftcoord.cli.app import run as run_command
+from raftcoord.protocol.errors import Code, NotConnected, RequestImpossible
+from raftcoord.runtime import Runtime
+from raftcoord.server.ops.status import unready_reason
+from raftcoord.server.replica import ReplicaServer
+from raftcoord.server.startup_log import tell_what_is_missing, while_it_runs
+
+FAST = {"heartbeat_ms": 50, "election_timeout_ms": 300}
+
+
+class Machines:
+    """Replicas by the names of their machines."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self.servers: dict[str, ReplicaServer] = {}
+
+    async def __aenter__(self) -> Machines:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        for server in self.servers.values():
+            await server.stop(graceful=False)
+
+    async def start(self, machine: str, name: str = "", **settings: Any) -> ReplicaServer:
+        settings = {"name": name or machine, "peers": {name or machine: free_address()}, **FAST, **settings}
+        server = self.servers[machine] = ReplicaServer(
+            make_config(self._folder / machine, **settings), Runtime(clock=LoopClock())
+        )
+        await server.start()
+        return server
+
+    async def start_three(self) -> str:
+        """Start the replicas of a cluster; return the name of the one that leads."""
+        peers = {name: free_address() for name in ("r1", "r2", "r3")}
+        for name in peers:
+            await self.start(name, peers=peers)
+        await until(lambda: any(server.gateway.is_serving for server in self.servers.values()))
+        return leader_of([*self.servers.values()]).config.name
+
+    def peer(self, machine: str) -> str:
+        config = self.servers[machine].config
+        return config.members[config.name]
+
+    @property
+    def address(self) -> str:
+        return ",".join(server.config.listen for server in self.servers.values())
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Machines:
+    return Machines(tmp_path)
+
+
+async def test_a_machine_is_added_listed_replaced_and_removed(
+    machines: Machines, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def command(machines: Machines, *arguments: str) -> tuple[int, str, str]:
+        code = await asyncio.to_thread(run_command, ["--address", machines.address, "member", *arguments])
+        output = capsys.readouterr()
+        return code, output.out, output.err
+
+    async def members(machines: Machines) -> dict[str, str]:
+        _, text, _ = await command(machines, "list", "--json")
+        return {each["id"]: each["standing"] for each in json.loads(text)}
+
+    await machines.start("r1")
+    await machines.start("r2", join=machines.peer("r1"))
+    code, text, warning = await command(machines, "add", "r2", "--peer", machines.peer("r2"))
+    assert (code, "r2 may join now" in text) == (0, True)
+    assert f'\njoin = "{machines.peer("r1")},{machines.peer("r2")}"\n' in text
+    assert "warning: with two voters" in warning
+    newcomer = machines.servers["r2"].engine_status().id
+    await until(lambda: machines.servers["r2"].engine_status().standing == "voter")
+    assert await members(machines) == {"r1": "voter", newcomer: "voter"}
+    _, table, _ = await command(machines, "list")
+    assert "r1" in table
+    assert "voter, leads" in table
+    assert f"r2 ({newcomer})" in table
+    code, _, _ = await command(machines, "add", "r3", "--learner", "--peer", "127.0.0.1:1")
+    assert (code, (await members(machines))[""]) == (0, "expected")
+    assert (await command(machines, "remove", "r3"))[0] == 0
+    code, _, error = await command(machines, "remove", "r9")
+    assert (code, "there is no member 'r9'" in error) == (1, True)
+    await machines.start("new", "r2", join=machines.peer("r1"))
+    assert (await command(machines, "replace", "r2", "--peer", machines.peer("new")))[0] == 0
+    await until(lambda: machines.servers["r2"].fatal_error is not None)
+    await until(lambda: machines.servers["new"].engine_status().standing == "voter")
+    assert (await command(machines, "move", "r2", "--peer", machines.peer("new")))[0] == 0
+    assert list((await members(machines)).values()) == ["voter", "voter"]
+
+
+async def test_a_leader_is_removed_through_the_next_one(machines: Machines) -> None:
+    leader, admin = await machines.start_three(), Admin(machines.address)
+    assert await asyncio.to_thread(admin.remove_member, leader) == [
+        "two voters remain: the cluster stops if either of them fails"
+    ]
+    assert len(await asyncio.to_thread(admin.members)) == 2
+    with pytest.raises(RequestImpossible, match="there is no member"):
+        await asyncio.to_thread(admin.replace_member, "r9", "127.0.0.1:1")
+    with pytest.raises(ValueError, match="'r 4' is not a name: use 1 to 64 letters"):
+        await asyncio.to_thread(admin.add_member, "r 4", "127.0.0.1:1")
+
+
+async def test_a_client_that_knows_one_machine_finds_those_that_came_later(machines: Machines) -> None:
+    await machines.start("r1")
+    admin = Admin(machines.address)
+    client = Client(machines.servers["r1"].config.listen, session_ttl="1s")
+    await client.connect()
+    await machines.start("r2", join=machines.peer("r1"))
+    await asyncio.to_thread(admin.add_member, "r2", machines.peer("r2"))
+    await until(lambda: machines.servers["r2"].engine_status().standing == "voter")
+    await until(lambda: machines.servers["r2"].config.listen in client.core._replicas.all)
+    await asyncio.to_thread(admin.remove_member, "r1")
+    await machines.servers.pop("r1").stop(graceful=False)
+    await client.connect(20)
+    await client.close()
+
+
+def test_nobody_to_ask_is_told() -> None:
+    with pytest.raises(NotConnected, match="refused"):
+        members_of({"h:1": ObserveError("h:1: refused")})
+
+
+async def test_members_are_told_also_by_a_follower(machines: Machines) -> None:
+    leader, servers = await machines.start_three(), machines.servers
+    await until(lambda: all(server.engine_status().leader == leader for server in servers.values()))
+    clients = {name: server.config.listen for name, server in servers.items()}
+    for name, address in clients.items():
+        assert (await asyncio.to_thread(Admin(address).statuses)).keys() == set(clients.values())
+        members = await asyncio.to_thread(Admin(address).members)
+        assert {member["name"]: member["client_address"] for member in members} == clients
+        assert [member["name"] for member in members if member["is_leader"]] == [leader], name
+
+
+async def test_what_is_missing_is_said_until_it_has_come(
+    machines: Machines, capsys: pytest.CaptureFixture[str]
+) -> None:
+    said: list[str] = []
+    peers = {name: free_address() for name in ("r1", "r2")}
+    first = await machines.start("r1", peers=peers)
+    telling = asyncio.create_task(
+        tell_what_is_missing(while_it_runs(first, ReplicaServer.engine_status), said.append)
+    )
+    await until(lambda: len(said) > 1)
+    assert said[0].startswith(f"waiting for r2 ({peers['r2']}): ")
+    assert "Connect" in said[0]
+    code = await asyncio.to_thread(run_command, ["--address", machines.address, "status"])
+    assert (code, f"r1 waits for r2 ({peers['r2']}): " in capsys.readouterr().out) == (1, True)
+    second = await machines.start("r2", peers=peers)
+    await until(lambda: said[-1].startswith("a new cluster has begun, without data: r1, r2. If "))
+    await until(lambda: first.engine_status().leader)
+    await second.stop(graceful=False)
+    await until(lambda: said[-1].startswith("waiting for a majority of the voters; r2: "))
+    reason = unready_reason(first.engine_status())
+    assert reason.startswith("waiting for a majority of the voters; r2: ")
+    _, *refusal = await (await RawClient.observer(first)).ask([-1, "verify"])
+    assert str(RequestRefused(*refusal)) == "it knows no leader"
+    await machines.start("r2", peers=peers, listen=second.config.listen)
+    await until(lambda: said[-1] == "enough replicas are connected")
+    telling.cancel()
+
+
+async def test_who_begins_a_cluster_alone_says_so_before_and_after(machines: Machines) -> None:
+    said: list[str] = []
+    first = await machines.start("r1", found=False)
+    telling = asyncio.create_task(
+        tell_what_is_missing(while_it_runs(first, ReplicaServer.engine_status), said.append)
+    )
+    await until(lambda: bool(said))
+    assert unready_reason(first.engine_status()) == said[0]
+    await until(lambda: len(said) > 1)
+    assert said == [
+        "waiting for members of an older cluster; if none objects within 1 s, a new one begins",
+        "a new cluster has begun, without data: r1. If these replicas had data before, stop them, and "
+        "bring their folders back",
+    ]
+    telling.cancel()
+
+
+async def test_who_tells_what_is_missing_keeps_no_replica_in_memory(machines: Machines) -> None:
+    await machines.start("r1")
+    status = while_it_runs(machines.servers["r1"], ReplicaServer.engine_status)
+    assert status() is not None
+    telling = asyncio.create_task(tell_what_is_missing(status, print))
+    await let_pass(20)
+    await machines.servers["r1"].stop(graceful=False)
+    machines.servers.clear()
+    gc.collect()
+    assert status() is None
+    await telling
+
+
+async def test_what_is_no_address_never_gets_into_the_list_of_members(server: ReplicaServer) -> None:
+    operator, before = await RawClient.observer(server), server.engine_status()
+    for address in ("nowhere", ":1", "a:0", "a:65536", "a b:1", "a:1,b:1", "[::1", "::1:1"):
+        for request in (
+            ["member_add", "r2", address, False],
+            ["member_replace", "r1", address],
+            ["member_move", "r1", address],
+        ):
+            _, code, text = await operator.ask([-1, *request, "order"])
+            assert (code, "write" in text) == (Code.MALFORMED, True), request
+    after = server.engine_status()
+    assert (after.address, after.expected) == (before.address, ())
+    assert (await operator.ask([-1, "member_add", "r2", "a:1", False, "order"]))[1] == Code.OK

@@ -1,0 +1,191 @@
+"""Nothing ends without a warning: certificates, slow disks, and backups that nobody takes."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from autojump_loop import let_pass
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from prometheus_client import generate_latest
+from server_harness import RawClient, serving
+
+from raftcoord.protocol.errors import Code
+from raftcoord.runtime.certificate_expiry import ends_of
+from raftcoord.runtime.tls import FileEnd
+from raftcoord.server.health import operator_warnings
+from raftcoord.server.health.operator_warnings import DAY_S, Upkeep, log_warnings
+from raftcoord.server.ops.prometheus import make_registry
+from raftcoord.server.replica import ReplicaServer
+
+NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)
+
+
+class Signed(NamedTuple):
+    """A certificate and its key."""
+
+    certificate: x509.Certificate
+    key: ec.EllipticCurvePrivateKey
+
+    @property
+    def pem(self) -> bytes:
+        return self.certificate.public_bytes(serialization.Encoding.PEM)
+
+    def write(self, folder: Path) -> dict[str, str]:
+        """Write both, and return the settings with their names."""
+        key = self.key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )
+        (folder / "cert").write_bytes(self.pem)
+        (folder / "key").write_bytes(key)
+        return {"tls_cert": str(folder / "cert"), "tls_key": str(folder / "key")}
+
+
+def sign(name: str, days: float, by: Signed | None = None, key: Any = None) -> Signed:
+    """Return a certificate that ends in so many days; without `by` it signs itself."""
+    key = key or ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+    certificate = (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(subject if by is None else by.certificate.subject)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(NOW - datetime.timedelta(days=400))
+        .not_valid_after(NOW + datetime.timedelta(days=days))
+        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        .sign(key if by is None else by.key, hashes.SHA256())
+    )
+    return Signed(certificate, key)
+
+
+def days(*ends: float | None) -> tuple[int | None, ...]:
+    return tuple(None if end is None else round((end - NOW.timestamp()) / DAY_S) for end in ends)
+
+
+def test_the_authorities_that_count_are_those_of_the_own_certificate() -> None:
+    root = sign("root", 700)
+    renewed, between = sign("root", 900, key=root.key), sign("between", 300, root)
+    own, another = sign("r1", 90, between), sign("another", 3)
+    assert days(*ends_of(own.pem, b"")) == (90, None)
+    assert days(*ends_of(own.pem + between.pem, another.pem + root.pem)) == (90, 700)
+    assert days(*ends_of(own.pem, between.pem + root.pem)) == (90, 300)
+    assert days(*ends_of(own.pem + between.pem, root.pem + renewed.pem)) == (90, 900)
+    short = sign("between", 20, root)
+    assert days(*ends_of(sign("r1", 90, short).pem + short.pem, root.pem)) == (20, 700)
+    assert days(*ends_of(another.pem, another.pem)) == (3, 3)
+    assert days(*ends_of(own.pem, another.pem + b"\n# comment\n" + sign("b", 5).pem)) == (90, 5)
+    broken = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+    assert days(*ends_of(own.pem, broken + root.pem)) == (90, 700)
+
+
+async def warnings_of(server: ReplicaServer) -> list[str]:
+    """Return what a replica says to operators."""
+    observer = await RawClient.observer(server)
+    _, code, status = await observer.ask([-1, "status"])
+    assert code == Code.OK
+    observer.writer.close()
+    found: list[str] = status["warnings"]
+    return found
+
+
+async def test_a_certificate_that_ends_is_told_until_a_new_one_is_there(tmp_path: Path) -> None:
+    ca = sign("ca", 20)
+    (tmp_path / "ca").write_bytes(ca.pem)
+    files = sign("r1", 5.5, ca).write(tmp_path)
+    async with serving(tmp_path, **files, tls_ca=str(tmp_path / "ca")) as server:
+        registry = make_registry(server.observe, str(tmp_path))
+
+        def left_days(setting: str) -> float:
+            left_s = registry.get_sample_value("raftcoord_certificate_left_seconds", {"setting": setting})
+            assert left_s is not None
+            return left_s / DAY_S
+
+        certificate, authority = await warnings_of(server)
+        assert certificate.startswith(f"the certificate ends in 5 days (tls_cert = {files['tls_cert']})")
+        assert authority.startswith(f"the authority ends in 19 days (tls_ca = {tmp_path / 'ca'})")
+        assert 5.4 < left_days("tls_cert") < 5.6
+        assert 19.9 < left_days("tls_ca") <= 20
+
+        sign("r1", -2.5, ca).write(tmp_path)
+        await let_pass(2)
+        assert (await warnings_of(server))[0].startswith("the certificate ended 2 days ago")
+        assert left_days("tls_cert") < -2.4
+
+        later = sign("ca", 300, key=ca.key)
+        (tmp_path / "ca").write_bytes(later.pem)
+        sign("r1", 90, later).write(tmp_path)
+        await let_pass(2)
+        assert await warnings_of(server) == []
+        assert left_days("tls_cert") > 89
+
+        (tmp_path / "key").write_bytes(b"half a k")
+        await let_pass(2)
+        (unused,) = await warnings_of(server)
+        assert "cannot be used" in unused
+        assert left_days("tls_cert") > 89
+
+
+async def test_a_replica_answers_also_without_its_files(tmp_path: Path) -> None:
+    files = sign("r1", 90).write(tmp_path)
+    async with serving(tmp_path, **files) as server:
+        (tmp_path / "cert").unlink()
+        (unused,) = await warnings_of(server)
+        assert "cert: No such file" in unused
+
+
+async def test_a_certificate_that_a_replica_has_made_needs_no_care(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        assert await warnings_of(server) == []
+        assert "certificate_left_seconds{" not in generate_latest(make_registry(server.observe, "")).decode()
+
+
+async def test_the_log_has_each_warning_at_once_and_then_once_a_day(caplog: pytest.LogCaptureFixture) -> None:
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+
+    def facts() -> Upkeep | None:
+        now_s = loop.time() - began
+        certificates = (FileEnd("tls_cert", "cert", 32.5 * DAY_S), FileEnd("tls_ca", "ca", 900 * DAY_S))
+        return Upkeep(now_s=now_s, certificates=certificates) if now_s < 35 * DAY_S else None
+
+    await log_warnings(facts)
+    texts = [record.getMessage() for record in caplog.records if "needs_care" in record.getMessage()]
+    assert len(texts) == 30 + 3
+    assert "ends in 29 days" in texts[0]
+    assert "ends in 23 hours" in texts[29]
+    assert "ended" in texts[30]
+
+
+@pytest.fixture
+def _backups_are_soon_old(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(operator_warnings, "BACKUP_S", 180)  # each day of a cluster takes seconds here
+
+
+@pytest.mark.usefixtures("_backups_are_soon_old")
+async def test_a_cluster_without_backups_says_so(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        await let_pass(150)
+        assert await warnings_of(server) == []
+        await let_pass(50)
+        (never,) = await warnings_of(server)
+        assert never.startswith("no backup was taken in 3 minutes")
+        observer = await RawClient.observer(server)
+        assert await observer.ask([-1, "backup_taken", 5000]) == [-1, Code.OK, None]
+        assert await warnings_of(server) == []
+        await let_pass(200)
+        (old,) = await warnings_of(server)
+        assert old.startswith("the newest backup is 3 minutes old")
+
+
+@pytest.mark.usefixtures("_backups_are_soon_old")
+async def test_a_cluster_that_a_program_runs_needs_no_backups(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        server._ends_with_owner = True
+        await let_pass(200)
+        assert await warnings_of(server) == []

@@ -1,0 +1,379 @@
+"""What a replica does for connections of which it does not know yet who they are."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import resource
+import socket
+import ssl
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock, jumping_loop, let_pass, until
+from server_harness import RawClient, free_address, serving, session_options
+
+from raftcoord.protocol.errors import Code
+from raftcoord.runtime import LoopNetwork, MonotonicClock, listener
+from raftcoord.runtime.listener import WAIT_S, Bounds, Listener
+from raftcoord.runtime.tls import (
+    NO_FILES,
+    Certificate,
+    TlsError,
+    TlsFiles,
+    _own_certificate,
+    certificate_of,
+    client_context,
+)
+from raftcoord.server.net import connection_table
+
+
+class Echo(asyncio.Protocol):
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self._transport.write(data)
+
+
+@contextlib.asynccontextmanager
+async def listening(
+    make: Callable[[], Echo] = Echo, certificate: Certificate | None = None, **bounds: Any
+) -> AsyncIterator[tuple[Listener, str, int]]:
+    host, _, port = free_address().rpartition(":")
+    certificate = certificate or Certificate(NO_FILES, MonotonicClock())
+    server = await LoopNetwork().listen(make, host, int(port), certificate, Bounds(**bounds))
+    yield server, host, int(port)
+    server.close()
+    await server.wait_closed()
+
+
+async def is_served(host: str, port: int, *, source: str = "127.0.0.1", tls: bool = False) -> bool:
+    reader, writer = await asyncio.open_connection(
+        host, port, local_addr=(source, 0), ssl=client_context() if tls else None
+    )
+    writer.write(b"\0hello")
+    answer = await reader.read(100)
+    writer.close()
+    return answer == b"\0hello"
+
+
+def client_hello() -> bytes:
+    hello = ssl.MemoryBIO()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        client_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+    return hello.read()
+
+
+@pytest.fixture
+def threads_take_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the loop's time runs on while a slow thread makes the certificate, or computes a handshake."""
+    submit = ThreadPoolExecutor.submit
+
+    def submit_and_wait(*arguments: Any) -> Future[Any]:
+        wait([future := submit(*arguments)])
+        return future
+
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", submit_and_wait)
+
+
+async def test_a_listener_rests_between_the_connections_of_a_flood() -> None:
+    """Also if it drops some, which makes room for others."""
+    async with listening(waiting_max=2, accepted_of_turn=2, patience_s=0.0, rest_s=0.1) as (_, host, port):
+        with contextlib.ExitStack() as flood:
+            for _ in range(20):
+                flood.enter_context(socket.create_connection((host, port)))
+            began = jumping_loop().time()
+            assert await is_served(host, port)
+            assert 0.99 < jumping_loop().time() - began < listener.WAIT_S
+
+
+async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytest.LogCaptureFixture) -> None:
+    async with listening() as (_, host, port):
+        client = socket.socket()
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+        try:
+            client.connect((host, port))
+            await let_pass(10)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        client.sendall(b"\0hello")
+        client.setblocking(False)
+        assert await asyncio.get_running_loop().sock_recv(client, 100) == b"\0hello"
+        client.close()
+    assert caplog.text.count("accept_failed") == 1
+
+
+@pytest.mark.usefixtures("threads_take_no_time")
+async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> None:
+    """Each costs CPU time, whoever hangs up in the middle."""
+    begun = 0
+
+    class Counting(Certificate):
+        def to_accept(self) -> Any:
+            nonlocal begun
+            begun += 1
+            return super().to_accept()
+
+    said = client_hello()
+    async with listening(certificate=Counting(NO_FILES, MonotonicClock())) as (_, host, port):
+        began = jumping_loop().time()
+        for _ in range(4 * listener.GREETED_LATER_MAX):
+            reader, writer = await asyncio.open_connection(host, port)
+            writer.write(said)
+            if begun < listener.GREETED_LATER_MAX:
+                await reader.read(10)
+            writer.close()
+        assert jumping_loop().time() - began < listener.PATIENCE_S
+        assert begun == listener.GREETED_LATER_MAX
+        assert await is_served(host, port, source="127.0.0.2", tls=True)
+
+
+@pytest.mark.usefixtures("threads_take_no_time")
+async def test_an_address_whose_handshakes_stall_does_not_block_the_line() -> None:
+    said = client_hello()
+
+    async def stall(host: str, port: int) -> None:
+        while True:
+            reader, writer = await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0))
+            with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+                writer.write(said)
+                await reader.read()
+
+    async with listening(waiting_max=32, accepted_of_turn=1) as (server, host, port):
+        flood = [asyncio.ensure_future(stall(host, port)) for _ in range(300)]
+        await let_pass(3)
+        began = jumping_loop().time()
+        assert await is_served(host, port, tls=True)
+        assert jumping_loop().time() - began < 2, "a replica that dials waits no longer"
+        assert sum(map(len, server._queues.values())) <= 32
+        for task in flood:
+            task.cancel()
+        await asyncio.wait(flood)
+        await let_pass(3 * WAIT_S)
+        assert (server._stalls, server._queues, server._waiting) == ({}, {}, {})
+
+
+class Stalling(Certificate):
+    """Its handshakes stand still until `go_on` is set; in the loop's own thread they would fail."""
+
+    def __init__(self) -> None:
+        super().__init__(NO_FILES, MonotonicClock())
+        self.go_on, self.begun = threading.Event(), 0
+        self.is_computing = asyncio.Event()
+
+    def to_accept(self) -> ssl.SSLContext:
+        loop, stalling = asyncio.get_running_loop(), self
+
+        class Stalled(ssl.SSLObject):
+            def do_handshake(self) -> None:
+                assert threading.current_thread() is not threading.main_thread()
+                loop.call_soon_threadsafe(stalling.is_computing.set)
+                stalling.go_on.wait()
+                super().do_handshake()
+
+        self.begun += 1
+        context = super().to_accept()
+        context.sslobject_class = Stalled
+        return context
+
+
+@pytest.fixture
+def stalling() -> Iterator[Stalling]:
+    certificate = Stalling()
+    yield certificate
+    certificate.go_on.set()
+
+
+async def test_others_are_served_while_handshakes_are_computed(stalling: Stalling) -> None:
+    async with listening(certificate=stalling) as (_, host, port):
+        first = asyncio.ensure_future(is_served(host, port, tls=True))
+        async with asyncio.timeout(WAIT_S):
+            await stalling.is_computing.wait()
+        more = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(24)]
+        for _ in range(20):
+            assert await is_served(host, port)
+        assert stalling.begun < 16, "the others wait in line, where they keep their places"
+        stalling.go_on.set()
+        assert all(await asyncio.gather(first, *more))
+
+
+async def test_a_listener_closes_while_a_handshake_is_computed(stalling: Stalling) -> None:
+    async with listening(certificate=stalling) as (server, host, port):
+        dialling = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(4)]
+        async with asyncio.timeout(WAIT_S):
+            await stalling.is_computing.wait()
+    for outcome in await asyncio.gather(*dialling, return_exceptions=True):
+        assert isinstance(outcome, ConnectionError)
+    stalling.go_on.set()
+    await until(lambda: not server._first_steps)  # the thread has finished, and the loop has seen that
+
+
+@pytest.mark.parametrize("piece_bytes", [7, 10_000])
+async def test_a_handshake_may_come_in_any_pieces_with_data_behind_it(piece_bytes: int) -> None:
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = client_context().wrap_bio(incoming, outgoing)
+    async with listening() as (_, host, port):
+        reader, writer = await asyncio.open_connection(host, port)
+
+        async def repeat(step: Callable[[], Any]) -> Any:
+            while True:
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    return step()
+                while outgoing.pending:
+                    writer.write(outgoing.read(piece_bytes))
+                    await asyncio.sleep(0)
+                incoming.write(data := await reader.read(10_000))
+                assert data
+
+        await repeat(tls.do_handshake)
+        tls.write(b"hello")  # leaves together with the end of the handshake
+        assert await repeat(tls.read) == b"hello"
+        writer.close()
+
+
+async def test_one_port_serves_tls_and_plain_text() -> None:
+    async with listening() as (_, host, port):
+        for tls in (False, True):
+            assert await is_served(host, port, tls=tls)
+
+
+@pytest.mark.parametrize("said", [b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"])
+@pytest.mark.usefixtures("threads_take_no_time")
+async def test_whoever_does_not_go_on_is_cut_off(said: bytes) -> None:
+    async with listening() as (server, host, port):
+        began = jumping_loop().time()
+        reader, writer = await asyncio.open_connection(host, port)
+        writer.write(said)
+        with contextlib.suppress(ConnectionError):
+            assert await reader.read(100) == b""
+        assert WAIT_S <= jumping_loop().time() - began < WAIT_S + 1
+        await until(lambda: not server._waiting)
+        writer.close()
+
+
+async def test_a_connection_that_is_made_stays_though_the_replica_stood_still() -> None:
+    class Late(Echo):
+        def connection_made(self, transport: Any) -> None:
+            super().connection_made(transport)
+            jumping_loop().stall(2 * WAIT_S)
+            server._end_late()
+
+    async with listening(Late) as (server, host, port):
+        assert await is_served(host, port)
+
+
+async def test_the_address_with_most_unfinished_connections_loses_its_places() -> None:
+    async with listening(waiting_max=4) as (server, host, port):
+        patient = await asyncio.open_connection(host, port, local_addr=("127.0.0.3", 0))
+        flood = [await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0)) for _ in range(20)]
+        assert await is_served(host, port, tls=True)
+        assert len(server._waiting) <= 4
+        patient[1].write(b"\0still here")
+        assert await patient[0].read(100) == b"\0still here"
+        for _, writer in (patient, *flood):
+            writer.close()
+
+
+async def test_who_has_spoken_keeps_his_place_though_the_replica_was_slow_to_listen() -> None:
+    async with listening(waiting_max=2, patience_s=0) as (_, host, port):
+        clients = [socket.create_connection((host, port)) for _ in range(6)]  # in one turn of the loop
+        for client in clients:
+            client.sendall(b"hello")
+        for client in clients:
+            reader, writer = await asyncio.open_connection(sock=client)
+            assert await reader.read(5) == b"hello"
+            writer.close()
+
+
+@pytest.mark.usefixtures("threads_take_no_time")
+async def test_a_client_is_greeted_before_others_of_its_address_get_their_handshake(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(listener, "GREETED_LATER_MAX", 2)
+    monkeypatch.setattr(listener, "PATIENCE_S", 20.0)
+    made: list[Greeting] = []
+
+    class Greeting(Echo):
+        def __init__(self) -> None:
+            self.greeted = asyncio.get_running_loop().create_future()
+
+        def connection_made(self, transport: Any) -> None:
+            super().connection_made(transport)
+            made.append(self)
+
+    async with listening(Greeting) as (_, host, port):
+        network = LoopNetwork()
+        dialling = [asyncio.ensure_future(network.connect(Echo, host, port, tls=True)) for _ in range(5)]
+        await until(lambda: len(made) == 2)
+        await let_pass(1)
+        assert len(made) == 2
+        assert await is_served(host, port, source="127.0.0.2", tls=True)
+        made[0].greeted.set_result(None)
+        await until(lambda: len(made) == 4)
+        await let_pass(1)
+        assert len(made) == 4
+        await until(lambda: len(made) == 6)  # whoever is slow does not keep others out
+        for transport, _ in await asyncio.gather(*dialling):
+            transport.close()
+
+
+async def test_a_server_that_knows_no_tls_is_told_from_one_that_is_not_there() -> None:
+    host, _, port = free_address().rpartition(":")
+    network = LoopNetwork()
+    with pytest.raises(ConnectionRefusedError):
+        await network.connect(Echo, host, int(port), tls=True)
+
+    def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.close()
+
+    async with await asyncio.start_server(hang_up, host, int(port)):
+        with pytest.raises(TlsError, match="handshake failed"):
+            await network.connect(Echo, host, int(port), tls=True)
+
+
+async def test_certificates_are_read_anew_while_connections_stay(tmp_path: Path) -> None:
+    files = TlsFiles(str(tmp_path / "cert"), str(tmp_path / "key"))
+
+    def renew() -> None:
+        for name, data in zip(("cert", "key"), _own_certificate(), strict=True):
+            (tmp_path / name).write_bytes(data)
+
+    renew()
+    async with listening(certificate=Certificate(files, LoopClock())) as (_, host, port):
+        seen, open_ones = [], []
+        for change in (renew, lambda: None, renew, lambda: (tmp_path / "key").write_bytes(b"half a k")):
+            change()
+            await let_pass(2)
+            transport, _ = await LoopNetwork().connect(Echo, host, port, tls=True)
+            seen.append(certificate_of(transport))
+            open_ones.append(transport)
+        assert seen[0] == seen[1] != seen[2] == seen[3]
+        assert not any(transport.is_closing() for transport in open_ones)
+        for transport in open_ones:
+            transport.close()
+
+
+def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
+    with pytest.raises(TlsError, match="no-such-file"):
+        Certificate(TlsFiles(str(tmp_path / "no-such-file"), "key"), MonotonicClock()).load()
+    assert issubclass(ssl.SSLError, OSError)
+
+
+async def test_connections_without_a_hello_keep_no_place(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"connections_max": 3}) as server:
+        held = [await RawClient.connect(server) for _ in range(3)]
+        for each in held:
+            each.send_bytes(b"\0")
+        await until(lambda: len(server.gateway.connections) == 3)
+        await let_pass(connection_table.HELLO_PATIENCE_S)
+        assert (await RawClient.with_session(server)).session > 0
+        assert server.metrics.rejected == {"no_hello": 1}
+        surplus = [await RawClient.connect(server) for _ in range(2)]
+        answers = [await each.hello("session", session_options(b"t" * 16)) for each in surplus]
+        assert [answer[2] for answer in answers] == [Code.OK, Code.OK]

@@ -1,0 +1,82 @@
+"""`DeferredWork`: when it asks for a turn."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftcoord.server.api import read_barrier
+from raftcoord.server.api.read_barrier import DeferredWork
+
+
+def test_work_that_is_collected_together_asks_for_one_turn() -> None:
+    turns: list[str] = []
+    done: list[int] = []
+    queue = DeferredWork(lambda: turns.append("asked"))
+    connection: Any = SimpleNamespace(bearer="", is_turn_full=False)
+
+    def add(number: int) -> None:
+        assert queue.add(lambda _, argument: done.append(argument), connection, number)
+
+    add(1)
+    add(2)
+    assert turns == ["asked"]
+    first = queue.take()
+    add(3)  # its round need not wait for the first one
+    assert turns == ["asked"] * 2
+    queue.run(first)
+    queue.run(queue.take())
+    assert done == [1, 2, 3]
+    add(4)
+    assert turns == ["asked"] * 3
+    queue.take()
+    queue.clear()  # leadership is lost: no turn passes that barrier
+    add(5)
+    assert turns == ["asked"] * 4
+
+
+def test_what_does_not_fit_into_a_turn_waits_for_the_next_one_in_order() -> None:
+    done: list[int] = []
+    queue = DeferredWork(lambda: None)
+    connection: Any = SimpleNamespace(bearer="", is_turn_full=True)
+    for number in (1, 2, 3, 4):
+        queue.add(lambda _, argument: done.append(argument), connection, number, is_read=number != 3)
+    first = queue.take()
+    queue.add(lambda _, argument: done.append(argument), connection, 5, is_read=True)
+    queue.run(first)
+    assert done == [1, 3], "only reads have to wait"
+    while queue.collected:
+        queue.run(queue.take())
+    assert done == [1, 3, 2, 4, 5]
+    assert queue.is_at_rest
+
+
+def test_a_token_that_floods_leaves_room_and_turns_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_barrier, "READS_PENDING_MAX", 100)
+    monkeypatch.setattr(read_barrier, "OTHERS_PENDING_MAX", 200)
+    done: list[tuple[str, int]] = []
+    queue = DeferredWork(lambda: None)
+
+    def add(bearer: str, *, is_read: bool = True) -> int:
+        """Add as much as is taken, at most 1000."""
+        connection: Any = SimpleNamespace(bearer=bearer, is_turn_full=True)
+
+        def note(connection: Any, number: int) -> None:
+            done.append((bearer, number))
+
+        return next(n for n in range(1000) if not queue.add(note, connection, n, is_read=is_read))
+
+    assert add("flood") == 50
+    assert add("other") == 25
+    assert add("") == 25  # who has no token is in a cluster that nobody shares
+    assert add("third", is_read=False) == 50  # keep-alives do not need the places of reads
+    queue.run(queue.take())
+    assert done[:2] == [("flood", 0), ("other", 0)]
+    assert done[2:] == [("third", number) for number in range(50)]
+    while queue.collected:
+        queue.run(queue.take())
+    assert queue.is_at_rest
+    assert [number for bearer, number in done if bearer == "flood"] == list(range(50))
+    assert add("flood") == 50

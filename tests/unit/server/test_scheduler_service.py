@@ -1,0 +1,209 @@
+"""When the leader logs what of a schedule: clocks that are set, refusals, and steps that stay short."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock
+
+from raftcoord.machine import Machine
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.queue.operations import Get, Options
+from raftcoord.objects.schedule.operations import (
+    ALL,
+    ITEMS_MAX,
+    LAST,
+    NONE,
+    Definition,
+    Keep,
+    Remove,
+    Run,
+    TakeTurns,
+)
+from raftcoord.protocol.cluster import RaiseVersion
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.sessions import OpenSession
+from raftcoord.protocol.values import unpack_value
+from raftcoord.server.health.reports import Report
+from raftcoord.server.leader.scheduler import LOOK_EVERY_S, Agenda, ScheduleClock
+
+NAME, JOBS = b"\xa4tick", b"\xa4jobs"
+BEGIN_S = 1_790_000_000
+
+
+class Replica:
+    """A leader: a batcher that applies at once, and a time of day that can be set."""
+
+    def __init__(self) -> None:
+        self.machine = Machine(KINDS)
+        self.clock, self.off_s = LoopClock(), 0.0
+        self.began_s = self.clock.now()
+        self.own, self.others = Report(), dict[str, Report]()
+        self.logged: list[TakeTurns] = []
+        self.schedules = ScheduleClock(
+            machine=self.machine,
+            batcher=self,  # type: ignore[arg-type]
+            clock=self.clock,
+            reports=self,  # type: ignore[arg-type]
+            wall_clock_ms=self.time_of_day_ms,
+        )
+        self.apply(RaiseVersion(3, "0.3.0"))
+        self.session = self.apply(OpenSession(b"n" * 16, 10_000, "c"))[1]
+        self.sequence = 0
+        self.schedules.lead()
+
+    def time_of_day_ms(self) -> int:
+        return round((BEGIN_S + self.clock.now() - self.began_s + self.off_s) * 1000)
+
+    def now_ms(self) -> int:
+        return round((self.clock.now() - self.began_s) * 1000)
+
+    def submit_time(self) -> None:
+        """The log gets a time."""
+
+    def update(self, **facts: Any) -> None:
+        """It reports something."""
+
+    def all(self) -> dict[str, Report]:
+        return self.others
+
+    def submit(self, on_result: Any, command: Command[Any], *, bounded: bool) -> bool:
+        self.logged.append(command.operation)
+        asyncio.get_running_loop().call_soon(lambda: on_result(0, *self.apply(command.operation)))
+        return True
+
+    def apply(self, operation: Any) -> Any:
+        applied = self.machine.apply(self.now_ms(), [Command(0, 0, 0, operation)])
+        self.schedules.look(applied.planned)
+        return applied.results[0]
+
+    def send(self, operation: Any) -> Any:
+        self.sequence += 1
+        applied = self.machine.apply(self.now_ms(), [Command(self.session, self.sequence, 0, operation)])
+        self.schedules.look(applied.planned)
+        return applied.results[0]
+
+    def keep(self, times: str = "every 1000", missed: int = ALL, **more: Any) -> None:
+        self.send(Keep(NAME, Definition(JOBS, times, missed, NAME, b"\xa1k", **more)))
+
+    def take(self) -> list[int]:
+        """Return the due times of all items, in seconds since the beginning."""
+        _, blobs = self.send(Get(JOBS, -1))
+        return [round(unpack_value(blob)["due"].timestamp()) - BEGIN_S for blob in blobs]
+
+
+async def test_items_come_when_they_are_due() -> None:
+    replica = Replica()
+    replica.keep()
+    await asyncio.sleep(3.5)
+    assert replica.take() == [1, 2, 3]
+
+
+async def test_after_an_outage_all_come_in_parts() -> None:
+    replica = Replica()
+    replica.keep()
+    await asyncio.sleep(0.5)
+    replica.schedules.stop_leading()
+    await asyncio.sleep(1000)
+    replica.schedules.lead()
+    await asyncio.sleep(0.1)
+    assert replica.take() == list(range(1, 1001))
+    assert max(len(turn.due_ms) for one in replica.logged for turn in one.turns) == ITEMS_MAX
+
+
+@pytest.mark.parametrize(("missed", "expected"), [(LAST, [1000]), (NONE, [])])
+async def test_or_only_the_last_one_or_none(missed: int, expected: list[int]) -> None:
+    replica = Replica()
+    replica.keep("every 500000", missed)
+    await asyncio.sleep(0.5)
+    replica.schedules.stop_leading()
+    await asyncio.sleep(1100)
+    replica.schedules.lead()
+    await asyncio.sleep(0.1)
+    assert replica.take() == expected
+
+
+async def test_a_clock_that_was_ahead_stops_nothing_for_long() -> None:
+    replica = Replica()
+    replica.off_s = 86_400.0
+    replica.keep()
+    await asyncio.sleep(2.5)
+    assert len(replica.take()) == 2
+    replica.off_s = 0.0
+    await asyncio.sleep(LOOK_EVERY_S + 3)
+    assert 2 <= len(replica.take()) <= LOOK_EVERY_S + 3
+
+
+async def test_one_clock_of_three_that_differs_does_not_count() -> None:
+    replica = Replica()
+    replica.others = {name: Report(began_ms=BEGIN_S * 1000) for name in ("r2", "r3")}
+    replica.others["r1"] = Report(began_ms=(BEGIN_S + 3600) * 1000)
+    replica.off_s = 3600.0
+    replica.keep()
+    await asyncio.sleep(2.5)
+    assert replica.take() == [1, 2]
+
+
+async def test_a_full_queue_gets_its_items_once_it_has_room() -> None:
+    replica = Replica()
+    replica.keep(options=Options(maxsize=2, yields=True))
+    await asyncio.sleep(10.5)
+    count = len(replica.logged)
+    await asyncio.sleep(0.4)
+    assert len(replica.logged) == count  # nothing is logged that would be refused
+    found = []
+    for _ in range(8):
+        found += replica.take()
+        await asyncio.sleep(1.1)
+    assert found[:10] == list(range(1, 11))
+
+
+async def test_what_this_host_cannot_read_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    replica = Replica()
+    for name, times in ((b"\xa3bad", "cron Nowhere/Land * * * * *"), (b"\xa3odd", "sometimes")):
+        replica.send(Run(name, Definition(JOBS, times, ALL, name, b"\xa1k")))
+    replica.keep()
+    await asyncio.sleep(2.5)
+    assert replica.take() == [1, 2]
+    assert "Nowhere/Land" in caplog.text
+
+
+async def test_each_step_has_some_schedules_only() -> None:
+    replica = Replica()
+    for number in range(1000):
+        name = b"\xa4" + f"{number:04}".encode()
+        replica.send(Keep(name, Definition(JOBS, "every 60000", ALL, name, b"\xa1k")))
+    await asyncio.sleep(70)
+    _, values = replica.send(Get(JOBS, -1))
+    assert len(values) == 1000
+    assert max(len(one.turns) for one in replica.logged) <= 250
+
+
+async def test_the_leader_knows_what_is_late_and_for_how_long() -> None:
+    replica = Replica()
+    full = Options(maxsize=1, yields=True)
+    replica.keep(options=full)
+    await asyncio.sleep(1.5)
+    assert replica.schedules.lateness == (0, 0)
+    await asyncio.sleep(600)
+    prevented, late_s = replica.schedules.lateness or (0, 0)
+    assert (prevented, round(late_s, 1)) == (1, 599.5)  # since the second one was due
+    replica.take()
+    await asyncio.sleep(1.1)
+    prevented, late_s = replica.schedules.lateness or (0, 0)
+    assert (prevented, round(late_s)) == (1, 600)
+    replica.send(Remove(NAME))
+    await asyncio.sleep(1.1)
+    assert replica.schedules.lateness == (0, 0)
+    replica.schedules.stop_leading()
+    assert replica.schedules.lateness is None
+
+
+def test_an_agenda_forgets_times_that_do_not_count_any_more() -> None:
+    agenda = Agenda()
+    for time_ms in range(10_000, 0, -1):
+        agenda.set(NAME, time_ms)
+    assert (len(agenda), agenda.next_ms()) == (1, 1)
+    assert len(agenda._heap) < 2000

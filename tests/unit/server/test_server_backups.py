@@ -1,0 +1,182 @@
+"""Backups as a replica sends them: what is in them, how many at a time, and that no file stays open."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from pathlib import Path
+from typing import Any
+
+from autojump_loop import let_pass, until
+from server_harness import NAME, VALUE, RawClient, serving
+
+from raftcoord.machine import Machine
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.errors import Code
+from raftcoord.runtime import ReadOnlyDisk
+from raftcoord.server.admin.backup import BACKUPS_MAX, IDLE_S, PIECE_BYTES, RETURNS_WITHIN_S, YIELDS_AFTER_S
+from raftcoord.server.replica import ReplicaServer
+from raftcoord.storage.snapshot.file_format import read_chunks
+
+KEY = b"k" * 16
+
+
+def key(number: int) -> bytes:
+    return number.to_bytes(16, "big")
+
+
+async def begin(client: RawClient, name: bytes = KEY) -> dict[str, Any]:
+    """Begin a backup, and wait until its snapshot is there."""
+    while True:
+        _, code, payload = await client.ask([-1, "backup_begin", name])
+        assert code == Code.OK, payload
+        if payload is not None:
+            return dict(payload)
+
+
+async def fetch(client: RawClient, name: bytes = KEY) -> bytes:
+    """Return the whole file of a backup that has begun."""
+    data = b""
+    while True:
+        _, code, piece = await client.ask([-2, "backup_read", name, len(data)])
+        assert code == Code.OK, piece
+        if not piece:
+            return data
+        data += piece
+
+
+def restored(data: bytes, folder: Path) -> Machine:
+    path = folder / "fetched.snap"
+    path.write_bytes(data)
+    machine = Machine(KINDS)
+    with contextlib.closing(ReadOnlyDisk().open(str(path))) as file:
+        machine.restore(read_chunks(file))
+    return machine
+
+
+def is_at_rest(server: ReplicaServer) -> bool:
+    """Whether no backup is under way, and no snapshot is open in this process."""
+    descriptors = (os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
+    return "<Control" not in repr(server.at_work()) and not any(".snap" in path for path in descriptors)
+
+
+async def test_a_backup_has_all_that_was_acknowledged_before(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        writer, operator = await RawClient.with_session(server), await RawClient.observer(server)
+        for sequence in range(1, 30):
+            await writer.ask([sequence, 0, variable.Set(b"%d" % sequence, b"\x01" * 20_000)])
+            if sequence % 10 == 0:
+                acknowledged = (await begin(operator, key(sequence)))["index"]
+                assert acknowledged >= server.engine_status().commit_index - 1
+                await operator.ask([-2, "backup_end", key(sequence)])
+        info = await begin(operator)
+        await writer.ask([30, 0, variable.Set(NAME, VALUE)])  # it comes too late
+        await writer.ask([31, 0, variable.Set(b"1", VALUE)])
+        await operator.ask([-1, "snapshot"])  # which replaces the file on the disk
+        data = await fetch(operator)
+        assert len(data) == info["size_bytes"] > 2 * PIECE_BYTES
+        machine = restored(data, tmp_path)
+        assert machine.counts()["variables"] == 29
+        answer = machine.query(variable.Get(b"1", wait=False))
+        assert answer[1][0] == b"\x01" * 20_000
+
+
+async def test_a_file_is_closed_when_it_is_not_needed_any_more(server: ReplicaServer) -> None:
+    operator = await RawClient.observer(server)
+    assert (await operator.ask([-1, "backup_read", KEY, 0]))[1] == Code.REFUSED
+    await begin(operator)
+    assert not is_at_rest(server)
+    assert (await operator.ask([-1, "backup_end", KEY]))[1:] == [Code.OK, None]
+    assert (await operator.ask([-1, "backup_end", KEY]))[1:] == [Code.OK, None]
+    await until(lambda: is_at_rest(server))
+    _, code, text = await operator.ask([-1, "backup_read", KEY, 0])
+    assert (code, text) == (Code.REFUSED, "this replica has closed the backup: begin a new one")
+    await begin(operator)
+    for _ in range(3):  # reading keeps it open
+        await let_pass(0.9 * IDLE_S)
+        assert (await operator.ask([-1, "backup_read", KEY, 0]))[1] == Code.OK
+    await let_pass(1.1 * IDLE_S)
+    assert is_at_rest(server)
+
+
+async def test_the_number_of_open_files_is_bounded(server: ReplicaServer) -> None:
+    operator = await RawClient.observer(server)
+    for number in range(BACKUPS_MAX):
+        await begin(operator, key(number))
+        await begin(operator, key(number))  # a repeated request joins the first one
+    _, code, text = await operator.ask([-1, "backup_begin", KEY])
+    assert (code, text) == (
+        Code.REFUSED,
+        "another backup is being fetched from this replica: try again when that has ended, "
+        "or 10 s after it was given up",
+    )
+    await operator.ask([-1, "backup_end", key(0)])
+    await begin(operator)
+
+
+async def test_a_backup_that_nobody_fetches_any_more_makes_room_for_the_next_one(
+    server: ReplicaServer,
+) -> None:
+    operator = await RawClient.observer(server)
+    for number in range(BACKUPS_MAX):
+        await begin(operator, key(number))
+    for _ in range(3):  # as long as it is fetched, it stays
+        await let_pass(0.9 * YIELDS_AFTER_S)
+        assert (await operator.ask([-1, "backup_begin", KEY]))[1] == Code.REFUSED
+        for number in range(BACKUPS_MAX):
+            assert (await operator.ask([-1, "backup_read", key(number), 0]))[1] == Code.OK
+    await let_pass(1.1 * YIELDS_AFTER_S)
+    await begin(operator)
+    assert (await operator.ask([-1, "backup_read", key(0), 0]))[1] == Code.REFUSED
+    await operator.ask([-1, "backup_end", KEY])
+    await until(lambda: is_at_rest(server))
+
+
+async def test_after_a_killed_command_the_next_backup_begins_at_once(server: ReplicaServer) -> None:
+    for number, reads in enumerate((False, True, False)):
+        operator = await RawClient.observer(server)
+        await begin(operator, key(number))
+        if reads:
+            await operator.ask([-1, "backup_read", key(number), 0])
+        await operator.close()
+        began = asyncio.get_running_loop().time()
+        await begin(await RawClient.observer(server), KEY)
+        assert asyncio.get_running_loop().time() - began < 2 * RETURNS_WITHIN_S
+        await (await RawClient.observer(server)).ask([-1, "backup_end", KEY])
+    # Release 0.1.0 begins on one connection and reads on the next: another command must wait.
+    operator = await RawClient.observer(server)
+    await begin(operator, key(9))
+    await operator.close()
+    other = asyncio.create_task((await RawClient.observer(server)).ask([-1, "backup_begin", KEY]))
+    await let_pass(RETURNS_WITHIN_S / 2)
+    operator = await RawClient.observer(server)
+    assert (await operator.ask([-1, "backup_read", key(9), 0]))[1] == Code.OK
+    assert (await other)[1] == Code.REFUSED
+
+
+async def test_only_a_leader_begins_a_backup(servers: list[ReplicaServer]) -> None:
+    leader = next(server for server in servers if server.gateway.is_serving)
+    follower = next(server for server in servers if server is not leader)
+    operator = await RawClient.observer(follower)
+    _, code, hint = await operator.ask([-1, "backup_begin", KEY])
+    assert (code, hint) == (Code.NOT_LEADER, leader.config.listen)
+    assert is_at_rest(follower)
+    # Whoever has begun one goes on sending it.
+    operator = await RawClient.observer(leader)
+    info = await begin(operator)
+    assert (await operator.ask([-1, "transfer", None]))[1:] == [Code.OK, True]
+    assert len(await fetch(operator)) == info["size_bytes"]
+
+
+async def test_a_replica_stops_while_backups_are_begun_and_read(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        operator = await RawClient.observer(server)
+        await begin(operator)
+        operator.send([-1, "backup_read", KEY, 0])
+        operator.send([-2, "backup_end", KEY])
+        operator.send([-3, "backup_begin", key(1)])
+        await let_pass(0)
+    await asyncio.sleep(0)
+    assert is_at_rest(server)

@@ -1,0 +1,349 @@
+"""Everything that a client can make a replica hold is bounded, and reaching a bound has a defined answer."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+
+import msgspec
+import pytest
+from autojump_loop import LoopClock, jumping_loop, let_pass, until
+from server_harness import NAME, VALUE, RawClient, serving, session_options
+
+from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.frames import FRAME_BYTES_MAX, MAGIC, PROTOCOL_VERSION, encode_frame
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.values import pack_name
+from raftcoord.server.api import control, read_barrier
+from raftcoord.server.config.settings import Limits
+from raftcoord.server.host.fd_limit import Shares
+from raftcoord.server.metrics import Metrics
+from raftcoord.server.net import connection as connection_module
+from raftcoord.server.net import connection_table as connections_module
+from raftcoord.server.net.connection import HELLO_TIMEOUT_S, OBSERVER_SILENCE_S, Connection
+from raftcoord.server.net.connection_table import Connections
+from raftcoord.server.replica import ReplicaServer
+
+OTHER = pack_name("another name")
+LARGE = b"\xc6" + b"x" * (1024 * 1024 - 1)
+
+
+async def test_silence_instead_of_a_hello_is_cut_off(server: ReplicaServer) -> None:
+    started = jumping_loop().time()
+    silent, half = await RawClient.connect(server), await RawClient.connect(server)
+    half.send_bytes(b"\x00\x00\x00\x20\x94")
+    assert await silent.rest() == []
+    assert await half.rest() == []
+    assert HELLO_TIMEOUT_S <= jumping_loop().time() - started < HELLO_TIMEOUT_S + 1
+    assert server.metrics.rejected == {"hello_timeout": 1}  # who says nothing at all is not known yet
+
+
+async def test_half_a_frame_and_silence_ends_with_the_session(server: ReplicaServer) -> None:
+    client = await RawClient.with_session(server, ttl_ms=1000)
+    client.send_bytes(b"\x00\x00\x10\x00" + b"x" * 100)
+    assert await client.rest() == [[0, Code.SESSION_LOST, "the session has expired"]]
+    assert server.counts()["sessions"] == 0
+    assert server.gateway.connections.shared.buffered_bytes == 0
+
+
+async def test_a_silent_connection_ends_even_if_its_session_cannot(server: ReplicaServer) -> None:
+    before = jumping_loop().time()
+    client = await RawClient.with_session(server, ttl_ms=8000)
+    server.gateway.session_clock.stop_leading()
+    assert await client.rest() == []
+    assert jumping_loop().time() - before >= 9.0
+    assert server.metrics.rejected == {"silence": 1}
+
+
+async def test_a_silent_observer_is_cut_off_late(server: ReplicaServer) -> None:
+    started = jumping_loop().time()
+    observer = await RawClient.observer(server)
+    assert await observer.rest() == []
+    assert jumping_loop().time() - started >= OBSERVER_SILENCE_S
+
+
+async def test_a_frame_over_the_limit_closes_only_its_connection(server: ReplicaServer) -> None:
+    good, bad = await RawClient.with_session(server), await RawClient.observer(server)
+    early = await RawClient.connect(server)
+    bad.send_bytes((FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+    early.send_bytes((connection_module.HELLO_BYTES_MAX + 1).to_bytes(4, "big"))
+    assert await bad.rest() == []
+    assert await early.rest() == []
+    assert server.metrics.rejected == {"frame": 2}
+    assert (await good.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
+
+
+async def test_connections_over_the_limit_are_told_and_the_others_go_on(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"connections_max": 20}) as server:
+        client = await RawClient.with_session(server)
+        idle = [await RawClient.observer(server) for _ in range(19)]
+        surplus = await RawClient.connect(server)
+        answer = await surplus.hello("session", session_options(b"s" * 16))
+        assert answer[2] == Code.LIMIT
+        assert await surplus.rest() == []
+        assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
+        await idle[0].close()
+        await until(lambda: len(server.gateway.connections) < 20)
+        assert (await RawClient.with_session(server, nonce=b"t" * 16)).session > 0
+
+
+async def test_far_too_many_connections_are_cut_off_without_a_word(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The loop's time moves on whenever the system delivers something late: none of it counts here.
+    monkeypatch.setattr(connections_module, "HELLO_PATIENCE_S", 3600.0)
+    monkeypatch.setattr(connection_module, "HELLO_TIMEOUT_S", 3600.0)
+    async with serving(tmp_path, limits={"connections_max": 1}) as server:
+        client = await RawClient.with_session(server, ttl_ms=server.config.limits.session_ttl_ms_max)
+        hello = encode_frame([MAGIC, PROTOCOL_VERSION, "session", session_options(b"s" * 16)])
+        surplus = []
+        for _ in range(Shares(1).surplus + 1):
+            surplus.append(await RawClient.connect(server))
+            surplus[-1].send_bytes(hello[:1])
+        await until(lambda: server.metrics.connections_accepted == len(surplus) + 1)
+        assert server.metrics.rejected == {"too_many": 1}
+        for each in surplus:
+            each.send_bytes(hello[1:])
+        answers = [await each.receive() for each in surplus]
+        assert answers.count(None) == 1
+        assert {answer[2] for answer in answers if answer is not None} == {Code.LIMIT}
+        assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
+
+
+async def test_too_many_requests_in_flight_are_put_off_and_none_is_lost(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"in_flight_max": 8}) as server:
+        client = await RawClient.with_session(server)
+        for sequence in range(1, 101):
+            client.send([sequence, 0, variable.Set(NAME, VALUE)])
+        answers = {}
+        for _ in range(100):
+            sequence, code, _ = await client.receive()
+            answers[sequence] = code
+        assert set(answers.values()) == {Code.OK, Code.BUSY}
+        put_off = [sequence for sequence, code in answers.items() if code == Code.BUSY]
+        for sequence in put_off:
+            assert (await client.ask([sequence, 0, variable.Set(NAME, VALUE)]))[:2] == [sequence, Code.OK]
+        assert not server.gateway.batcher.pending_bytes
+
+
+@pytest.mark.parametrize(("of_a_client", "of_all"), [(2, 16), (16, 2)])
+async def test_slow_requests_of_operators_are_bounded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, of_a_client: int, of_all: int
+) -> None:
+    monkeypatch.setattr(control, "TASKS_MAX", of_all)
+    goes_on = asyncio.Event()
+
+    async def snapshot() -> int:
+        await goes_on.wait()
+        return 5
+
+    async with serving(tmp_path, limits={"in_flight_max": of_a_client}) as server:
+        monkeypatch.setattr(server._engine, "snapshot", snapshot)
+        operator = await RawClient.observer(server)
+        for identifier in (-1, -2, -3):
+            operator.send([identifier, "snapshot"])
+        assert (await operator.receive())[:2] == [-3, Code.BUSY]
+        goes_on.set()
+        assert [await operator.receive() for _ in range(2)] == [[-1, Code.OK, 5], [-2, Code.OK, 5]]
+        assert await operator.ask([-3, "snapshot"]) == [-3, Code.OK, 5]
+
+
+async def test_what_needs_a_barrier_is_put_off_while_too_much_waits_for_one(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = await RawClient.with_session(server)
+    for bound in ("READS_PENDING_MAX", "OTHERS_PENDING_MAX"):
+        monkeypatch.setattr(read_barrier, bound, 0)
+    for request in ([1, 0, variable.Get(NAME, wait=False)], [-1, "keep_alive"]):
+        assert (await client.ask(request))[:2] == [request[0], Code.BUSY]
+    other = await RawClient.connect(server)
+    options = session_options(session=client.session)
+    assert (await other.hello("session", options))[2] == Code.BUSY
+    monkeypatch.undo()
+    assert (await client.ask([1, 0, variable.Get(NAME, wait=False)]))[1] == Code.UNSET
+
+
+async def test_what_needs_the_log_is_put_off_while_that_has_no_room(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = await RawClient.with_session(server)
+    monkeypatch.setattr(server.gateway.batcher, "_pending_bytes_max", 0)
+    for operation in (variable.Set(NAME, VALUE), variable.Get(NAME)):  # which has to wait there
+        assert (await client.ask([1, 0, operation]))[:2] == [1, Code.BUSY]
+    other = await RawClient.connect(server)
+    assert (await other.hello("session", session_options(b"o" * 16)))[2] == Code.BUSY
+    monkeypatch.undo()
+    assert (await client.ask([1, 0, variable.Get(NAME)]))[1] == Code.WAITING
+
+
+async def test_commands_wait_up_to_the_bound_and_not_beyond_it(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    batcher, command = server.gateway.batcher, Command(0, 0, 0, variable.Set(NAME, VALUE * 10))
+    size_bytes = len(msgspec.msgpack.encode(command))
+    monkeypatch.setattr(batcher, "_pending_bytes_max", 5 * size_bytes)
+    taken = [batcher.submit(lambda *answer: None, command) for _ in range(9)]
+    assert taken == [True] * 5 + [False] * 4
+    assert batcher.pending_bytes == 5 * size_bytes
+    await until(lambda: batcher.is_at_rest)
+
+
+@pytest.fixture(params=[False, True], ids=["plain", "tls"])
+def _speaks_tls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RawClient, "speaks_tls", request.param)
+
+
+@pytest.mark.usefixtures("_speaks_tls")
+async def test_a_client_that_does_not_read_neither_fills_memory_nor_stops_others(
+    server: ReplicaServer,
+) -> None:
+    good = await RawClient.with_session(server, nonce=b"g" * 16)
+    await good.ask([1, 0, variable.Set(NAME, LARGE)])
+    greedy = await RawClient.with_session(server, nonce=b"d" * 16)
+    its_socket = greedy.writer.get_extra_info("socket")
+    its_socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * 1024)  # the system's
+    greedy.writer.transport.pause_reading()
+    for sequence in range(1, 101):
+        greedy.send([sequence, 0, variable.Get(NAME, wait=False)])
+    for sequence in range(2, 30):
+        assert (await good.ask([sequence, 1, variable.Set(OTHER, VALUE)]))[1] == Code.OK
+    [its_connection] = [c for c in server.gateway.connections if c.session == greedy.session]
+    await until(lambda: its_connection.is_congested)
+    greedy.writer.transport.resume_reading()
+    codes = [(await greedy.receive())[1] for _ in range(100)]
+    assert set(codes) == {Code.OK, Code.BUSY}
+    assert codes.count(Code.OK) * len(LARGE) > connection_module.READ_ANSWERS_BYTES_MAX
+
+
+@pytest.mark.usefixtures("_speaks_tls")
+async def test_a_client_that_does_not_read_is_not_read_from(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"in_flight_max": 8}) as server:
+        client = await RawClient.with_session(server)
+        await client.ask([1, 0, variable.Set(NAME, LARGE)])
+        client.writer.transport.pause_reading()
+        received = []
+        for sequence in range(2, 40):
+            client.send([sequence, 1, variable.Get(NAME, wait=False)])
+            await let_pass(0.01)
+            received.append(server.metrics.bytes_received)
+        assert received[0] < received[-10] == received[-1]
+        client.writer.transport.resume_reading()
+        assert {(await client.receive())[1] for _ in range(2, 40)} <= {Code.OK, Code.BUSY}
+
+
+async def test_many_large_items_that_are_taken_at_once_all_arrive(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They come from the log together, and are more than a client may leave unread."""
+    count = 40
+    monkeypatch.setattr(connection_module, "WRITE_BUFFER_BYTES_MAX", 20 * len(LARGE))
+    client = await RawClient.with_session(server)
+    for sequence in range(1, count + 1):
+        assert (await client.ask([sequence, sequence - 1, queue.Put(NAME, [LARGE])]))[1] == Code.OK
+    open_calls = set(range(count + 1, 2 * count + 1))
+    while open_calls:
+        for sequence in open_calls:
+            client.send([sequence, count, queue.Get(NAME, 1)])
+        answers = [await client.receive() for _ in open_calls]
+        taken = {sequence for sequence, code, _ in answers if code == Code.OK}
+        assert taken
+        assert {code for _, code, _ in answers} <= {Code.OK, Code.BUSY}
+        open_calls -= taken
+    assert not server.metrics.rejected
+
+
+async def test_large_answers_to_many_clients_are_spread_over_turns(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clients = [await RawClient.with_session(server, nonce=bytes([n]) * 16) for n in range(40)]
+    await clients[0].ask([1, 0, variable.Set(NAME, LARGE)])
+    in_turns: list[int] = []
+    shared, flush = server.gateway.connections.shared, server.gateway.connections.flush
+
+    def counting_flush() -> None:
+        in_turns.append(shared.turn_bytes)
+        flush()
+
+    monkeypatch.setattr(server.gateway.connections, "flush", counting_flush)
+    for client in clients:
+        client.send([2, 0, variable.Get(NAME, wait=False)])
+    assert [(await client.receive())[1] for client in clients] == [Code.OK] * 40
+    assert sum(in_turns) > 40 * len(LARGE)
+    assert max(in_turns) <= connection_module.READS_OF_TURN_BYTES_MAX + 2 * len(LARGE)
+
+
+async def test_clients_that_read_slowly_leave_room_for_small_answers(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_module, "UNREAD_BYTES_MAX", 40 * len(LARGE))
+    good = await RawClient.with_session(server, nonce=b"g" * 16)
+    await good.ask([1, 0, variable.Set(NAME, LARGE)])
+    await good.ask([2, 1, variable.Set(OTHER, VALUE)])
+    slow = [await RawClient.with_session(server, nonce=bytes([n]) * 16) for n in range(20)]
+    for client in slow:
+        client.writer.transport.pause_reading()
+        for sequence in range(1, 13):
+            client.send([sequence, 0, variable.Get(NAME, wait=False)])
+        assert (await good.ask([3, 2, variable.Get(OTHER, wait=False)]))[1] == Code.OK
+    assert server.gateway.connections.shared.unread_bytes < 40 * len(LARGE)
+    assert (await good.ask([4, 2, variable.Get(NAME, wait=False)]))[1] == Code.BUSY
+    for client in slow:
+        client.writer.transport.resume_reading()
+        assert {(await client.receive())[1] for _ in range(12)} <= {Code.OK, Code.BUSY}
+    assert (await good.ask([4, 2, variable.Get(NAME, wait=False)]))[1] == Code.OK
+    assert server.gateway.connections.shared.unread_bytes == 0
+
+
+async def test_a_client_whose_address_the_system_does_not_know_is_cut_off_like_any_other(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """It may have left before it was accepted."""
+
+    class Nameless(asyncio.Transport):
+        aborted = False
+
+        def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+            pass
+
+        def abort(self) -> None:
+            self.aborted = True
+
+    connections = Connections(
+        clock=LoopClock(),
+        limits=Limits(),
+        shares=Shares(1),
+        metrics=Metrics(),
+        wake=lambda: None,
+        closed=lambda _: None,
+    )
+    connection, transport = Connection(connections.shared, lambda *_: None), Nameless()
+    connection.connection_made(transport)
+    assert "peer=? state=hello" in repr(connection)
+    connection.data_received(b"\xff" * 100)
+    assert transport.aborted
+    assert "client_rejected peer=? reason=frame" in caplog.text
+    connection.connection_lost(None)
+    assert len(connections) == 0
+    unmade = Connection(connections.shared, lambda *_: None)
+    unmade.close()  # before it has a transport
+    assert unmade.closed
+    await connections.close()
+
+
+async def test_an_entry_of_the_log_compares_only_so_much(server: ReplicaServer) -> None:
+    """Replicas apply an entry in one step, and a comparison takes far longer than storing as many bytes."""
+    client = await RawClient.with_session(server)
+    value = b"v" * 20_000
+    entries = []
+    change, comparison = variable.Set(NAME, value), variable.CompareAndSet(NAME, value, VALUE)
+    for first, operation in ((1, change), (11, comparison)):
+        before = server.engine_status().last_index
+        for sequence in range(first, first + 10):
+            client.send([sequence, 0, operation])
+        for _ in range(10):
+            await client.receive()
+        entries.append(server.engine_status().last_index - before)
+    assert entries[0] <= 3 < 10 <= entries[1]

@@ -1,0 +1,236 @@
+"""Linearizable reads at a follower: what it answers, what it leaves to the leader, and when."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import jumping_loop, let_pass, until
+from server_harness import NAME, VALUE, RawClient, leader_and_followers, serving_three
+
+from raftcoord.objects.event import operations as event
+from raftcoord.objects.store.operations import Find, TimeOfDay
+from raftcoord.objects.variable import operations as variable
+from raftcoord.peers import messages as m
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.requests import tag_of
+from raftcoord.raft import read_index
+from raftcoord.server.replica import ReplicaServer
+
+GET = variable.Get(NAME, wait=False)
+
+
+async def reading(servers: list[ReplicaServer]) -> tuple[ReplicaServer, ReplicaServer, int, RawClient]:
+    """Return the leader, a follower, a session, and who reads for it at the follower."""
+    leader, (follower, _) = await leader_and_followers(servers)
+    client = await RawClient.with_session(leader)
+    return leader, follower, client.session, await RawClient.observer(follower)
+
+
+def count_questions(leader: ReplicaServer, monkeypatch: pytest.MonkeyPatch) -> list[m.Body]:
+    """Note the questions of followers from now on."""
+    asked: list[m.Body] = []
+    handle = leader._engine._handlers[m.READ_INDEX]
+
+    def noting(peer: str, envelope: m.Envelope, body: m.Body) -> None:
+        asked.append(body)
+        handle(peer, envelope, body)
+
+    monkeypatch.setitem(leader._engine._handlers, m.READ_INDEX, noting)
+    return asked
+
+
+async def test_a_follower_sees_every_write_that_was_answered_before(servers: list[ReplicaServer]) -> None:
+    leader, followers = await leader_and_followers(servers)
+    client = await RawClient.with_session(leader)
+    readers = [await RawClient.observer(server) for server in followers]
+    for number in range(1, 20):
+        value = bytes((number,))
+        assert (await client.ask([number, number - 1, variable.Set(NAME, value)]))[1] == Code.OK
+        for reader in readers:
+            answer = await reader.ask([number, client.session, GET])
+            assert answer[:2] == [number, Code.OK]
+            assert answer[2][0] == value
+    assert all(server.gateway.reads.waiting.is_at_rest for server in servers)
+
+
+async def test_many_reads_share_few_questions(
+    servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, (follower, _) = await leader_and_followers(servers)
+    client = await RawClient.with_session(leader)
+    asked = count_questions(leader, monkeypatch)
+    reader = await RawClient.observer(follower)
+    for sequence in range(1, 501):
+        reader.send([sequence, client.session, GET])
+    assert [(await reader.receive())[:2] for _ in range(500)] == [
+        [sequence, Code.UNSET] for sequence in range(1, 501)
+    ]
+    assert 0 < len(asked) < 50
+
+
+async def test_a_read_is_not_answered_by_an_older_question(
+    servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, follower, session, reader = await reading(servers)
+    held: list[tuple[Any, ...]] = []
+    handle = leader._engine._handlers[m.READ_INDEX]
+    monkeypatch.setitem(leader._engine._handlers, m.READ_INDEX, lambda *given: held.append(given))
+    reader.send([1, session, GET])
+    await until(lambda: len(held) == 1)
+    reader.send([2, session, GET])
+    await until(lambda: follower.gateway.reads.waiting._pending == 2)
+    follower.gateway.turns.ask()
+    await until(lambda: follower._engine._questions.arrived)
+    handle(*held[0])
+    leader.gateway.turns.ask()
+    assert (await reader.receive())[:2] == [1, Code.UNSET]
+    await until(lambda: len(held) == 2)
+    assert not follower.gateway.reads.waiting.is_at_rest
+    handle(*held[1])
+    leader.gateway.turns.ask()
+    assert (await reader.receive())[:2] == [2, Code.UNSET]
+
+
+async def test_what_a_follower_cannot_answer_is_left_to_the_leader(servers: list[ReplicaServer]) -> None:
+    _, _, session, reader = await reading(servers)
+    for request, code in (
+        ([0, GET], Code.NOT_LEADER),  # there is no such session: this may be another cluster
+        ([session, variable.Set(NAME, VALUE)], Code.MALFORMED),
+        ([session, Find([NAME])], Code.UNKNOWN_OPERATION),
+        ([session, TimeOfDay()], Code.UNKNOWN_OPERATION),
+        ([[1, 2], GET], Code.MALFORMED),
+        ([session, [tag_of(variable.Get), 5]], Code.MALFORMED),
+        ([session, event.Wait(NAME)], Code.WAITING),
+        ([session, event.Wait(NAME, wait=False)], Code.UNSET),
+    ):
+        assert (await reader.ask([1, *request]))[:2] == [1, code], request
+    assert (await reader.ask([2, session, GET]))[:2] == [2, Code.UNSET]
+
+
+async def test_a_leader_leaves_such_reads_to_the_connection_of_the_session(server: ReplicaServer) -> None:
+    client = await RawClient.with_session(server)
+    reader = await RawClient.observer(server)
+    assert (await reader.ask([1, client.session, GET]))[:2] == [1, Code.NOT_LEADER]
+
+
+async def test_reads_end_when_the_leader_is_lost(
+    servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, (follower, other) = await leader_and_followers(servers)
+    client = await RawClient.with_session(leader)
+    reader = await RawClient.observer(follower)
+    monkeypatch.setitem(leader._engine._handlers, m.READ_INDEX, lambda *_: None)
+    reader.send([1, client.session, GET])
+    await until(lambda: follower._engine._questions.under_way)
+    reader.send([2, client.session, GET])
+    await until(lambda: follower.gateway.reads.waiting._pending == 2)
+    await leader.stop(graceful=False)
+    await other.stop(graceful=False)
+    assert [(await reader.receive())[:2] for _ in "12"] == [[1, Code.NOT_LEADER], [2, Code.NOT_LEADER]]
+    assert (await reader.ask([3, client.session, GET]))[:2] == [3, Code.NOT_LEADER]
+    assert follower.gateway.reads.waiting.is_at_rest
+
+
+async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving_three(tmp_path, heartbeat_ms=75, election_timeout_ms=400) as servers:
+        leader, follower, session, reader = await reading(servers)
+        late: list[tuple[Any, ...]] = []
+        handle = leader._engine._handlers[m.READ_INDEX]
+        monkeypatch.setitem(leader._engine._handlers, m.READ_INDEX, lambda *given: late.append(given))
+        began_at = jumping_loop().time()
+        assert (await reader.ask([1, session, GET]))[:2] == [1, Code.NOT_LEADER]
+        assert read_index.ANSWER_LIMIT_S <= jumping_loop().time() - began_at < read_index.ANSWER_LIMIT_S + 0.2
+        reader.send([2, session, GET])
+        await until(lambda: len(late) == 2)
+        handle(*late[0])  # the answer to this one comes too late for anybody
+        await let_pass(0.1)
+        assert not follower.gateway.reads.waiting.is_at_rest
+        handle(*late[1])
+        assert (await reader.receive())[:2] == [2, Code.UNSET]
+
+
+async def test_a_follower_asks_only_who_knows_the_question(servers: list[ReplicaServer]) -> None:
+    _, follower, session, reader = await reading(servers)
+    follower._engine._participation.contacts.witnesses.clear()  # as if all had release 0.1.0
+    assert (await reader.ask([1, session, GET]))[:2] == [1, Code.NOT_LEADER]
+
+
+def hold(server: ReplicaServer, kind: str, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
+    """Have a replica put the messages of a kind aside from now on."""
+    held: list[tuple[Any, ...]] = []
+    monkeypatch.setitem(server._engine._handlers, kind, lambda *given: held.append(given))
+    return held
+
+
+async def test_among_three_the_question_completes_the_majority(servers: list[ReplicaServer]) -> None:
+    leader, (follower, _) = await leader_and_followers(servers)
+    client, reader = await RawClient.with_session(leader), await RawClient.observer(follower)
+    rounds, began_at = leader._engine._reads.begun, jumping_loop().time()
+    for number in range(1, 20):  # the follower holds each write, and has not heard that it is committed
+        await client.ask([number, number - 1, variable.Set(NAME, bytes((number,)))])
+        assert (await reader.ask([number, client.session, GET]))[2][0] == bytes((number,))
+    assert leader._engine._reads.begun == rounds
+    assert jumping_loop().time() - began_at < leader.config.heartbeat_ms / 1000
+
+
+async def test_a_leader_answers_at_once_only_when_ready_and_asked_in_its_term(
+    servers: list[ReplicaServer],
+) -> None:
+    leader, (follower, _) = await leader_and_followers(servers)
+    reads, outbox, status = leader._engine._reads, leader._engine._outbox, follower.engine_status()
+    reads.on_question(status.id, status.term, 1, is_ready=False)
+    reads.on_question(status.id, status.term + 1, 2, is_ready=True)
+    reads.on_question("a learner", status.term, 3, is_ready=True)
+    assert [each["body"] for _, each in outbox.waiting] == [
+        {"type": m.READ_INDEX_REPLY, "number": 1, "index": 0}
+    ]
+    assert [question.number for question in reads.arrived] == [2, 3]
+
+
+@pytest.mark.parametrize(("takes_s", "at_once"), [(0.0, 1), (0.4, read_index.ROUNDS_MAX)])
+async def test_reads_have_rounds_of_their_own_if_the_others_are_far(
+    servers: list[ReplicaServer], monkeypatch: pytest.MonkeyPatch, takes_s: float, at_once: int
+) -> None:
+    leader, follower, session, reader = await reading(servers)
+    monkeypatch.setattr(read_index, "ROUND_WORK_S", 0.02)
+    handle = leader._engine._handlers[m.READ_INDEX]
+    held = hold(leader, m.READ_INDEX, monkeypatch)
+    reader.send([1, session, GET])
+    await until(lambda: held)
+    await let_pass(takes_s)
+    handle(*held.pop())
+    leader.gateway.turns.ask()
+    await reader.receive()
+    for sequence in range(2, 22):
+        reader.send([sequence, session, GET])
+        await let_pass(0.001)
+    assert len(held) == at_once
+    handle(*held[0])
+    leader.gateway.turns.ask()
+    assert (await reader.receive())[0] == 2
+    assert follower.gateway.reads.waiting._pending == 19, "the answer says nothing of later reads"
+
+
+async def test_reads_share_rounds_while_these_are_late(servers: list[ReplicaServer]) -> None:
+    leader, *_ = await leader_and_followers(servers)
+    rounds = leader._engine._reads
+    rounds.forget_distance()
+
+    def width_after(*took_s: float) -> int:
+        for each in took_s:
+            rounds._note(each)
+        return rounds._width
+
+    assert width_after(0.005) == read_index.ROUNDS_MAX
+    assert width_after(60.0) > read_index.ROUNDS_MAX // 2, "one stall"
+    assert width_after(*[0.010] * 50) == 2
+    assert width_after(*[0.005] * 100) == read_index.ROUNDS_MAX
+
+
+async def test_questions_of_another_start_have_other_numbers(servers: list[ReplicaServer]) -> None:
+    await leader_and_followers(servers)
+    assert len({server._engine._questions._first_number for server in servers}) == len(servers)

@@ -1,0 +1,125 @@
+"""The counters of a replica, against what its clients did."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from prometheus_client import generate_latest
+from server_harness import NAME, VALUE, RawClient, serving
+
+from raftcoord import aio
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.frames import encode_frame
+from raftcoord.server import gateway
+from raftcoord.server.ops.prometheus import make_registry
+from raftcoord.server.replica import ReplicaServer
+
+
+class Counting(RawClient):
+    """A client that counts the bytes of both directions."""
+
+    wrote = read = 0
+
+    def send(self, message: Any) -> None:
+        Counting.wrote += len(encode_frame(message))
+        super().send(message)
+
+    async def receive(self) -> Any:
+        message = await super().receive()
+        Counting.read += 0 if message is None else len(encode_frame(message))
+        return message
+
+
+async def test_counters_count_what_happened(server: ReplicaServer) -> None:
+    Counting.wrote = Counting.read = 0
+    one, two = [await Counting.with_session(server, nonce=nonce * 16) for nonce in (b"a", b"b")]
+    status = (await (await Counting.observer(server)).ask([-1, "status"]))[2]
+    assert (status["connections"], status["sessions"], status["waiters"]) == (3, 2, 0)
+    for sequence in range(1, 6):
+        assert (await one.ask([sequence, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
+    assert (await two.ask([1, 0, variable.Get(b"unset")]))[1] == Code.WAITING
+    assert (await two.ask([2, 0, variable.Get(NAME, wait=False)]))[1] == Code.OK
+    assert server.status()["waiters"] == 1
+    assert server.status()["objects"]["variables"] == 2
+    counters = server.metrics.as_counters()
+    assert counters["connections_accepted"] == 3
+    # The cluster begins with three operations, and each session with one.
+    assert (counters["operations"], counters["batches"]) == (3 + 2 + 5 + 2, 1 + 2 + 5 + 1)
+    assert counters["sessions_expired"] == 0
+    assert (counters["bytes_received"], counters["bytes_sent"]) == (Counting.wrote, Counting.read)
+    await two.close()  # the other one is silent from now on
+    await until(lambda: server.status()["sessions"] == 0)
+    assert server.metrics.as_counters()["sessions_expired"] == 2
+
+
+async def test_metrics_tell_whether_workers_keep_up(tmp_path: Path) -> None:
+    async with serving(tmp_path, metrics_queues="jobs, shop/mail") as server:
+        registry = make_registry(server.observe, str(tmp_path))
+
+        def seen(name: str, queue: str) -> float:
+            value = registry.get_sample_value(f"raftcoord_queue_{name}", {"queue": queue})
+            assert value is not None
+            return value
+
+        async with (
+            aio.Client(server.config.listen, set_as_default=False) as client,
+            aio.Client(server.config.listen, namespace="shop", set_as_default=False) as shop,
+        ):
+            jobs = aio.Queue("jobs", client=client)
+            await jobs.put_many([1, 2])
+            await aio.Queue("mail", client=shop).put(1)
+            assert (seen("items", "jobs"), seen("items", "shop/mail")) == (2, 1)
+            await let_pass(700)
+            assert 700 <= seen("idle_seconds", "jobs") < 710
+            assert await jobs.get() == 1
+            assert (seen("items", "jobs"), seen("idle_seconds", "jobs")) == (1, 0)
+            await let_pass(60)
+            await jobs.get()
+            await let_pass(60)
+            assert (seen("items", "jobs"), seen("idle_seconds", "jobs")) == (0, 0)
+
+
+async def test_the_leader_tells_how_old_the_newest_backup_is(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        registry = make_registry(server.observe, str(tmp_path))
+        assert registry.get_sample_value("raftcoord_backup_ago_seconds") is None
+        await let_pass(200)
+        observer = await RawClient.observer(server)
+        assert await observer.ask([-1, "backup_taken", 5000]) == [-1, Code.OK, None]
+        assert await observer.ask([-2, "backup_taken", 90_000]) == [-2, Code.OK, None]  # an older one
+        await let_pass(100)
+        age_s = registry.get_sample_value("raftcoord_backup_ago_seconds")
+        assert 105 <= age_s < 110
+
+
+async def test_schedules_have_metrics_together_and_no_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, began_ms = LoopClock(), gateway.wall_clock_ms()
+    monkeypatch.setattr(gateway, "wall_clock_ms", lambda: began_ms + round(clock.now() * 1000))
+    async with serving(tmp_path) as server, aio.Client(server.config.listen, set_as_default=False) as client:
+        full = aio.Queue("full", client=client, maxsize=1)
+        await full.put(1)
+        await aio.Schedule("a secret plan", full, every="1s", client=client).start()
+        await aio.Schedule("nobody takes it", "jobs", every="1s", client=client).start()
+        await let_pass(100)
+        registry = make_registry(server.observe, str(tmp_path))
+        assert registry.get_sample_value("raftcoord_schedules_prevented") == 1
+        assert 98 <= (registry.get_sample_value("raftcoord_schedules_late_seconds") or 0) <= 101
+        assert 98 <= (registry.get_sample_value("raftcoord_schedule_times_missed_total") or 0) <= 101
+        assert registry.get_sample_value("raftcoord_objects", {"kind": "schedules"}) == 2
+        assert b"secret plan" not in generate_latest(registry)
+
+
+async def test_a_metric_has_a_value_for_each_of_its_labels(server: ReplicaServer, tmp_path: Path) -> None:
+    registry, counts = make_registry(server.observe, str(tmp_path)), {"frame": 2, "hello": 1, "silence": 3}
+    server.metrics.rejected.update(counts)
+    server.metrics.comparisons.update(different=4, same=5)
+    for reason, count in counts.items():
+        assert registry.get_sample_value("raftcoord_rejected_total", {"reason": reason}) == count
+    for outcome, count in (("different", 4), ("same", 5), ("too_few", 0)):
+        assert registry.get_sample_value("raftcoord_comparisons_total", {"outcome": outcome}) == count

@@ -1,0 +1,112 @@
+"""Whoever does not know a token gets no further than his hello, whatever he says."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from autojump_loop import until
+from server_harness import RawClient, serving, session_options
+
+from raftcoord.protocol import authentication
+from raftcoord.protocol.authentication import PROVE, ClientSide, Credential
+from raftcoord.protocol.authorization import AddToken
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
+from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.tokens import SECRET_BEARER, Sealer
+from raftcoord.runtime.tls import seen_by
+from raftcoord.server.replica import ReplicaServer
+
+SECRET: Final = "a secret of replicas"
+KEY: Final = bytes(range(32))
+ATTEMPTS: Final = 80
+NONCE: Final = b"w" * 16  # of the session of somebody who does know it
+TOKENS: Final = (
+    ["worker"] * 6 + [SECRET_BEARER] * 3 + ["", "nobody", "worker\0", "w" * 65, b"worker", None, ["worker"]]
+)
+KINDS: Final = ["session", "session", "observer", PROVE, "", None, []]
+
+
+class Stranger:
+    """A connection of somebody who has overheard the proof of another one, and knows all but the secrets."""
+
+    def __init__(self, client: RawClient, rng: random.Random, overheard: bytes) -> None:
+        self._client, self._rng, self._overheard = client, rng, overheard
+        self._certificate = seen_by(client.writer.get_extra_info("ssl_object"))
+
+    async def greet(self, number: int, session: int) -> Any:
+        """Return the answer to the hello; None if the replica has closed the connection.
+
+        Args:
+            number: of the attempt; so each proof is tried at each door.
+        """
+        choose = self._rng.choice
+        is_odd = number % 4 == 0
+        token = choose(TOKENS) if is_odd else ("worker", SECRET_BEARER)[number % 2]
+        nonce = choose([b"", b"n" * 31, "n" * 32, None]) if is_odd else self._rng.randbytes(32)
+        answer = await self._client.ask([MAGIC, PROTOCOL_VERSION, PROVE, {"token": token, "nonce": nonce}])
+        if answer is None or answer[2] != Code.OK:
+            assert is_odd
+            return answer
+        wrong = self._proofs(token, nonce, answer[3])
+        options = session_options(choose([NONCE, self._rng.randbytes(16)]), session=choose([0, session]))
+        kind = choose(KINDS) if is_odd else choose(["session", "observer"])
+        return await self._client.hello(kind, {**options, "proof": wrong[number // 4 % len(wrong)]})
+
+    def _proofs(self, token: str, nonce: bytes, said: dict[str, Any]) -> list[Any]:
+        """Return what looks like the proof that the replica waits for."""
+        parts = [token.encode(), nonce, said["nonce"], self._certificate]
+        wrong = [
+            authentication.proof(key, authentication._CLIENT, parts)
+            for key in (b"", b"k" * 32, said["nonce"], token.encode())
+        ]
+        real = SECRET.encode() if token == SECRET_BEARER else KEY
+        wrong += [  # which others have made with the secret, for something else
+            authentication.proof(real, authentication._REPLICA, parts),
+            authentication.proof(real, authentication._CLIENT, [*parts[:3], b"c" * 32]),
+            authentication.proof(real, authentication._CLIENT, [*parts[:2], b"n" * 32, parts[3]]),
+            authentication.proof(real, authentication._CLIENT, [b"other", *parts[1:]]),
+        ]
+        return [
+            *wrong,
+            *said["proofs"],
+            said["proofs"],
+            self._overheard,
+            self._overheard[:-1],
+            None,
+            "",
+            True,
+            {},
+        ]
+
+
+async def proven(server: ReplicaServer) -> tuple[bytes, Any]:
+    """Return the proof of somebody who knows the token, and the answer to his hello."""
+    client = await RawClient.connect(server)
+    certificate = seen_by(client.writer.get_extra_info("ssl_object"))
+    side = ClientSide(Credential("worker", KEY), b"n" * 32, certificate)
+    proof = side.answer(await client.ask(side.question))
+    return proof, await client.hello("session", {**session_options(NONCE), "proof": proof})
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_no_stranger_gets_in(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RawClient, "speaks_tls", True)
+    async with serving(tmp_path, secret=SECRET) as server:
+        seals = Sealer([SECRET.encode()]).seal("worker", KEY)
+        command = Command(0, 0, 0, AddToken("worker", Rights(("jobs/",)), seals))
+        assert server.gateway.batcher.submit(lambda *answer: None, command)
+        await until(lambda: server._machine.tokens.find("worker"))
+        overheard, (_, _, code, welcome) = await proven(server)
+        assert code == Code.OK
+        rng = random.Random(seed)
+        for number in range(ATTEMPTS):
+            stranger = Stranger(await RawClient.connect(server), rng, overheard)
+            answer = await stranger.greet(number, welcome["session"])
+            assert answer is None or answer[2] != Code.OK, answer
+        assert server.counts()["sessions"] == 1
+        assert server.fatal_error is None

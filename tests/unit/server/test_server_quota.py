@@ -1,0 +1,260 @@
+"""A store that is full refuses data, and nothing else; it ends by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import msgspec
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from server_harness import NAME, RawClient, make_config, serving
+
+from raftcoord.machine import Machine
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.fullness import Fullness
+from raftcoord.protocol.versions import THIS_RELEASE, Release
+from raftcoord.raft.interface import PeerStatus
+from raftcoord.runtime import Runtime
+from raftcoord.server.health.reports import Report
+from raftcoord.server.leader.bootstrap import Beginning
+from raftcoord.server.leader.quota import fullness_of
+from raftcoord.server.replica import ReplicaServer
+
+LIMIT_BYTES = 30_000
+VALUE = b"v" * 1000
+
+
+class Caller:
+    """Sends one command after the other."""
+
+    def __init__(self, client: RawClient) -> None:
+        self._client, self.sequence = client, 0
+
+    async def call(self, operation: Any) -> Any:
+        self.sequence += 1
+        return await self.repeat(self.sequence, operation)
+
+    async def repeat(self, sequence: int, operation: Any) -> Any:
+        _, code, payload = await self._client.ask([sequence, max(0, sequence - 2), operation])
+        return code, payload
+
+
+async def test_a_full_store_refuses_data_until_some_was_deleted(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
+        caller = Caller(await RawClient.with_session(server))
+        assert await caller.call(queue.Put(b"q", [b"item"])) == (Code.OK, 1)
+        names = [b"%d" % number for number in range(100)]
+        for count, name in enumerate(names):  # noqa: B007
+            code, revision = await caller.call(variable.Set(name, VALUE))
+            if code != Code.OK:
+                break
+            last = revision
+        assert code == Code.STORE_FULL
+        assert 15 <= count <= 30
+        assert server.status()["fullness"] == "full"
+
+        taken = caller.sequence - 1, variable.Set(names[count - 1], VALUE)
+        assert await caller.repeat(*taken) == (Code.OK, last)  # it has taken effect, and says so again
+        assert (await caller.call(variable.Get(names[0])))[0] == Code.OK
+        assert (await caller.call(queue.Get(b"q", 1))) == (Code.OK, [b"item"])
+        code, grant = await caller.call(lock.Acquire([b"l"]))
+        assert code == Code.OK
+        assert (await caller.call(lock.Release(grant[0])))[0] == Code.OK
+        assert (await RawClient.with_session(server, nonce=b"m" * 16)).session
+
+        assert (await caller.call(variable.Delete(names[0]))) == (Code.OK, True)
+        assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.STORE_FULL  # no flapping
+        for name in names[1:6]:
+            await caller.call(variable.Delete(name))
+        await until(lambda: server.status()["fullness"] == "has_room")
+        assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
+
+
+async def test_a_majority_without_room_on_its_disks_makes_the_store_full(server: ReplicaServer) -> None:
+    caller = Caller(await RawClient.with_session(server))
+    reserves = server._engine._recovered.reserves
+    await until(lambda: reserves.is_at_rest)  # else what is being made would tell that there is room
+    reserves.refused(OSError("no room"))
+    reserves._retry_at = float("inf")
+    await until(lambda: server.status()["fullness"] == "full")
+    assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.STORE_FULL
+    reserves._retry_at = 0.0
+    await until(lambda: server.status()["fullness"] == "has_room")
+    assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
+
+
+@pytest.mark.parametrize(
+    ("percent", "before", "now"),
+    [
+        (99, Fullness.HAS_ROOM, Fullness.HAS_ROOM),
+        (100, Fullness.HAS_ROOM, Fullness.FULL),
+        (90, Fullness.FULL, Fullness.FULL),
+        (89, Fullness.FULL, Fullness.HAS_ROOM),
+        (124, Fullness.FULL, Fullness.FULL),
+        (125, Fullness.FULL, Fullness.OVERFULL),
+        (125, Fullness.HAS_ROOM, Fullness.OVERFULL),
+        (110, Fullness.OVERFULL, Fullness.OVERFULL),
+        (109, Fullness.OVERFULL, Fullness.FULL),
+        (10, Fullness.OVERFULL, Fullness.HAS_ROOM),
+    ],
+)
+def test_fullness_has_some_distance_between_its_ends(percent: int, before: Fullness, now: Fullness) -> None:
+    assert fullness_of(percent * 10, 1000, before) is now
+    assert fullness_of(percent * 10, 0, before) is Fullness.HAS_ROOM
+
+
+FULL, HAS_ROOM = (msgspec.msgpack.encode(Report(has_room=has_room)) for has_room in (False, True))
+
+
+@contextmanager
+def told(server: ReplicaServer) -> Iterator[Callable[[dict[str, bytes]], bool]]:
+    """Give a leader two more voters and two learners; yield what tells it of their disks.
+
+    That returns whether a majority has room, as the leader sees it then.
+    """
+    capacity, engine = server.gateway.capacity, server._engine
+    peers = [PeerStatus(name, "", True, id=name) for name in ("r2", "r3")]
+    peers += [PeerStatus(name, "", True, id=name, standing="learner") for name in ("l1", "l2")]
+    status = msgspec.structs.replace(engine.status(), peers=tuple(peers))
+    engine.status = lambda: status
+
+    def tell(reports: dict[str, bytes]) -> bool:
+        engine.reports = lambda: {"r1": HAS_ROOM, **reports}
+        capacity._look_at_disks()
+        return capacity._disks_have_room
+
+    try:
+        yield tell
+    finally:
+        del engine.status, engine.reports
+
+
+async def test_voters_that_stopped_without_room_still_count_and_learners_do_not(
+    server: ReplicaServer,
+) -> None:
+    with told(server) as tell:
+        assert tell({"r2": FULL, "l1": FULL, "l2": FULL})
+        assert not tell({"r2": FULL, "r3": FULL})
+        assert not tell({"r3": FULL})  # r2 has used up its reserve, and stopped
+        assert tell({"r2": HAS_ROOM, "r3": FULL})
+
+
+async def test_a_new_leader_keeps_a_store_full_until_a_majority_has_reported_room(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
+        with told(server) as tell:
+            server.gateway.capacity.lead()
+            assert tell({})  # it had room before: silence says nothing
+            caller = Caller(await RawClient.with_session(server))
+            while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
+                pass
+            server.gateway.capacity.lead()
+            assert not tell({})
+            assert not tell({"r2": FULL})
+            assert tell({"r2": HAS_ROOM})  # r3 may be down
+
+
+async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_is(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"store_bytes_max": 10 * LIMIT_BYTES}) as server:
+        reports = {"r2": Report(store_bytes_max=LIMIT_BYTES), "r3": Report(), "l1": Report(store_bytes_max=1)}
+        with told(server) as tell:
+            tell({name: msgspec.msgpack.encode(report) for name, report in reports.items()})
+            capacity = server.gateway.capacity
+            capacity.lead()
+            caller = Caller(await RawClient.with_session(server))
+            while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
+                pass
+            assert server.status()["store_bytes"] < 2 * LIMIT_BYTES
+            assert server.status()["store_bytes_max"] == LIMIT_BYTES
+            assert server.status()["store_limit_of"] == ["r2"]
+            tell({})  # it is down, and will hold the whole store again
+            capacity._look_at_limits()
+            assert server.status()["store_limit_of"] == ["r2"]
+
+
+async def test_the_next_leader_knows_the_limit_of_a_voter_that_is_down(tmp_path: Path) -> None:
+    async with serving(tmp_path, limits={"store_bytes_max": 10 * LIMIT_BYTES}) as server:
+        with told(server) as tell:
+            tell({"r2": msgspec.msgpack.encode(Report(store_bytes_max=LIMIT_BYTES)), "r3": HAS_ROOM})
+            await until(lambda: server._machine.store_limit == LIMIT_BYTES)
+            capacity = server.gateway.capacity
+            capacity._voters_heard.clear()  # as if another replica led now
+            tell({"r3": HAS_ROOM})
+            capacity._look_at_limits()
+            assert server.status()["store_bytes_max"] == LIMIT_BYTES
+
+
+@pytest.mark.parametrize("release", [Release("0.1.0", ("0.1.0",)), THIS_RELEASE])
+async def test_a_detected_limit_fills_the_store_of_a_cluster_that_began_with_it(
+    tmp_path: Path, release: Release
+) -> None:
+    machine, runtime = Machine(KINDS, release), Runtime(clock=LoopClock())
+    server = ReplicaServer(make_config(tmp_path), runtime, machine, store_bytes_fit=(LIMIT_BYTES, 2**30))
+    await server.start()
+    await until(lambda: server.gateway.is_serving and server.status()["ready"])
+    limit_bytes = LIMIT_BYTES if release is THIS_RELEASE else 2**30
+    await until(lambda: server.status()["store_bytes_max"] == limit_bytes)
+    caller = Caller(await RawClient.with_session(server))
+    await caller.call(variable.Set(NAME, b"v" * LIMIT_BYTES))
+    await let_pass(3)
+    is_full = (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.STORE_FULL
+    assert is_full is (release is THIS_RELEASE)
+    await server.stop()
+
+
+async def test_a_detected_limit_does_not_fill_a_store_when_the_version_rises(tmp_path: Path) -> None:
+    runtime = Runtime(clock=LoopClock())
+    server = ReplicaServer(make_config(tmp_path), runtime, store_bytes_fit=(LIMIT_BYTES, 2**30))
+    with mock.patch.object(Beginning, "_version", return_value=1):
+        await server.start()
+        await until(lambda: server.gateway.is_serving)
+    caller = Caller(await RawClient.with_session(server))
+    assert (await caller.call(variable.Set(NAME, b"v" * LIMIT_BYTES)))[0] == Code.OK
+    assert (await server.gateway.care.requests["upgrade"](False))["after"] == THIS_RELEASE.newest
+    await until(lambda: server._machine.store_limit == 2**30)
+    assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
+    await server.stop()
+
+
+async def test_a_detected_limit_does_not_fill_a_store_that_had_room(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with serving(tmp_path) as server:
+        caller = Caller(await RawClient.with_session(server))
+        assert (await caller.call(variable.Set(NAME, b"v" * LIMIT_BYTES)))[0] == Code.OK
+    again = ReplicaServer(server.config, Runtime(clock=LoopClock()), store_bytes_fit=(LIMIT_BYTES, 2**30))
+    await again.start()
+    await until(lambda: again.status()["store_outgrown"] == {"r1": LIMIT_BYTES})
+    caller = Caller(await RawClient.with_session(again))
+    assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
+    assert again.status()["store_bytes_max"] == 2**30
+    await again.stop()
+    warnings = [text for text in caplog.messages if text.startswith("store_outgrew_machine")]
+    assert [text.split(" store_bytes")[0] for text in warnings] == [
+        f"store_outgrew_machine replica=r1 fits_bytes={LIMIT_BYTES}"
+    ]
+
+
+async def test_the_log_warns_while_the_store_fills(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def warned() -> list[int]:
+        texts = [record.getMessage() for record in caplog.records]
+        return [int(text.split("=")[1].split()[0]) for text in texts if text.startswith("store_filling")]
+
+    async with serving(tmp_path, limits={"store_bytes_max": 1_000_000}) as server:
+        caller = Caller(await RawClient.with_session(server))
+
+        async def fill(percent: int) -> None:
+            assert (await caller.call(variable.Set(NAME, b"v" * percent * 10_000)))[0] == Code.OK
+
+        for percent, steps in ((75, []), (82, [80]), (84, [80]), (92, [80, 90]), (50, [80, 90])):
+            await fill(percent)
+            assert [10 * (seen // 10) for seen in warned()] == steps
+        await fill(95)  # it has filled again
+        assert len(warned()) == 3

@@ -1,0 +1,177 @@
+"""Sessions live while they are heard of; once their end is proposed nobody says otherwise."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from autojump_loop import jumping_loop, let_pass
+from server_harness import NAME, VALUE, RawClient, serving, session_options
+
+from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol import sessions
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.values import pack_name
+from raftcoord.raft.interface import Happened
+from raftcoord.server.net.connection import HELLO_TIMEOUT_S
+from raftcoord.server.replica import ReplicaServer
+
+LOCK = pack_name("a lock")
+
+
+async def attach_code(server: ReplicaServer, session: int, nonce: bytes = b"n" * 16) -> int:
+    client = await RawClient.connect(server)
+    answer = await client.hello("session", session_options(nonce, session=session))
+    await client.close()
+    return int(answer[2])
+
+
+async def test_a_silent_session_expires_after_its_time_to_live_and_not_before(server: ReplicaServer) -> None:
+    started = jumping_loop().time()
+    client = await RawClient.with_session(server, ttl_ms=2000)
+    assert await client.rest() == [[0, Code.SESSION_LOST, "the session has expired"]]
+    assert 2.0 <= jumping_loop().time() - started < 2.5
+    assert server.counts()["sessions"] == 0
+    assert server.metrics.sessions_expired == 1
+    assert await attach_code(server, client.session) == Code.SESSION_LOST
+
+
+async def test_only_a_new_cluster_begins_to_count_where_it_is_told_to(tmp_path: Path) -> None:
+    numbers = []
+    for count_from, nonce in ((10**15, b"a"), (10**16, b"b"), (0, b"c")):
+        async with serving(tmp_path, count_from=count_from) as server:
+            numbers.append((await RawClient.with_session(server, nonce=nonce * 16)).session)
+    assert numbers == [10**15 + 1, 10**15 + 2, 10**15 + 3]
+
+
+async def test_keep_alives_and_requests_renew(server: ReplicaServer) -> None:
+    client = await RawClient.with_session(server, ttl_ms=1000)
+    for number in range(1, 6):
+        await let_pass(0.7)
+        assert await client.ask([-number, "keep_alive"]) == [-number, Code.OK, None]
+        await let_pass(0.7)
+        assert (await client.ask([number, number - 1, variable.Set(NAME, VALUE)]))[1] == Code.OK
+    await client.close()
+    assert server.counts()["sessions"] == 1
+
+
+async def test_a_client_that_has_come_back_keeps_its_session_however_long_the_barrier_takes(
+    server: ReplicaServer,
+) -> None:
+    client = await RawClient.with_session(server, ttl_ms=1000)
+    await client.close()
+    await let_pass(0.8)
+    barrier, tokens = server._engine.read_barrier, list[object]()
+    with mock.patch.object(server._engine, "read_barrier", side_effect=tokens.append):
+        coming = asyncio.ensure_future(attach_code(server, client.session))
+        await let_pass(0.8)
+    for token in tokens:
+        barrier(token)
+    server.gateway.turns.ask()
+    assert await coming == Code.OK
+
+
+async def test_what_is_open_when_a_session_ends_is_answered(server: ReplicaServer) -> None:
+    holder = await RawClient.with_session(server, nonce=b"h" * 16, ttl_ms=60_000)
+    await holder.ask([1, 0, lock.Acquire([LOCK])])
+    waiter = await RawClient.with_session(server, nonce=b"w" * 16, ttl_ms=1000)
+    assert (await waiter.ask([1, 0, lock.Acquire([LOCK])]))[1] == Code.WAITING
+    messages = await waiter.rest()
+    assert [message[:2] for message in messages] == [[0, Code.SESSION_LOST]]
+
+
+async def test_closing_a_session_answers_before_the_connection_ends(server: ReplicaServer) -> None:
+    client = await RawClient.with_session(server)
+    client.send([1, 0, sessions.CloseSession()])
+    assert await client.rest() == [[1, Code.OK, None]]
+    assert server.counts()["sessions"] == 0
+    assert server.metrics.sessions_expired == 0
+
+
+async def test_once_its_expiry_is_proposed_a_session_is_not_said_to_live(server: ReplicaServer) -> None:
+    client = await RawClient.with_session(server, ttl_ms=1000)
+    entry = server.gateway.session_clock.entries[client.session]
+    newcomer = await RawClient.connect(server)
+    entry.expiring = True
+    assert (await client.ask([-1, "keep_alive"]))[:2] == [-1, Code.SESSION_LOST]
+    answer = await newcomer.hello("session", session_options(session=client.session))
+    assert answer[2] == Code.SESSION_LOST
+
+
+async def test_a_keep_alive_that_waited_out_a_stall_counts(server: ReplicaServer) -> None:
+    client = await RawClient.with_session(server, ttl_ms=1000)
+    silent = await RawClient.with_session(server, nonce=b"s" * 16, ttl_ms=1000)
+    client.send([-1, "keep_alive"])
+    jumping_loop().stall(30.0)  # the bytes are in the socket, every timer is overdue
+    assert await client.receive() == [-1, Code.OK, None]
+    await let_pass(0.5)
+    assert set(server.gateway.session_clock.entries) == {client.session}
+    assert await silent.rest() == []
+
+
+async def test_a_client_that_was_not_read_from_has_its_time_to_live_anew_and_no_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path, limits={"in_flight_max": 1}) as server:
+        client = await RawClient.with_session(server, ttl_ms=1000)
+        monkeypatch.setattr(server._engine, "propose", lambda *batch: False)
+        client.send([1, 0, variable.Set(NAME, VALUE)])
+        await let_pass(5)
+        assert server.counts()["sessions"] == 1
+        monkeypatch.undo()
+        server.gateway.turns.ask()
+        assert (await client.receive())[:2] == [1, Code.OK]
+        answered = jumping_loop().time()
+        assert await client.rest() == [[0, Code.SESSION_LOST, "the session has expired"]]
+        assert 1.0 <= jumping_loop().time() - answered < 1.5
+
+
+async def test_a_new_leader_gives_every_session_its_full_time(server: ReplicaServer) -> None:
+    client = await RawClient.with_session(server, ttl_ms=2000)
+    await client.close()
+    await let_pass(1.5)
+    server.gateway.serve(Happened(leadership_lost=True))
+    server.gateway.serve(Happened(ready_term=server.engine_status().term))
+    await let_pass(1.5)
+    assert server.counts()["sessions"] == 1
+    await let_pass(1.0)
+    assert server.counts()["sessions"] == 0
+
+
+async def test_sessions_survive_a_restart_for_their_time_to_live(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        client = await RawClient.with_session(server, ttl_ms=5000)
+    async with serving(tmp_path) as server:
+        assert await attach_code(server, client.session) == Code.OK
+        await let_pass(6)
+        assert await attach_code(server, client.session) == Code.SESSION_LOST
+
+
+async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
+    for number in range(300):
+        client = await RawClient.with_session(server, nonce=number.to_bytes(16, "big"), ttl_ms=60_000)
+        await client.close()
+    assert server.counts()["sessions"] == 300
+    # A new leadership gives all of them the same deadline, however long it took to open them.
+    server.gateway.serve(Happened(leadership_lost=True))
+    server.gateway.serve(Happened(ready_term=server.engine_status().term))
+    before = server.engine_status().last_index
+    await let_pass(65)
+    assert server.counts()["sessions"] == 0
+    assert not server.gateway.session_clock.entries
+    assert server.engine_status().last_index - before == 1
+
+
+async def test_a_session_keeps_nothing_of_a_connection_that_has_ended(server: ReplicaServer) -> None:
+    """What has arrived of a frame may be large, and sessions without a client may be many."""
+    client = await RawClient.with_session(server, ttl_ms=60_000)
+    client.send_bytes(b"\x00\x02\x00\x00" + b"x" * 100_000)
+    (connection,) = server.gateway.connections
+    await client.close()
+    await let_pass(HELLO_TIMEOUT_S + 1)
+    assert server.counts()["sessions"] == 1
+    assert sys.getrefcount(connection) <= 2, "only this test has it, and the call here"

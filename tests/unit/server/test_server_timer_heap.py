@@ -1,0 +1,108 @@
+"""The lazy timer heap under the session clock and the silence timeouts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from autojump_loop import LoopClock, jumping_loop, let_pass
+
+from raftcoord.server.timer_heap import REVISIT_S, SharedTimer
+
+
+@dataclass(slots=True)
+class Item:
+    name: str
+    deadline: float | None
+
+
+class Watch:
+    """A heap and what it reported, with the times."""
+
+    def __init__(self) -> None:
+        self.clock = LoopClock()
+        self.reported: list[tuple[str, float]] = []
+        self.deadlines: SharedTimer[Item] = SharedTimer(self.clock, lambda item: item.deadline, self._due)
+        self.start = self.clock.now()
+
+    def _due(self, items: list[Item]) -> None:
+        self.reported += [(item.name, self.clock.now() - self.start) for item in items]
+
+    def add(self, name: str, after_s: float) -> Item:
+        item = Item(name, self.clock.now() + after_s)
+        self.deadlines.add(item)
+        return item
+
+
+async def test_items_are_reported_in_order_and_never_early() -> None:
+    watch = Watch()
+    for name, after_s in (("late", 3.0), ("early", 1.0), ("middle", 2.0)):
+        watch.add(name, after_s)
+    await let_pass(10)
+    assert [name for name, _ in watch.reported] == ["early", "middle", "late"]
+    assert all(at >= due for (_, at), due in zip(watch.reported, (1.0, 2.0, 3.0), strict=True))
+
+
+async def test_a_renewed_item_waits_for_its_new_deadline() -> None:
+    watch = Watch()
+    item = watch.add("renewed", 1.0)
+    for _ in range(5):
+        await let_pass(0.8)
+        item.deadline = watch.clock.now() + 1.0
+    assert watch.reported == []
+    await let_pass(2)
+    assert [name for name, _ in watch.reported] == ["renewed"]
+    assert watch.reported[0][1] >= 5.0
+
+
+async def test_forgotten_items_leave_the_heap_long_before_a_far_deadline() -> None:
+    watch = Watch()
+    item = watch.add("forgotten", 3600.0)
+    item.deadline = None
+    await let_pass(REVISIT_S + 1)
+    assert "items=0 timer=off" in repr(watch.deadlines)
+    assert watch.reported == []
+
+
+async def test_a_far_deadline_is_kept_over_many_visits() -> None:
+    watch = Watch()
+    watch.add("far", 10 * REVISIT_S)
+    await let_pass(9 * REVISIT_S)
+    assert watch.reported == []
+    await let_pass(2 * REVISIT_S)
+    assert [name for name, _ in watch.reported] == ["far"]
+
+
+async def test_what_waits_to_be_read_counts_however_long_each_turn_takes() -> None:
+    """A slow disk holds the loop up. uvloop runs the timers that are late before it reads what has come."""
+    watch = Watch()
+    renewed, silent = watch.add("renewed", 10.0), watch.add("silent", 10.0)
+    for _ in range(5):
+        jumping_loop().stall(12.0)
+        await let_pass(0)
+        await let_pass(0)  # the timer has fired
+        renewed.deadline = watch.clock.now() + 10.0
+    assert [name for name, _ in watch.reported] == [silent.name]
+    await let_pass(11)
+    assert [name for name, _ in watch.reported] == [silent.name, renewed.name]
+
+
+async def test_nothing_is_reported_that_was_cleared_while_the_loop_read() -> None:
+    watch = Watch()
+    watch.add("gone", 1.0)
+    jumping_loop().stall(60.0)
+    await let_pass(0)
+    await let_pass(0)
+    watch.deadlines.clear()
+    watch.add("late", 20.0)
+    watch.add("early", 1.0)
+    await let_pass(2)
+    assert [name for name, _ in watch.reported] == ["early"]
+
+
+async def test_an_early_deadline_after_a_suspension_does_not_wait_for_a_late_one() -> None:
+    watch = Watch()
+    watch.add("late", 20.0)
+    watch.clock.suspended_s = 60.0  # timers stood still, the clock did not
+    watch.add("early", 0.5)
+    await let_pass(2)
+    assert [name for name, _ in watch.reported] == ["late", "early"]

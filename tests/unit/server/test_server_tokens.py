@@ -1,0 +1,572 @@
+"""Tokens and grants on a replica: what is refused, with which words, and what ends with a right."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from autojump_loop import until
+from server_harness import (
+    NAME,
+    LoopClock,
+    RawClient,
+    leader_and_followers,
+    make_config,
+    serving,
+    serving_three,
+    session_options,
+)
+
+from raftcoord.machine import Machine
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.queue import operations as queue
+from raftcoord.objects.store.operations import Find, List
+from raftcoord.objects.topic import operations as topic
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.authentication import NONCE_BYTES, PROVE
+from raftcoord.protocol.authorization import Access
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, encode_frame
+from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.requests import Command
+from raftcoord.protocol.tokens import SECRET_BEARER
+from raftcoord.protocol.values import pack_name
+from raftcoord.raft.interface import Happened
+from raftcoord.runtime import Runtime
+from raftcoord.server.api import reads
+from raftcoord.server.api.handshake import HelloHandler
+from raftcoord.server.auth.authorizer import Judge
+from raftcoord.server.config.settings import ServerConfig
+from raftcoord.server.leader import session_expiry
+from raftcoord.server.metrics import Metrics
+from raftcoord.server.net import connection
+from raftcoord.server.net.connection import Connection
+from raftcoord.server.net.connection_table import PLACES_OF_TOKEN
+from raftcoord.server.proposals.batcher import Batch, Batcher
+from raftcoord.server.replica import ReplicaServer
+
+SECRET = "a secret of replicas"
+KEY = bytes(range(32))
+JOB, CONFIG = pack_name("jobs/1"), pack_name("config/x")
+TOPIC = pack_name("topic")
+
+
+@pytest.fixture(autouse=True)
+def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client is who it says: proofs have tests of their own."""
+
+    def is_proven(self: HelloHandler, connection: Connection, options: Any) -> bool:
+        connection.bearer = options.get("as", "")
+        return True
+
+    monkeypatch.setattr(HelloHandler, "_is_proven", is_proven)
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> AbstractAsyncContextManager[ReplicaServer]:
+    return serving(tmp_path, secret=SECRET)
+
+
+async def connected(server: ReplicaServer, bearer: str, **options: Any) -> tuple[RawClient, list[Any]]:
+    """Return a client with a session, and the answer to its hello."""
+    client = await RawClient.connect(server)
+    nonce = options.pop("nonce", bearer.encode().ljust(16, b"."))
+    answer = await client.hello("session", {**session_options(nonce, **options), "as": bearer})
+    if answer[2] == Code.OK:
+        client.session = answer[3]["session"]
+    return client, answer
+
+
+async def administrator(server: ReplicaServer, bearer: str = SECRET_BEARER) -> RawClient:
+    client = await RawClient.connect(server)
+    assert (await client.hello("observer", {"as": bearer}))[2] == Code.OK
+    return client
+
+
+async def asked(client: RawClient, request: str, *arguments: Any) -> Any:
+    """Return what an administrator gets for a request that must succeed."""
+    _, code, payload = await client.ask([-1, request, *arguments])
+    assert code == Code.OK, (request, payload)
+    return payload
+
+
+async def test_what_a_token_permits(server: ReplicaServer) -> None:
+    admin = await administrator(server)
+    await asked(admin, "token_add", "worker", KEY, Rights(("config/",), ("jobs/",)))
+    client, _ = await connected(server, "worker")
+    assert (await client.ask([1, 0, variable.Set(JOB, b"\x01")]))[1] == Code.OK
+    assert (await client.ask([2, 0, variable.Get(CONFIG, wait=False)]))[1] == Code.UNSET
+    assert await client.ask([3, 0, variable.Set(CONFIG, b"\x01")]) == [
+        3,
+        Code.DENIED,
+        "the token 'worker' may not write 'config/x'; an administrator permits it with "
+        "`raftcoord token grant worker --write config/x`",
+    ]
+    assert (await client.ask([4, 0, variable.Get(NAME, wait=False)]))[1] == Code.DENIED
+    read = topic.Read(NAME, 0, 1)
+    assert (await client.ask([-5, "follow", read]))[1] == Code.DENIED
+    _, code, text = await client.ask([-6, "snapshot"])
+    assert (code, "--admin" in text) == (Code.DENIED, True)
+    await asked(admin, "token_grant", "worker", Rights((), ("config/x",)))
+    assert (await client.ask([7, 0, variable.Set(CONFIG, b"\x01")]))[1] == Code.OK
+    assert await asked(admin, "token_list") == [
+        {
+            "name": "worker",
+            "read": ["config/"],
+            "write": ["jobs/", "config/x"],
+            "admin": False,
+            "secrets": 1,
+            "sessions": 1,
+        }
+    ]
+
+
+async def test_a_token_shows_what_it_may_read(server: ReplicaServer) -> None:
+    admin = await administrator(server)
+    await asked(admin, "token_add", "worker", KEY, Rights(("config/",), ("jobs/1",)))
+    worker = await administrator(server, "worker")
+    assert await asked(worker, "rights") == [["config/"], ["jobs/1"], False]
+    assert (await asked(worker, "look", List(None, "config/", None, "", 9)))[1][2] == []
+    assert (await asked(worker, "look", Find([JOB])))[1] == []
+    for question in (List(None, "", None, "", 9), List(None, "jobs/", None, "", 9), Find([NAME])):
+        assert (await worker.ask([-1, "look", question]))[1] == Code.DENIED
+    assert (await worker.ask([-1, "refusals"]))[1] == Code.DENIED
+    await worker.ask([-1, "refusals"])
+    assert [refusal[1:] for refusal in await asked(admin, "refusals")] == [
+        ["worker", "", "store_list", "--read '*'", 1],
+        ["worker", "", "store_list", "--read jobs/", 1],
+        ["worker", "", "store_find", "--read 'a name'", 1],
+        ["worker", "", "refusals", "--admin", 2],
+    ]
+
+
+async def test_a_token_that_is_removed_loses_its_lock_its_session_and_all_its_connections(
+    tmp_path: Path,
+) -> None:
+    async with serving_three(tmp_path, secret=SECRET) as servers:
+        leader = next(server for server in servers if server.gateway.is_serving)
+        admin = await administrator(leader)
+        for name in ("worker", "other"):
+            await asked(admin, "token_add", name, KEY, Rights((), ("*",)))
+        thief, other = (await connected(leader, "worker"))[0], (await connected(leader, "other"))[0]
+        assert (await thief.ask([1, 0, lock.Acquire([JOB])]))[1] == Code.OK
+        assert (await other.ask([1, 0, lock.Acquire([JOB])]))[1] == Code.WAITING
+        follower = next(server for server in servers if server is not leader)
+        await until(lambda: follower._machine.tokens.find("other") is not None)
+        reader = await administrator(follower, "worker")
+        reader.send([-1, "follow", topic.Read(JOB, 10**9, 1)])
+        await until(lambda: not follower.gateway.subscribers.is_at_rest)
+        assert await asked(admin, "token_remove", "worker")
+        assert (await thief.receive())[:2] == [0, Code.SESSION_LOST]
+        assert (await other.receive())[:2] == [1, Code.OK]
+        assert await reader.receive() is None
+        assert follower.gateway.subscribers.is_at_rest
+        assert not await asked(admin, "token_remove", "worker")
+
+
+async def test_only_its_own_token_attaches_to_a_session(server: ReplicaServer) -> None:
+    admin = await administrator(server)
+    for name in ("worker", "other"):
+        await asked(admin, "token_add", name, KEY, Rights((), ("*",)))
+    client, _ = await connected(server, "worker", nonce=b"n" * 16)
+    for session in (client.session, 0):
+        _, answer = await connected(server, "other", nonce=b"n" * 16, session=session)
+        assert answer[2] in (Code.SESSION_LOST, Code.UNAUTHENTICATED)
+    _, answer = await connected(server, "worker", nonce=b"n" * 16, session=client.session)
+    assert answer[2] == Code.OK
+
+
+async def test_another_secret_has_clients_prove_themselves_again_and_keeps_their_sessions(
+    server: ReplicaServer,
+) -> None:
+    admin, keys_of = await administrator(server), server.gateway._token_keys.keys_of
+    await asked(admin, "token_add", "worker", KEY, Rights((), ("*",)))
+    client, _ = await connected(server, "worker")
+    await asked(admin, "token_rotate", "worker", b"2" * 32, 60_000)
+    assert keys_of("worker") == (b"2" * 32, KEY)
+    assert (await client.ask([1, 0, variable.Set(JOB, b"\x01")]))[1] == Code.OK
+    await asked(admin, "token_rotate", "worker", b"3" * 32, 0)
+    assert keys_of("worker") == (b"3" * 32,)
+    assert await client.receive() is None
+    _, answer = await connected(server, "worker", session=client.session)
+    assert answer[2] == Code.OK
+
+
+async def test_a_loopback_cluster_is_open_until_it_has_a_token(server: ReplicaServer) -> None:
+    client, _ = await connected(server, "")
+    assert (await client.ask([1, 0, variable.Set(NAME, b"\x01")]))[1] == Code.OK
+    stranger = await administrator(server, "")
+    await asked(stranger, "snapshot")
+    _, code, text = await stranger.ask([-2, "token_add", "mine", KEY, Rights((), (), admin=True)])
+    assert code == Code.DENIED
+    assert text.startswith("a token is needed to administer the cluster")
+    assert "`raftcoord token add NAME --admin --config FILE` makes the first one" in text
+    assert len(text) <= 190  # clients cut off what is longer
+    await asked(await administrator(server), "token_add", "worker", KEY, Rights())
+    assert (await client.receive())[1] == Code.SESSION_LOST
+    assert await stranger.receive() is None
+    _, answer = await connected(server, "")
+    assert answer[2] == Code.UNAUTHENTICATED
+    assert len(answer[3]) <= 190
+
+
+async def test_without_a_secret_there_are_no_tokens(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        request = [-1, "token_add", "worker", KEY, Rights()]
+        _, code, text = await (await administrator(server)).ask(request)
+        assert (code, "`secret`" in text) == (Code.REFUSED, True)
+
+
+async def test_while_it_observes_nobody_is_refused_and_all_who_would_be_are_noted(
+    server: ReplicaServer,
+) -> None:
+    admin = await administrator(server)
+    earlier = await RawClient.connect(server)  # it may never connect again
+    await earlier.hello("session", {**session_options(), "name": "earlier", "as": ""})
+    assert await asked(admin, "access", "observe") == "observed"
+    await asked(admin, "token_add", "worker", KEY, Rights((), ("jobs/",)))
+    for bearer in ("", "worker"):
+        client, _ = await connected(server, bearer)
+        for sequence, name in ((1, JOB), (2, CONFIG)):
+            assert (await client.ask([sequence, 0, variable.Set(name, b"\x01")]))[1] == Code.OK
+    assert await asked(admin, "access_notes") == [
+        ["earlier at 127.0.0.1", "a token", 1],
+        ["test at 127.0.0.1", "a token", 1],
+        ["token 'worker'", "--write config/x", 1],
+    ]
+    assert await asked(admin, "access", "observe") == "observed"  # from now on
+    assert "--write config/x" not in str(await asked(admin, "access_notes"))
+    assert await asked(admin, "access", "on") == "closed"
+    assert server._machine.tokens.access is Access.CLOSED
+    assert server.counts()["sessions"] == 1
+
+
+async def test_the_audit_log_has_refusals_and_changes_but_no_secret(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    async with serving(tmp_path, secret=SECRET) as server:
+        admin = await administrator(server)
+        await asked(admin, "token_add", "worker", KEY, Rights(("a/",) * 100))
+        client, _ = await connected(server, "worker")
+        await client.ask([1, 0, variable.Set(NAME, b"\x01")])
+    entries = [record.args for record in caplog.records if record.name == "raftcoord.audit"]
+    events = [(entry["event"], entry["token"], entry.get("request", entry.get("what"))) for entry in entries]
+    assert events == [("operator", SECRET_BEARER, "token_add"), ("refused", "worker", "variable_set")]
+    assert entries[0]["arguments"] == ["worker", "<32 bytes>", [["a/"] * 100, [], False]]
+    for secret in (SECRET, repr(KEY), KEY.hex(), repr(KEY)[2:20]):
+        assert secret not in caplog.text
+
+
+async def test_what_no_token_can_be_called_is_noted_nowhere(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    monkeypatch.setattr(RawClient, "speaks_tls", True)
+    admin = await administrator(server)
+    question = {"nonce": bytes(NONCE_BYTES)}
+    for name in ("x; echo planted >planted #", "$(planted)", "a\nplanted", "-planted", "", "planted" * 10):
+        stranger = await RawClient.connect(server)
+        stranger.send([MAGIC, PROTOCOL_VERSION, PROVE, {"token": name, **question}])
+        assert await stranger.rest() == []
+    assert await asked(admin, "refusals") == []
+    assert "planted" not in caplog.text
+    stranger = await RawClient.connect(server)  # a name that may be a typing error
+    answer = await stranger.ask([MAGIC, PROTOCOL_VERSION, PROVE, {"token": "worker-1", **question}])
+    assert answer[2:] == [Code.UNAUTHENTICATED, "the cluster has no token 'worker-1'"]
+    assert [refusal[1:4] for refusal in await asked(admin, "refusals")] == [["worker-1", "", "connect"]]
+
+
+async def test_a_token_that_takes_all_places_does_not_keep_others_out(tmp_path: Path) -> None:
+    async with serving(tmp_path, secret=SECRET, limits={"connections_max": 12}) as server:
+        ops = await administrator(server)
+        for index, name in enumerate(("greedy", "modest")):
+            rights = [[], ["jobs/"], False]
+            await asked(ops, "token_add", name, bytes([index]) * 32, rights)
+        crowd = [await connected(server, "greedy", nonce=bytes([number]) * 16) for number in range(11)]
+        assert {answer[2] for _, answer in crowd} == {Code.OK}
+        _, refused = await connected(server, "greedy", nonce=b"g" * 16)
+        assert refused[2] == Code.LIMIT
+        for number in range(PLACES_OF_TOKEN + 1):
+            client, answer = await connected(server, "modest", nonce=bytes([100 + number]) * 16)
+            crowd.append((client, answer))
+            assert answer[2] == (Code.OK if number < PLACES_OF_TOKEN else Code.LIMIT)
+        await administrator(server)
+
+
+def leading_batcher(proposed: list[Batch], room: int) -> Batcher:
+    batcher = Batcher(
+        engine=mock.Mock(propose=lambda entry, batch: proposed.append(batch) or True, busy_s=0.0),
+        clock=mock.Mock(now=lambda: 0.0),
+        metrics=Metrics(),
+        wake=lambda: None,
+        pending_bytes_max=room,
+        version=lambda: 2,
+    )
+    batcher.lead(0)
+    return batcher
+
+
+def test_one_token_does_not_take_the_room_of_others() -> None:
+    proposed: list[Batch] = []
+    room = 100_000
+    batcher = leading_batcher(proposed, room)
+    command = Command(1, 1, 0, variable.Set(JOB, bytes(1000)))
+
+    def fill(bearer: str) -> int:
+        before = batcher.pending_bytes
+        while batcher.submit(lambda sequence, code, payload: None, command, bearer=bearer):
+            pass
+        return batcher.pending_bytes - before
+
+    assert room / 2 - 1100 < fill("greedy") <= room / 2
+    assert room / 4 - 1100 < fill("late") <= room / 4
+    assert fill("") > room / 4 - 2200  # who has no token is in a cluster that nobody shares
+    while batcher.pending_bytes:
+        batcher.propose()
+        batcher.answer(proposed[-1], [(0, 1)] * len(proposed[-1].submitted))
+    assert batcher.is_at_rest
+    assert room / 2 - 1100 < fill("late") <= room / 2
+
+
+def test_a_large_command_of_a_token_gets_in_beside_others() -> None:
+    batcher = leading_batcher([], 100_000)
+
+    def submit(bearer: str, size_bytes: int) -> bool:
+        command = Command(1, 1, 0, variable.Set(JOB, bytes(size_bytes)))
+        return batcher.submit(lambda sequence, code, payload: None, command, bearer=bearer)
+
+    assert submit("one", 10_000)
+    assert submit("other", 60_000)
+    assert not submit("other", 10)
+
+
+def test_a_token_that_floods_the_log_lets_others_in_between() -> None:
+    proposed: list[Batch] = []
+    batcher = leading_batcher(proposed, 64 * 2**20)
+    answered: list[tuple[str, int]] = []
+
+    def submit(bearer: str, sequence: int, size_bytes: int) -> None:
+        def answer(sequence: int, code: int, payload: Any) -> None:
+            answered.append((bearer, sequence))
+
+        command: Command[Any] = Command(1, sequence, 0, variable.Set(JOB, bytes(size_bytes)))
+        assert batcher.submit(answer, command, bearer=bearer)
+
+    for sequence in range(30):
+        submit("flood", sequence, 500_000)
+    for sequence in range(8):
+        submit("other", sequence, 500_000)
+        submit("third", sequence, 100)
+    while not batcher.is_at_rest:
+        batcher.propose()
+        batch = proposed.pop()
+        batcher.answer(batch, [(0, None)] * len(batch.submitted))
+    for bearer, count in (("flood", 30), ("other", 8), ("third", 8)):
+        assert [sequence for each, sequence in answered if each == bearer] == list(range(count))
+    assert max(answered.index(("third", number)) for number in range(8)) < 12
+    assert answered.index(("other", 7)) < answered.index(("flood", 14))
+
+
+async def test_a_new_cluster_beyond_loopback_begins_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ServerConfig, "is_on_loopback", False)
+    async with serving(tmp_path, secret=SECRET) as server:
+        for kind in ("observer", "session"):
+            client = await RawClient.connect(server)
+            answer = await client.hello(kind, {**session_options(), "as": ""})
+            assert answer[2] == Code.UNAUTHENTICATED
+        await asked(await administrator(server), "token_add", "worker", KEY, Rights())
+        _, answer = await connected(server, "worker")
+        assert answer[2] == Code.OK
+
+
+def test_a_replica_that_knows_no_tokens_yet_sends_clients_elsewhere(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ServerConfig, "is_on_loopback", False)
+    judge = Judge(Machine(KINDS), make_config(tmp_path, secret=SECRET))
+    assert [judge.is_ignorant(bearer) for bearer in ("", "worker", SECRET_BEARER)] == [True, True, False]
+    assert not Judge(Machine(KINDS), make_config(tmp_path)).is_ignorant("")  # it was always open
+
+
+# No token keeps others from what all share: sessions, waiting subscribers, and memory for their requests.
+
+
+async def give_tokens(server: ReplicaServer) -> None:
+    admin = await administrator(server)
+    for name in ("greedy", "modest"):
+        await asked(admin, "token_add", name, KEY, Rights((), ("*",)))
+
+
+async def test_a_token_leaves_room_for_the_sessions_of_others(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_expiry, "SESSIONS_MAX", 8)
+    await give_tokens(server)
+    codes = []
+    for bearer, count in (("greedy", 6), ("modest", 2)):
+        for number in range(count):
+            client, answer = await connected(server, bearer, nonce=f"{bearer}{number:010}".encode())
+            codes.append(answer[2])
+            await client.close()  # the session stays for its time to live
+    assert codes == [Code.OK] * 4 + [Code.LIMIT] * 2 + [Code.OK] * 2
+    _, answer = await connected(server, "greedy", nonce=b"greedy0000000000")
+    assert answer[2] == Code.LIMIT
+
+
+async def test_a_token_leaves_room_for_the_subscribers_of_others(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reads, "WAITS_IN_ALL_MAX", 8)
+    await give_tokens(server)
+    waiting = server.gateway.subscribers._waits
+    greedy = [await administrator(server, "greedy") for _ in range(3)]
+    for number, client in enumerate(greedy[:2], 1):
+        for identifier in (-1, -2):
+            client.send([identifier, "follow", topic.Read(TOPIC, 99, 1)])
+        await until(lambda number=number: len(waiting) == 2 * number)
+    assert (await greedy[2].ask([-1, "follow", topic.Read(TOPIC, 99, 1)]))[:2] == [-1, Code.BUSY]
+    modest = await administrator(server, "modest")
+    modest.send([-1, "follow", topic.Read(TOPIC, 99, 1)])
+    await until(lambda: len(waiting) == 5)
+    await greedy[0].close()
+    await until(lambda: len(waiting) == 3)
+    greedy[2].send([-2, "follow", topic.Read(TOPIC, 99, 1)])
+    await until(lambda: len(waiting) == 4)
+
+
+async def test_whoever_keeps_most_requests_incomplete_is_cut_off(
+    server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "BUFFERED_BYTES_MAX", 900_000)
+    await give_tokens(server)
+    shared = server.gateway.connections.shared
+    frame = encode_frame([1, 0, variable.Set(TOPIC, bytes(400_000))])
+    crowd: list[RawClient] = []
+    for number in range(4):
+        client, _ = await connected(server, "greedy", nonce=bytes([number]) * 16)
+        client.send_bytes(frame[:200_000])
+        crowd.append(client)
+        await until(lambda: shared.buffered_bytes == len(crowd) * 200_000)
+    modest, _ = await connected(server, "modest")
+    modest.send_bytes(frame[:-1])
+    await until(lambda: len(frame) <= shared.buffered_bytes + 1 <= 900_000)
+    modest.send_bytes(frame[-1:])
+    assert (await modest.receive())[:2] == [1, Code.OK]
+    crowd[-1].send_bytes(frame[200_000:])
+    assert (await crowd[-1].receive())[:2] == [1, Code.OK]
+
+
+# What connections still get whose token does not count any more, or never did.
+
+
+async def test_a_snapshot_that_closes_the_cluster_ends_the_waits_of_those_without_a_token(
+    server: ReplicaServer,
+) -> None:
+    machine = server._machine
+    while_open = list(machine.begin_snapshot())
+    admin = await administrator(server)
+    await asked(admin, "token_add", "worker", KEY, Rights((), ("*",)))
+    worker, _ = await connected(server, "worker")
+    _, code, payload = await worker.ask([1, 0, topic.Publish(TOPIC, 9, 10**9, 0, [b"\x01"])])
+    assert code == Code.OK
+    closed = list(machine.begin_snapshot())
+    machine.restore(while_open)
+    stranger = await administrator(server, "")
+    stranger.send([-1, "follow", topic.Read(TOPIC, payload[0], 1)])
+    await until(lambda: not server.gateway.subscribers.is_at_rest)
+    machine.restore(closed)
+    server.gateway.serve(Happened(restored=True))
+    assert await stranger.rest() == []
+
+
+async def test_after_a_snapshot_every_token_must_be_proved_again(server: ReplicaServer) -> None:
+    """Nobody knows which tokens it has removed."""
+    admin = await administrator(server)
+    await asked(admin, "token_add", "viewer", KEY, Rights(("*",), ()))
+    viewer = await administrator(server, "viewer")
+    server.gateway.serve(Happened(restored=True))
+    assert await viewer.rest() == []
+    assert len(await asked(admin, "token_list")) == 1  # who has the secret of the replicas goes on
+
+
+async def test_who_reads_which_topic_is_no_reason_to_note_a_missing_grant(server: ReplicaServer) -> None:
+    """While a cluster is observed, an operator gives each token what was noted."""
+    admin = await administrator(server)
+    assert await asked(admin, "access", "observe") == "observed"
+    for name in ("worker", "viewer"):
+        await asked(admin, "token_add", name, KEY, Rights((), (f"{name}/",)))
+    (worker, _), viewer = await connected(server, "worker"), await administrator(server, "viewer")
+    name = pack_name("worker/topic")
+    for sequence, operation in enumerate(
+        (topic.Publish(name, 9, 10**9, 0, [b"\x01"]), topic.Read(name, 0, 1)), 1
+    ):
+        assert (await worker.ask([sequence, 0, operation]))[1] == Code.OK
+    assert len(await asked(viewer, "subscribers")) == 1
+    assert await asked(admin, "access_notes") == []
+
+
+@pytest.mark.parametrize(
+    ("request_", "arguments", "answer"),
+    [
+        ("token_remove", (), True),
+        ("token_revoke", (Rights(admin=True),), True),
+        ("token_rotate", (b"2" * 32, 0), None),
+    ],
+)
+async def test_whoever_takes_his_own_rights_away_is_told_that_it_worked(
+    request_: str, arguments: tuple[Any, ...], answer: Any, server: ReplicaServer
+) -> None:
+    await asked(await administrator(server), "token_add", "ops", KEY, Rights(("*",), admin=True))
+    ops = await administrator(server, "ops")
+    ops.send([-2, "follow", topic.Read(TOPIC, 99, 1)])
+    assert await asked(ops, request_, "ops", *arguments) == answer
+    assert await ops.receive() is None
+    assert server.gateway.subscribers.is_at_rest
+
+
+async def test_a_replica_without_a_leader_since_its_start_shows_values_only_to_who_proves_the_secret(
+    tmp_path: Path,
+) -> None:
+    """Its snapshot may have tokens that were removed since."""
+    async with serving_three(tmp_path, secret=SECRET) as servers:
+        leader, followers = await leader_and_followers(servers)
+        admin = await administrator(leader)
+        await asked(admin, "token_add", "worker", KEY, Rights((), ("*",)))
+        await until(lambda: followers[0]._machine.tokens.find("worker") is not None)
+        shown = await (await administrator(followers[0], "worker")).ask([-1, "look", variable.Get(JOB)])
+        assert shown[1] == Code.EMPTY
+        await asked(await administrator(followers[0]), "snapshot")
+        for server in servers:
+            await server.stop(graceful=False)
+        alone = ReplicaServer(followers[0].config, Runtime(clock=LoopClock()))
+        await alone.start()
+        try:
+            assert alone._machine.tokens.find("worker") is not None
+            for bearer, code in (("worker", Code.BUSY), (SECRET_BEARER, Code.EMPTY)):
+                observer = await administrator(alone, bearer)
+                assert (await observer.ask([-1, "look", variable.Get(JOB)]))[1] == code
+        finally:
+            await alone.stop(graceful=False)
+
+
+async def test_what_a_token_still_reaches_as_dead_letters(server: ReplicaServer) -> None:
+    admin = await administrator(server)
+    await asked(admin, "token_add", "worker", KEY, Rights((), ("jobs/", "failed/")))
+    client, _ = await connected(server, SECRET_BEARER)
+    named = ("jobs/a", "failed/a"), ("jobs/b", "jobs/c"), ("other/a", "failed/a")
+    for number, (name, letters) in enumerate(named, start=1):
+        options = queue.Options(deliveries_max=3, dead_letters=pack_name(letters))
+        put = queue.Configure(pack_name(name), options)
+        assert (await client.ask([number, 0, put]))[1] == Code.OK
+    assert await asked(admin, "token_buries", "worker") == []
+    await asked(admin, "token_revoke", "worker", Rights((), ("failed/",)))
+    assert await asked(admin, "token_buries", "worker") == [["jobs/a", "failed/a"]]
+    assert await asked(admin, "token_buries", "unknown") == []

@@ -1,0 +1,325 @@
+"""Three replicas of several releases raise their version, and compare their states."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Generator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, ClassVar
+from unittest import mock
+
+import pytest
+from autojump_loop import LoopClock, let_pass, until
+from msgspec.structs import replace
+from server_harness import NAME, VALUE, RawClient, leader_of, serving, serving_three, session_options
+
+from raftcoord.machine import Machine
+from raftcoord.machine.outcome import Frozen
+from raftcoord.objects.kinds import KINDS
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.versions import THIS_RELEASE, Release
+from raftcoord.raft.interface import EngineStatus, PeerStatus
+from raftcoord.raft.reports import RawReports
+from raftcoord.runtime import Runtime
+from raftcoord.server.health.quarantine import record_that_it_differs, refuse_if_differed
+from raftcoord.server.health.reports import Report
+from raftcoord.server.leader.bootstrap import Beginning
+from raftcoord.server.replica import ReplicaServer
+from raftcoord.storage.errors import FatalError
+from raftcoord.storage.space_reserve import Reserve
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+FIRST = Release("0.1.0", THIS_RELEASE.brought[:1])
+NEXT = Release("7.0.0", (*THIS_RELEASE.brought, "7.0.0"))
+THIS = THIS_RELEASE.newest
+
+
+async def ask(server: ReplicaServer, request: str, *arguments: Any) -> Any:
+    """Make a request of an operator; return code and payload."""
+    return (await (await RawClient.observer(server)).ask([-1, request, *arguments]))[1:]
+
+
+def drift(server: ReplicaServer) -> None:
+    """Let the state of a replica differ in one value."""
+    [table] = [kind.table for kind in server._machine._kinds if kind.tag == "variables"]
+    table[NAME].value = b"\x07"
+
+
+async def write(server: ReplicaServer, count: int = 1) -> None:
+    client = await RawClient.with_session(server)
+    for sequence in range(1, count + 1):
+        answer = await client.ask([sequence, sequence - 1, variable.Set(NAME, VALUE)])
+        assert answer[1] == Code.OK
+
+
+# The version.
+
+
+class Newer(LeaderOperation[None], tag=9001):
+    """An operation of the next release."""
+
+    since: ClassVar[int] = NEXT.newest
+
+
+@pytest.mark.parametrize(("founders", "version"), [([NEXT] * 3, NEXT.newest), ([NEXT, FIRST, NEXT], 1)])
+async def test_a_new_cluster_has_the_newest_version_that_all_its_founders_know(
+    tmp_path: Path, founders: list[Release], version: int
+) -> None:
+    async with serving_three(tmp_path, founders) as servers:
+        await write(leader_of(servers))  # no client sees it without its version
+        assert leader_of(servers)._machine.version == version
+
+
+@pytest.mark.parametrize(("releases", "version"), [([NEXT] * 3, NEXT.newest), ([NEXT, FIRST, FIRST], 1)])
+async def test_a_busy_founder_is_waited_for(tmp_path: Path, releases: list[Release], version: int) -> None:
+    send = RawReports.send
+    busy_until = LoopClock().now() + 8
+
+    def send_late(reports: RawReports, leader: str | None, connected: Any) -> None:
+        if LoopClock().now() >= busy_until:
+            send(reports, leader, connected)
+
+    with mock.patch.object(RawReports, "send", send_late):
+        async with serving_three(tmp_path, releases) as servers:
+            assert leader_of(servers)._machine.version == version
+            await until(lambda: {server._machine.version for server in servers} == {version})
+
+
+async def test_a_founder_that_never_reports_does_not_hold_up_the_others(tmp_path: Path) -> None:
+    with mock.patch.object(RawReports, "send"):
+        async with serving_three(tmp_path) as servers:
+            assert leader_of(servers)._machine.version == THIS
+            await write(leader_of(servers))
+
+
+async def test_a_founder_that_has_gone_again_is_waited_for_a_moment_only() -> None:
+    peers = tuple(PeerStatus(name, "", name == "r2", id=name) for name in ("r2", "r3"))
+    status = EngineStatus("r1", id="r1", peers=peers)
+    reports = {"r2": Report(release="new", version=THIS)}
+    parts: Any = {
+        "engine": SimpleNamespace(status=lambda: status),
+        "reports": SimpleNamespace(all=lambda: reports),
+    }
+    woken = asyncio.Event()
+    beginning = Beginning(**parts, machine=Machine(KINDS), operation=BeginCluster(7, 0), wake=woken.set)
+    assert beginning.operations() is None
+    began = LoopClock().now()
+    await woken.wait()
+    assert RaiseVersion(THIS, THIS_RELEASE.name) in (beginning.operations() or ())
+    assert LoopClock().now() - began < 2
+
+
+async def test_the_version_rises_once_all_releases_know_it(tmp_path: Path) -> None:
+    async with serving_three(tmp_path) as servers:
+        await write(leader_of(servers))
+    async with serving_three(tmp_path, [NEXT] * 3) as servers:
+        leader = leader_of(servers)
+        [follower, _] = [server for server in servers if server is not leader]
+        await until(lambda: follower._engine.leader_hint() is not None)
+        assert await ask(follower, "upgrade", False) == [Code.NOT_LEADER, leader.config.listen]
+        assert await ask(leader, "upgrade", True) == [Code.OK, {"before": THIS, "after": NEXT.newest}]
+        code, text = await leader.gateway.leader_log.apply(Newer())
+        assert code == Code.UPGRADE_NEEDED
+        assert f"needs version {NEXT.newest} of the cluster, which has {THIS}" in text
+        assert "`raftcoord upgrade`" in text
+        client = await RawClient.connect(leader)
+        assert (await client.hello("session", session_options()))[3]["version"] == THIS
+        assert await ask(leader, "upgrade", False) == [Code.OK, {"before": THIS, "after": NEXT.newest}]
+        assert await client.receive() == [0, Code.OK, {"version": NEXT.newest}]
+        assert await ask(leader, "upgrade", False) == [Code.OK, {"before": NEXT.newest, "after": NEXT.newest}]
+        await until(lambda: all(server._machine.version == NEXT.newest for server in servers))
+        status = follower.status()
+        assert (status["cluster_version"], status["cluster_version_max"]) == (NEXT.newest,) * 2
+
+
+@pytest.mark.parametrize("request_", [("upgrade", True), ("verify",)])
+async def test_who_loses_the_lead_while_it_waits_for_reports_blames_nobody(
+    tmp_path: Path, request_: tuple[Any, ...]
+) -> None:
+    """Nobody reports to a replica that does not lead any more."""
+    async with serving_three(tmp_path) as servers:
+        leader = leader_of(servers)
+        next_one, silent = (server._engine.status().id for server in servers if server is not leader)
+        del leader._engine._reports.received[silent]
+        with mock.patch.object(RawReports, "send"):
+            asked = asyncio.create_task(ask(leader, *request_))
+            await let_pass(0.5)
+            assert await leader._engine.transfer_leadership(next_one)
+            assert (await asked)[0] == Code.NOT_LEADER
+
+
+async def test_an_old_release_holds_the_version_back(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, [NEXT, THIS_RELEASE, NEXT]) as servers:
+        for check in (True, False):
+            code, text = await ask(leader_of(servers), "upgrade", check)
+            assert code == Code.REFUSED
+            assert f"r2 runs raftcoord {THIS_RELEASE.name}, which does not know version {NEXT.newest}" in text
+        await until(lambda: {server._machine.version for server in servers} == {THIS})
+
+
+async def test_a_replica_that_is_down_holds_the_version_back(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, [NEXT] * 3) as servers:
+        down = next(server for server in servers if not server.gateway.is_serving)
+        await down.stop()
+        code, text = await ask(leader_of(servers), "upgrade", False)
+        assert code == Code.REFUSED
+        assert f"{down.config.name} did not report to the leader" in text
+
+
+# Comparing.
+
+
+async def test_equal_replicas_find_that_they_are(servers: list[ReplicaServer]) -> None:
+    leader = leader_of(servers)
+    await write(leader)
+    follower = next(server for server in servers if server is not leader)
+    await until(lambda: follower._engine.leader_hint() is not None)
+    assert await ask(follower, "verify") == [Code.NOT_LEADER, leader.config.listen]
+    for _ in range(2):
+        code, found = await ask(leader, "verify")
+        assert code == Code.OK
+        names = ["r1", "r2", "r3"]
+        assert found == {"majority": True, "same": names, "different": [], "skipped": [], "absent": []}
+    assert leader.metrics.as_counters()["comparisons_same"] == 2
+    await until(lambda: follower.metrics.comparisons["same"] == 2)
+
+
+async def test_a_replica_that_is_just_connecting_is_compared_too(servers: list[ReplicaServer]) -> None:
+    leader = leader_of(servers)
+    late = next(server for server in servers if server is not leader)
+    await late.stop()
+    comparing = asyncio.create_task(ask(leader, "verify"))
+    await let_pass(2)
+    again = ReplicaServer(late.config, Runtime(clock=LoopClock()))
+    await again.start()
+    code, found = await comparing
+    assert (code, found["same"], found["absent"]) == (Code.OK, ["r1", "r2", "r3"], [])
+    await again.stop(graceful=False)
+
+
+@pytest.mark.parametrize("leads", [False, True])
+async def test_a_replica_that_differs_stops_until_it_is_replaced(
+    servers: list[ReplicaServer], leads: bool
+) -> None:
+    leader = leader_of(servers)
+    await write(leader)
+    await until(lambda: all(server._machine.counts()["variables"] for server in servers))
+    [wrong] = [server for server in servers if (server is leader) == leads][:1]
+    name = wrong.config.name
+    drift(wrong)
+    code, found = await ask(leader, "verify")
+    if not leads:
+        assert (code, found["different"], found["majority"]) == (Code.OK, [name], True)
+    text = str(await wrong.wait_fatal())
+    assert f"the state of {name} differs" in text
+    assert f"`raftcoord member replace {name} --peer {wrong.config.members[name]}`" in text
+    await wrong.stop(graceful=False)
+    with pytest.raises(FatalError, match=f"the state of {name} differs"):
+        await ReplicaServer(wrong.config, Runtime()).start()
+    others = [server for server in servers if server is not wrong]
+    await until(lambda: any(server.gateway.is_serving for server in others))
+    await write(leader_of(others))
+    assert all(server.fatal_error is None for server in others)
+    # Whoever is left tells of it, also to those who ask later.
+    assert [dict(server.metrics.comparisons) for server in others] == [{"different": 1}] * 2
+    found = (await ask(leader_of(others), "verify"))[1]
+    assert (found["majority"], found["absent"], found["skipped"]) == (True, [name], [])
+
+
+async def test_without_a_majority_nothing_stops(servers: list[ReplicaServer]) -> None:
+    leader = leader_of(servers)
+    await write(leader)
+    await until(lambda: all(server._machine.counts()["variables"] for server in servers))
+    one, other = (server for server in servers if server is not leader)
+    drift(one)
+    await other.stop()
+    code, found = await ask(leader, "verify")
+    assert (code, found["majority"], found["absent"]) == (Code.OK, False, [other.config.name])
+    assert sorted(found["same"] + found["different"]) == sorted([leader.config.name, one.config.name])
+    await let_pass(1)
+    assert all(server.fatal_error is None for server in servers)
+
+
+async def test_replicas_compare_by_themselves_when_something_was_logged(tmp_path: Path) -> None:
+    async with serving_three(tmp_path, verify_every_s=5) as servers:
+        leader = leader_of(servers)
+        for count in (1, 2):
+            await write(leader)
+            await let_pass(12)
+            assert leader._machine.comparisons >= count
+        compared = leader._machine.comparisons
+        await until(lambda: not leader._machine.counts()["sessions"])
+        await let_pass(12)
+        compared = leader._machine.comparisons
+        await let_pass(60)
+        assert leader._machine.comparisons == compared
+
+
+async def test_a_cluster_of_one_has_nothing_to_compare(tmp_path: Path) -> None:
+    async with serving(tmp_path, verify_every_s=1) as server:
+        await write(server)
+        await let_pass(5)
+        assert server._machine.comparisons == 0
+        assert (await ask(server, "verify"))[1]["same"] == ["r1"]
+
+
+async def test_a_leader_that_began_alone_compares_once_others_have_joined(tmp_path: Path) -> None:
+    async with serving(tmp_path, verify_every_s=1) as server:
+        await write(server)
+        status = server._engine.status
+        others = tuple(PeerStatus(name, "", True, id=name) for name in ("r2", "r3"))
+        server._engine.status = lambda: replace(status(), peers=others)
+        await let_pass(10)
+        assert server.metrics.comparisons["too_few"]  # they are not really there
+
+
+async def test_a_replica_that_stops_gives_up_what_it_compares(server: ReplicaServer) -> None:
+    given_up = []
+
+    def slices() -> Generator[bytes]:
+        """A state so large that hashing it never ends."""
+        try:
+            while True:
+                yield b"a part"
+        finally:
+            given_up.append(True)
+
+    server.gateway.care.compare([Frozen(1, slices())])
+    await let_pass(0.01)
+    assert server.gateway.care.at_work()
+    await server.stop()
+    assert not server.gateway.care.at_work()
+    assert given_up
+
+
+async def test_a_replica_that_writes_a_snapshot_skips_the_comparison(servers: list[ReplicaServer]) -> None:
+    leader = leader_of(servers)
+    await write(leader)
+    busy = next(server for server in servers if server is not leader)
+    await until(lambda: len(leader.gateway.care.reports.all()) == 3)
+    writing = busy._machine.begin_snapshot()
+    found = (await ask(leader, "verify"))[1]
+    assert (found["majority"], found["skipped"]) == (True, [busy.config.name])
+    writing.close()
+    assert not (await ask(leader, "verify"))[1]["skipped"]
+
+
+def test_a_replica_that_differs_says_so_in_its_folder_also_if_the_disk_is_full(tmp_path: Path) -> None:
+    disk, path = FaultyDisk(), str(tmp_path)
+    disk.make_directory(path)
+    Reserve(disk, f"{path}/journal.reserve").hold(2**20)
+    disk.capacity_bytes = 2**20
+    record_that_it_differs(disk, path, "r3", "h3:1", 7)
+    with pytest.raises(FatalError, match="the state of r3 differs"):
+        refuse_if_differed(disk, path, "r3", "h3:1")
+
+
+def test_a_replica_that_differs_stops_also_if_it_can_write_nothing(tmp_path: Path) -> None:
+    disk = FaultyDisk()
+    disk.make_directory(str(tmp_path))
+    disk.fail_with(5, after=0)
+    assert "Do not start it again" in str(record_that_it_differs(disk, str(tmp_path), "r3", "h3:1", 7))

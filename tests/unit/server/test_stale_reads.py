@@ -1,0 +1,100 @@
+"""What any replica shows of its own state: how old it is, to whom, and also without a leader."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from autojump_loop import let_pass, until
+from server_harness import NAME, VALUE, RawClient, serving, serving_three
+from test_server_subscribers import leader_and_followers
+
+from raftcoord import aio
+from raftcoord.objects.lock import operations as lock
+from raftcoord.objects.store.names_handle import Names
+from raftcoord.objects.store.operations import Entry, Find, List
+from raftcoord.objects.variable import operations as variable
+from raftcoord.protocol.errors import CallTimeout, Code
+
+EVERYTHING = List(None, "", None, "", 1000)
+
+
+async def test_every_replica_shows_its_state_and_says_how_old_it_is(tmp_path: Path) -> None:
+    async with serving_three(tmp_path) as servers:
+        leader, followers = await leader_and_followers(servers)
+        client = await RawClient.with_session(leader)
+        assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
+        observers = [await RawClient.observer(server) for server in (leader, *followers)]
+        ages = []
+        for server, observer in zip((leader, *followers), observers, strict=True):
+            await until(lambda server=server: server._machine.query(Find([NAME]))[1])  # type: ignore[misc]
+            identifier, code, (age_ms, entries) = await observer.ask([-1, "look", Find([NAME])])
+            assert (identifier, code, [entry[:2] for entry in entries]) == (-1, 0, [[NAME, "variables"]])
+            ages.append(age_ms)
+        assert ages[0] == 0
+        assert all(0 <= age_ms < 5000 for age_ms in ages[1:])
+        # Without a majority, the last replica still shows what it has.
+        for server in (leader, followers[0]):
+            await server.stop(graceful=False)
+        await let_pass(60)
+        _, code, (age_ms, (_, _, entries)) = await observers[-1].ask([-2, "look", EVERYTHING])
+        assert (code, len(entries)) == (Code.OK, 1)
+        assert 60_000 <= age_ms < 70_000
+
+
+async def test_every_replica_knows_for_how_long_nothing_has_changed(tmp_path: Path) -> None:
+    async with serving_three(tmp_path) as servers:
+        leader, followers = await leader_and_followers(servers)
+        client = await RawClient.with_session(leader)
+        assert (await client.ask([1, 0, variable.Set(NAME, VALUE)]))[1] == Code.OK
+        await let_pass(60)  # and no entry comes into the log
+        for server in (leader, *followers):
+            observer = await RawClient.observer(server)
+            _, _, (_, [entry]) = await observer.ask([-1, "look", Find([NAME])])
+            assert 55_000 <= Entry(*entry).changed_ms_ago < 70_000  # type: ignore[operator]
+
+
+async def test_a_look_never_waits_and_changes_nothing(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        observer = await RawClient.observer(server)
+        assert await observer.ask([-1, "look", variable.Get(NAME)]) == [-1, Code.EMPTY, None]
+        assert (await observer.ask([-2, "look", lock.Acquire([NAME])]))[1] == Code.UNKNOWN_OPERATION
+        assert (await observer.ask([-3, "look"]))[1] == Code.MALFORMED
+        assert await observer.ask([-4, "rights"]) == [-4, Code.OK, [[], ["*"], True]]
+
+
+async def test_a_list_says_who_holds_and_who_waits(tmp_path: Path) -> None:
+    async with serving(tmp_path) as server:
+        address = server.config.listen
+        async with (
+            aio.Client(address, name="holder", set_as_default=False) as holder,
+            aio.Client(address, name="next", set_as_default=False) as other,
+        ):
+            await aio.Lock("a/1", client=holder).acquire()
+            waiting = other.core.loop.create_task(aio.Lock("a/1", client=other).acquire())
+            queue = aio.Queue("a/2", client=holder, deliveries_max=3, dead_letter="a/failed")
+            await queue.put_many([1, 2])
+            await until(lambda: server._machine.counts()["waiters"] == 1)
+            names = Names(other, from_any=True)
+            found: list[Any] = [info async for info in names]
+            assert [(one.name, one.kind, one.length, one.dead_letters) for one in found] == [
+                ("a/1", "lock", None, None),
+                ("a/2", "queue", 2, "a/failed"),
+            ]
+            assert [client.name for client in found[0].holders + found[0].waiters] == ["holder", "next"]
+            assert (found[0].waiting, names.age_s) == (1, 0)
+            waited_for = Names(other, waited_for=True, from_any=True)
+            assert [info.name async for info in waited_for] == ["a/1"]
+            await aio.Variable("a/0", client=holder).set("free")
+            await aio.Variable("a/3", client=holder).set("bound", ephemeral=True)
+            held = Names(other, held=True, from_any=True)
+            assert [info.name async for info in held] == ["a/1", "a/3"]
+            waiting.cancel()
+
+
+async def test_a_look_ends_in_time_if_no_replica_answers(nobody: str) -> None:
+    client = aio.Client(nobody, set_as_default=False)
+    with pytest.raises(CallTimeout):
+        await Names(client, timeout=2, from_any=True).next_page()
+    await client.close()

@@ -1,0 +1,91 @@
+"""A disk that cannot read some sectors says so: that is damage like any other, and heals like it."""
+
+from __future__ import annotations
+
+import pytest
+from autojump_loop import let_pass, until
+from engine_cluster import Member, cluster
+
+from raftcoord.storage.bad_sectors import WhatIsLeft
+from raftcoord.storage.journal import journal as journals
+from raftcoord.storage.journal.journal import JournalFailed
+from raftcoord.storage.journal.segment import HEADER_BYTES
+from raftcoord.testing.world.faulty_disk import PAGE_BYTES as SECTOR_BYTES
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+PAGE_BYTES = 4096
+PROMISE = "/data/promise"
+
+
+def lose(disk: FaultyDisk, path: str, at: int) -> None:
+    """Make a sector unreadable until somebody writes to it."""
+    disk.files[path].lost.add(at // SECTOR_BYTES)
+
+
+def place_of(member: Member, value: bytes, among: str) -> tuple[str, int]:
+    found = ((path, inode.current.rfind(value)) for path, inode in member.disk.files.items() if among in path)
+    return next((path, at) for path, at in found if at >= 0)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("among", ["/journal/", "/snapshots/"])
+async def test_a_replica_heals_that_cannot_read_a_sector(
+    among: str, version: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(journals, "STAMPED_SINCE", 2 if version == 2 else 99)  # the format of its files
+    async with cluster() as members:
+        await members.write(*(b"%d" % number + b"." * PAGE_BYTES for number in range(4)))
+        await members.agree()
+        await let_pass(0.5)
+        victim, _ = await members.followers()
+        await victim.engine.snapshot()
+        await members.write(b"last")
+        await members.agree()
+        await victim.kill()
+        lose(victim.disk, *place_of(victim, b"last" if among == "/journal/" else b"2...", among))
+        await victim.start()
+        await members.agree()
+        await until(lambda: PROMISE not in victim.disk.files)
+        assert victim in members.running
+
+
+async def test_a_bad_sector_where_nothing_was_written_is_no_damage() -> None:
+    async with cluster("a") as one:
+        await one.write(b"value")
+        await one["a"].kill()
+        path, at = place_of(one["a"], b"value", "/journal/")
+        lose(one["a"].disk, path, at + 3 * PAGE_BYTES)
+        await one["a"].start()
+        await one.write(*(b"%d" % number + b"." * PAGE_BYTES for number in range(5)))
+        await one.agree()
+
+
+async def test_a_disk_that_reads_nothing_has_failed() -> None:
+    """It may be away for a moment: no data may be given up for that."""
+    async with cluster() as members:
+        await members.write(b"value")
+        victim, _ = await members.followers()
+        await victim.kill()
+        path, _ = place_of(victim, b"value", "/journal/")
+        for at in range(0, len(victim.disk.files[path].current), PAGE_BYTES):
+            lose(victim.disk, path, at)
+        before = set(victim.disk.files)
+        with pytest.raises(JournalFailed, match="EIO"):
+            await victim.start()
+        assert set(victim.disk.files) == before
+
+
+def test_what_can_be_read_stays_as_it_is() -> None:
+    disk = FaultyDisk()
+    data = bytes(range(256)) * (4 * PAGE_BYTES // 256) + b"end"
+    disk.put({"/f": data})
+    lose(disk, "/f", PAGE_BYTES)
+    left = WhatIsLeft(disk.open("/f"))
+    found = left.pread(len(data), 10)
+    assert len(found) == len(data) - 10
+    assert [at for at, byte in enumerate(found, 10) if byte != data[at]] == [
+        at for at in range(PAGE_BYTES, 2 * PAGE_BYTES) if data[at] != 0xFF
+    ]
+    assert left.pread(100, HEADER_BYTES) == b"\xff" * 100
+    assert left.has_lost(2 * PAGE_BYTES - 1)
+    assert not left.has_lost(2 * PAGE_BYTES)

@@ -1,0 +1,355 @@
+"""The data folder: one owner, one identity, members written once."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import random
+import zlib
+
+import pytest
+from hypothesis_profiles import examples
+from manual_replica import SeededRng
+
+from raftcoord.storage.data_directory import DataFolder, DataFolderError
+from raftcoord.storage.errors import FatalError
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.storage.metadata_file import read_fields, write_fields
+from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
+
+PATH = "/var/lib/replica"
+FILE = f"{PATH}/identity"
+SEED = 20_240_601
+
+
+def open_folder(disk: FaultyDisk, name: str = "a", *, seed: int = SEED, path: str = PATH) -> DataFolder:
+    return DataFolder.open(disk=disk, rng=SeededRng(str(seed)), path=path, name=name)
+
+
+def test_a_new_folder_gets_an_identity_that_it_keeps() -> None:
+    disk = FaultyDisk()
+    folder = open_folder(disk)
+    assert len(folder.identity) == 32
+    assert int(folder.identity, 16)
+    assert (folder.name, folder.path, folder.members) == ("a", PATH, None)
+    assert disk.exists(folder.journal_directory)
+    assert disk.exists(folder.snapshot_directory)
+    assert folder.journal_directory != folder.snapshot_directory
+    disk.lose_power(random.Random(SEED))
+    again = open_folder(disk, seed=1)
+    assert (again.identity, again.members) == (folder.identity, None)
+
+
+def test_the_names_of_folders_are_made_durable_if_an_earlier_start_was_killed_before_that() -> None:
+    disk = FaultyDisk()
+    open_folder(disk)
+    makes = [kind for kind, _ in disk.operations].index("lock")
+    for after in range(makes + 1):
+        disk = FaultyDisk()
+        disk.fail(PowerFailure(), after=after)
+        with contextlib.suppress(PowerFailure):
+            open_folder(disk)
+        disk.kill()
+        open_folder(disk)
+        synced = {path for kind, path in disk.operations if kind == "sync_directory"}
+        assert {"/", "/var", "/var/lib", PATH} <= synced, f"killed after {after} operations"
+
+
+@pytest.mark.parametrize("lacks", ["nothing", "journal", "snapshots"])
+def test_the_folders_for_data_are_durable_before_anything_is_written_to_them(lacks: str) -> None:
+    """Else a power failure would remove them with all that was synced there."""
+    disk = FaultyDisk()
+    folder = open_folder(disk)
+    if lacks != "nothing":  # somebody has deleted it, or did not copy it, because it was empty
+        disk.kill()
+        disk.folders.remove(f"{PATH}/{lacks}")
+        disk.operations.clear()
+        folder = open_folder(disk)
+    for path in (folder.journal_directory, folder.snapshot_directory):
+        made = disk.operations.index(("make_directory", path))
+        assert ("sync_directory", PATH) in disk.operations[made:], path
+
+
+def test_the_name_of_a_folder_that_was_moved_is_made_durable() -> None:
+    disk = FaultyDisk()
+    open_folder(disk).close()
+    disk.operations.clear()
+    open_folder(disk)
+    synced = [path for kind, path in disk.operations if kind == "sync_directory"]
+    assert synced[0] == "/var/lib"
+    assert "/var" not in synced  # that may be on another disk, which is of no concern any more
+
+
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EINVAL, errno.EROFS])
+def test_a_folder_may_be_in_one_that_cannot_be_synced_if_others_made_it(number: int) -> None:
+    class Mounts(FaultyDisk):
+        def sync_directory(self, path: str) -> None:
+            if path == "/var/lib":
+                raise OSError(number, os.strerror(number), path)
+            super().sync_directory(path)
+
+    disk = Mounts()
+    with pytest.raises(DataFolderError, match=errno.errorcode[number]):
+        open_folder(disk)
+    disk = Mounts()
+    disk.make_directory(PATH)
+    open_folder(disk).close()
+    open_folder(disk)
+
+
+def test_a_slash_at_the_end_names_the_same_folder() -> None:
+    disk = FaultyDisk()
+    folder = open_folder(disk, path=PATH + "/")
+    assert folder.path == PATH
+    disk.kill()
+    assert open_folder(disk).identity == folder.identity
+
+
+def test_a_folder_is_used_by_one_process() -> None:
+    disk = FaultyDisk()
+    folder = open_folder(disk)
+    with pytest.raises(DataFolderError, match="in use by another process") as raised:
+        open_folder(disk)
+    assert isinstance(raised.value, FatalError)
+    folder.close()
+    again = open_folder(disk)
+    disk.kill()  # the lock goes with the process
+    assert open_folder(disk).identity == again.identity
+
+
+def test_a_folder_that_was_refused_is_not_left_locked() -> None:
+    disk = FaultyDisk()
+    open_folder(disk, "a").close()
+    with pytest.raises(DataFolderError, match="belongs to replica 'a', not to 'b'"):
+        open_folder(disk, "b")
+    open_folder(disk, "a")
+
+
+@pytest.mark.parametrize("name", ["", "x" * 256, "é" * 128])
+def test_names_are_bounded(name: str) -> None:
+    with pytest.raises(ValueError, match="name"):
+        open_folder(FaultyDisk(), name)
+
+
+def test_members_are_recorded_once() -> None:
+    disk = FaultyDisk()
+    folder = open_folder(disk)
+    members = {"b": "2" * 32, "a": folder.identity, "ç": "3" * 32}
+    folder.record_members(members)
+    folder.record_members(dict(reversed(members.items())))
+    assert folder.members == members
+    with pytest.raises(DataFolderError, match="contradict"):
+        folder.record_members({**members, "b": "4" * 32})
+    disk.lose_power(random.Random(SEED))
+    again = open_folder(disk)
+    assert (again.members, again.identity) == (members, folder.identity)
+    with pytest.raises(DataFolderError, match="contradict"):
+        again.record_members({"a": folder.identity})
+    assert again.members == members
+
+
+def test_members_must_hold_their_owner() -> None:
+    folder = open_folder(FaultyDisk())
+    for members in ({}, {"b": folder.identity}, {"a": "0" * 32}):
+        with pytest.raises(ValueError, match="does not hold"):
+            folder.record_members(members)
+    with pytest.raises(ValueError, match="members; at most"):
+        folder.record_members({"a": folder.identity} | {f"m{i}": "1" * 32 for i in range(1000)})
+    assert folder.members is None
+
+
+def test_members_cannot_be_changed_from_outside() -> None:
+    folder = open_folder(FaultyDisk())
+    given = {"a": folder.identity}
+    folder.record_members(given)
+    given["b"] = "?"
+    members = folder.members
+    assert members is not None
+    with pytest.raises(TypeError):
+        members["b"] = "?"  # type: ignore[index]
+    assert folder.members == {"a": folder.identity}
+
+
+@pytest.mark.parametrize("left", ["journal", "snapshots"])
+def test_data_without_an_identity_is_refused(left: str) -> None:
+    disk = FaultyDisk()
+    folder = open_folder(disk)
+    if left == "journal":
+        Journal.open(disk=disk, directory=folder.journal_directory, segment_bytes=8192, snapshot=None).close()
+    else:
+        disk.open(f"{folder.snapshot_directory}/snapshot-{1:020d}-{1:010d}.snap", create=True)
+    folder.close()
+    disk.remove(FILE)
+    with pytest.raises(DataFolderError, match="damaged or mixed"):
+        open_folder(disk)
+    assert FILE not in disk.files
+
+
+@pytest.mark.parametrize("left", [None, "lost+found"])
+@pytest.mark.parametrize("name", ["journal", "snapshots"])
+def test_a_folder_that_was_made_for_a_new_replica_is_not_taken_for_data(name: str, left: str | None) -> None:
+    """An operator may put the journal on a disk of its own."""
+    disk = FaultyDisk()
+    for path in (PATH, f"{PATH}/{name}"):
+        disk.make_directory(path)
+    if left is not None:
+        disk.open(f"{PATH}/{name}/{left}", create=True).close()
+    open_folder(disk).close()
+    assert FILE in disk.files
+
+
+def test_every_flipped_bit_and_every_other_length_is_found() -> None:
+    disk = FaultyDisk()
+    folder = open_folder(disk)
+    folder.record_members({"a": folder.identity, "b": "2" * 32})
+    contents = disk.contents()
+    good = contents[FILE]
+    rng = random.Random(SEED)
+    broken = [good[:length] for length in range(len(good))] + [good + b"\n"]
+    for offset in range(len(good)):
+        flipped = bytearray(good)
+        flipped[offset] ^= 1 << rng.randrange(8)
+        broken.append(bytes(flipped))
+    for data in broken:
+        disk.put({**contents, FILE: data})
+        with pytest.raises(DataFolderError, match=FILE):
+            open_folder(disk)
+        assert disk.contents()[FILE] == data, f"seed {SEED}"
+
+
+@pytest.mark.parametrize(
+    ("fields", "complaint"),
+    [
+        ({"format": 1}, "start the release that last used it"),
+        ({"format": "1"}, "no format version"),
+        ({"identity": 5}, "make no sense"),
+        ({"name": None}, "make no sense"),
+        ({"members": ["a"]}, "make no sense"),
+        ({"members": {"a": 1}}, "make no sense"),
+    ],
+)
+def test_files_of_other_shapes_are_refused(fields: dict[str, object], complaint: str) -> None:
+    disk = FaultyDisk()
+    open_folder(disk)
+    contents = disk.contents()
+    text = json.dumps({**json.loads(contents[FILE].split(b"\n")[0]), **fields}).encode()
+    disk.put({**contents, FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
+    with pytest.raises(DataFolderError, match=complaint):
+        open_folder(disk)
+
+
+def test_json_that_is_no_object_is_refused() -> None:
+    disk = FaultyDisk()
+    open_folder(disk)
+    for text in (b"[]", b"null", b"{", b"\xff"):
+        disk.put({FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
+        with pytest.raises(DataFolderError, match=FILE):
+            open_folder(disk)
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EACCES, errno.EIO])
+def test_a_folder_that_cannot_be_written_is_refused_at_once(number: int) -> None:
+    for new in (True, False):
+        for after in range(100):
+            disk = FaultyDisk()
+            identity = None
+            if not new:
+                identity = open_folder(disk).identity
+                disk.kill()
+            disk.operations.clear()
+            disk.fail_with(number, after=after)
+            try:
+                open_folder(disk, seed=2)
+            except DataFolderError as error:
+                if errno.errorcode[number] not in str(error) or PATH not in str(error):
+                    pytest.fail(f"unclear: {error}")
+            else:
+                if after < len(disk.operations) and disk.operations[after] == ("sync_directory", "/var/lib"):
+                    continue  # others may have made what is there
+                assert after > 5
+                break
+            disk.heal()
+            found = open_folder(disk, seed=3).identity
+            assert identity in (None, found)
+        else:
+            pytest.fail("the disk was never left alone")
+
+
+def test_power_failures_at_every_moment() -> None:
+    """An identity that was told stays; members that were recorded stay."""
+    for seed in range(examples(200)):
+        rng = random.Random(seed)
+        disk = FaultyDisk()
+        identity = members = None
+        for attempt in range(8):
+            disk.fail(PowerFailure(), after=rng.randint(0, 18))
+            try:
+                folder = open_folder(disk, seed=seed * 100 + attempt)
+                assert identity in (None, folder.identity), f"seed {seed}"
+                assert members is None or folder.members == members, f"seed {seed}"
+                identity = folder.identity
+                folder.record_members({"a": identity, "b": "2" * 32})
+                members = folder.members
+            except PowerFailure:
+                pass
+            if rng.random() < 0.7:
+                disk.lose_power(rng)
+            else:
+                disk.kill()
+        assert identity in (None, open_folder(disk).identity), f"seed {seed}"
+
+
+def test_a_replica_that_joins_has_an_id_of_its_own() -> None:
+    disk = FaultyDisk()
+    folder = DataFolder.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=True)
+    assert folder.id == f"a~{folder.identity[:8]}"
+    folder.record_members({"b": "2" * 32})  # it is not among those with whom the cluster began
+    disk.kill()
+    assert open_folder(disk).id == folder.id
+    assert open_folder(FaultyDisk()).id == "a"
+
+
+def test_a_replica_without_data_may_begin_in_the_other_way() -> None:
+    for joins in (True, False):
+        disk, rng = FaultyDisk(), SeededRng("x")
+        first = DataFolder.open(disk=disk, rng=rng, path=PATH, name="a", joins=joins)
+        disk.kill()
+        second = DataFolder.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins)
+        assert second.identity != first.identity  # others may know it as that of the first
+        assert (second.id == "a") == joins
+        disk.kill()
+        assert DataFolder.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins).id == second.id
+
+
+def test_a_folder_of_which_nobody_knows_how_it_began_is_not_begun_in_two_ways() -> None:
+    for joins in (True, False):
+        disk = FaultyDisk()
+        DataFolder.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=joins)
+        disk.kill()
+        fields = read_fields(disk, FILE)
+        del fields["fresh"]  # release 0.1.0 does not store it
+        write_fields(disk, FILE, fields)
+        with pytest.raises(DataFolderError, match="was made"):
+            DataFolder.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=not joins)
+
+
+def test_who_was_removed_stays_out() -> None:
+    disk = FaultyDisk()
+    folder = open_folder(disk)
+    folder.record_exclusion("")
+    disk.lose_power(random.Random(SEED))
+    with pytest.raises(DataFolderError, match="removed from its cluster"):
+        open_folder(disk)
+
+
+def test_a_folder_of_the_format_before_is_read() -> None:
+    disk = FaultyDisk()
+    identity = open_folder(disk).identity
+    contents = disk.contents()
+    fields = json.loads(contents[FILE].split(b"\n")[0])
+    text = json.dumps({key: fields[key] for key in ("identity", "members", "name")} | {"format": 2}).encode()
+    disk.put({**contents, FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
+    folder = open_folder(disk)
+    assert (folder.identity, folder.id) == (identity, "a")

@@ -1,0 +1,175 @@
+"""The second format of journal files: a write that never arrived whole is cut, and damage is never cut."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from hypothesis_profiles import examples
+from test_journal import FOLDER, new_disk
+
+from raftcoord.storage.errors import Remains
+from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED, Reached
+from raftcoord.storage.journal.journal import Journal, JournalDamaged
+from raftcoord.storage.journal.segment import HEADER_BYTES, create_segment
+from raftcoord.storage.repair import find_reached
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+PATH = f"{FOLDER}/{1:020d}.log"
+SECTOR = 512
+
+
+def stamped_journal(disk: FaultyDisk) -> Journal:
+    """Begin a journal whose first file has the second format."""
+    disk.make_directory(FOLDER)
+    create_segment(
+        disk=disk, directory=FOLDER, number=1, size_bytes=16384, salt=b"salt", format_=STAMPED
+    ).close()
+    journal = reopened(disk)
+    journal.set_term(3, "b")
+    for index in range(1, 4):
+        journal.add(b"\0" * 40 * index, index, 2)
+        journal.sync()
+    return journal
+
+
+def reopened(disk: FaultyDisk) -> Journal:
+    return Journal.open(disk=disk, directory=FOLDER, segment_bytes=16384, snapshot=None)
+
+
+def with_last_batch(size: int) -> tuple[FaultyDisk, int, int]:
+    """Return a disk, and where the last batch of its journal begins and ends."""
+    disk = FaultyDisk()
+    journal = stamped_journal(disk)
+    start = journal._files._active.offset
+    journal.add(bytes(size), 4, 3)  # zeros: a missing part looks like a value
+    journal.sync()
+    return disk, start, journal._files._active.offset
+
+
+def active_file(journal: Journal) -> tuple[int, int]:
+    """Return format and number of the file that is written to."""
+    return journal._files._active.format, journal._files._active.number
+
+
+def changed(disk: FaultyDisk, data: bytes) -> FaultyDisk:
+    other = FaultyDisk()
+    other.put({PATH: data})
+    return other
+
+
+@pytest.mark.parametrize("size", [1, 300, 2000])
+def test_each_flipped_bit_in_the_last_batch_is_damage_and_what_was_reached_is_known(size: int) -> None:
+    disk, start, end = with_last_batch(size)
+    good = disk.contents()[PATH]
+    end = len(good.rstrip(b"\0"))
+    for offset in range(start, end):
+        for bit in range(8) if size == 1 else [offset % 8]:
+            data = bytearray(good)
+            data[offset] ^= 1 << bit
+            damaged = changed(disk, bytes(data))
+            with pytest.raises(JournalDamaged) as raised:
+                reopened(damaged)
+            assert damaged.contents() == {PATH: bytes(data)}
+            left = raised.value.left
+            assert left is not None
+            assert left[:2] == (1, start), f"byte {offset} bit {bit}"
+            reached = find_reached(damaged, "/data", Remains(1, start, None))
+            assert reached == Reached(3, 3, 4), f"byte {offset} bit {bit}"
+
+
+@pytest.mark.parametrize("size", [1, 300, 2000])
+def test_a_write_of_which_any_sectors_are_missing_is_cut(size: int) -> None:
+    disk, start, end = with_last_batch(size)
+    good = disk.contents()[PATH]
+    sectors = range(start // SECTOR, (end - 1) // SECTOR + 1)
+    for count in range(1, len(sectors) + 1):
+        for missing in itertools.combinations(sectors, count):
+            data = bytearray(good)
+            for sector in missing:
+                first, last = max(start, sector * SECTOR), min(end, (sector + 1) * SECTOR)
+                data[first:last] = bytes(last - first)
+            journal = reopened(changed(disk, bytes(data)))
+            assert journal.last_index == 3, missing
+
+
+def test_a_write_that_ends_anywhere_is_cut() -> None:
+    disk, start, end = with_last_batch(700)
+    good = disk.contents()[PATH]
+    end = len(good.rstrip(b"\0"))
+    for stop in range(start, end):
+        assert reopened(changed(disk, good[:stop].ljust(len(good), b"\0"))).last_index == 3, stop
+    assert reopened(disk).last_index == 4
+
+
+def test_a_loss_of_power_is_never_taken_for_damage() -> None:
+    for seed in range(examples(300)):
+        rng = random.Random(seed)
+        disk = FaultyDisk()
+        journal = stamped_journal(disk)
+        for index in range(4, 4 + rng.randrange(5)):
+            journal.add(rng.randbytes(rng.choice((0, 10, 500, 1500))), index, 3)
+            journal.sync()
+        last = journal.last_index
+        disk.on_operation = lambda kind, path: None
+        disk.fail_with(5, kind="sync")
+        journal.add(bytes(rng.randrange(3000)), last + 1, 4)
+        with pytest.raises(Exception, match="EIO"):
+            journal.sync()
+        disk.lose_power(rng)
+        assert reopened(disk).last_index in (last, last + 1), f"seed {seed}"
+
+
+@given(body=st.binary(max_size=3000), offset=st.integers(HEADER_BYTES // 8, HEADER_BYTES // 4))
+def test_a_batch_is_read_as_it_was_written_wherever_it_stands(body: bytes, offset: int) -> None:
+    layout, at, reached = LAYOUTS[STAMPED], 8 * offset, Reached(1, 2, 3)
+    raw = layout.encode(body, 7, reached, 99, at)
+    data = bytes(at) + raw
+    batch, head = layout.batch_at(data, 99, at), layout.head_at(data, 99, at)
+    assert batch == (7, body, at + len(raw))
+    assert head is not None
+    assert (head.reached, layout.end_of(head, at)) == (reached, at + len(raw))
+    assert len(raw) <= layout.batch_bytes(len(body))
+    assert layout.room_bytes(len(raw)) <= len(body)
+    assert layout.batch_at(data, 98, at) is None
+
+
+def test_files_change_their_format_when_the_version_rises() -> None:
+    disk = new_disk()
+    journal = reopened(disk)
+    journal.follow_version(1)
+    journal.add(b"one", 1, 1)
+    journal.sync()
+    needed_before = journal.needs_segment
+    journal.follow_version(2)
+    assert (needed_before, journal.needs_segment) == (False, True)
+    journal.add(b"two", 2, 1)
+    journal.sync()  # the next file is not there yet
+    assert active_file(journal) == (1, 1)
+    journal.prepare_segment()
+    journal.add(b"three", 3, 1)
+    journal.sync()
+    assert active_file(journal) == (2, 2)
+    assert not journal.needs_segment
+    journal.close()
+    disk.kill()
+    assert [command for command, _, _ in reopened(disk)[:]] == [b"one", b"two", b"three"]
+
+
+def test_a_next_file_of_the_old_format_is_made_anew() -> None:
+    disk = new_disk()
+    journal = reopened(disk)
+    journal.add(b"x" * 9000, 1, 1)
+    journal.sync()
+    journal.prepare_segment()
+    journal.follow_version(2)
+    journal.prepare_segment()
+    journal.add(b"y", 2, 1)
+    journal.sync()
+    assert active_file(journal) == (2, 2)
+    journal.close()
+    disk.kill()
+    assert reopened(disk).last_index == 2

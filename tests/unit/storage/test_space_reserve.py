@@ -1,0 +1,195 @@
+"""The room that a replica holds on its disk: given up when it is needed, and made anew."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import zlib
+from pathlib import Path
+
+import pytest
+from autojump_loop import LoopClock, let_pass
+
+from raftcoord.runtime import RealDisk
+from raftcoord.storage import space_reserve
+from raftcoord.storage.errors import FatalError
+from raftcoord.storage.space_reserve import Reserve, ReservedDisk, Reserves, is_out_of_room, wait_for_room
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+SEGMENT_BYTES = 8000
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(space_reserve, "_STEP_BYTES", 100)
+    monkeypatch.setattr(space_reserve, "RETRY_S", 0.001)
+
+
+@pytest.fixture
+def disk() -> FaultyDisk:
+    disk = FaultyDisk()
+    disk.make_directory("/data")
+    return disk
+
+
+@pytest.fixture
+def reserves(disk: FaultyDisk) -> Reserves:
+    return Reserves(disk=disk, clock=LoopClock(), data_dir="/data", segment_bytes=SEGMENT_BYTES)
+
+
+def full_disk(held_bytes: int) -> tuple[FaultyDisk, Reserve]:
+    """Return a disk with no room but that of a reserve."""
+    disk = FaultyDisk()
+    disk.make_directory("/data")
+    held = Reserve(disk, "/data/reserve")
+    held.hold(held_bytes)
+    disk.capacity_bytes = held_bytes
+    return disk, held
+
+
+def test_a_write_without_room_takes_that_of_the_reserve_and_no_more() -> None:
+    disk, held = full_disk(1000)
+    with contextlib.closing(ReservedDisk(disk, held).open("/data/file", create=True)) as file:
+        file.pwrite(b"x" * 300, 0)
+        file.pwrite(b"y" * 10, 300)
+    assert disk.contents()["/data/file"] == b"x" * 300 + b"y" * 10
+    assert held.size_bytes == len(disk.contents()["/data/reserve"]) == 600
+
+
+def test_without_a_reserve_a_full_disk_is_an_error() -> None:
+    disk, held = full_disk(1000)
+    with contextlib.closing(ReservedDisk(disk, held).open("/data/file", create=True)) as file:
+        with pytest.raises(OSError, match="No space left"):
+            file.pwrite(b"x" * 1001, 0)
+        assert held.size_bytes == 0
+
+
+@pytest.mark.parametrize(("kind", "number"), [("pwrite", errno.EIO), ("sync", errno.ENOSPC)])
+def test_nothing_else_is_tried_again(kind: str, number: int) -> None:
+    disk, held = full_disk(1000)
+    disk.capacity_bytes = None
+    with contextlib.closing(ReservedDisk(disk, held).open("/data/file", create=True)) as file:
+        work = {"pwrite": lambda: file.pwrite(b"x", 0), "sync": file.sync}[kind]
+        disk.fail_with(number, kind=kind)
+        with pytest.raises(OSError, match=os.strerror(number)):
+            work()
+    assert held.size_bytes == 1000
+
+
+def test_a_reserve_that_cannot_grow_stays_as_it_is() -> None:
+    _, held = full_disk(1000)
+    with pytest.raises(OSError, match="No space left"):
+        held.hold(1001)
+    assert held.size_bytes == 1000
+
+
+async def test_reserves_follow_the_store_and_tell_when_there_is_no_room(
+    disk: FaultyDisk, reserves: Reserves
+) -> None:
+    assert reserves.needs_work(1000)
+    await reserves.follow(1000)
+    assert reserves.journal.size_bytes == 2 * SEGMENT_BYTES
+    assert reserves.snapshot.size_bytes > 1000
+    assert reserves.is_at_rest
+    assert not reserves.needs_work(1000)
+    disk.capacity_bytes = sum(map(len, disk.contents().values()))
+    assert reserves.needs_work(100_000)
+    await reserves.follow(100_000)
+    assert not reserves.has_room
+    disk.capacity_bytes = None
+    await let_pass(0.002)
+    assert reserves.needs_work(100_000)
+    await reserves.follow(100_000)
+    assert reserves.is_at_rest
+    assert reserves.needs_work(1000)  # it is far too large now
+
+
+@pytest.mark.parametrize("used", ["journal", "snapshot"])
+async def test_a_reserve_that_was_used_is_made_anew(used: str, disk: FaultyDisk, reserves: Reserves) -> None:
+    await reserves.follow(1000)
+    whole = disk.contents()
+    assert getattr(reserves, used).give_up(2500)
+    assert disk.contents() != whole
+    assert reserves.needs_work(1000)
+    await reserves.follow(1000)
+    assert disk.contents() == whole
+    assert not reserves.needs_work(1000)
+
+
+async def test_a_disk_that_fails_otherwise_is_not_taken_for_a_full_one(
+    disk: FaultyDisk, reserves: Reserves
+) -> None:
+    disk.fail_with(errno.EIO)
+    with pytest.raises(OSError, match="Input/output"):
+        await reserves.follow(1000)
+
+
+async def test_waiting_ends_when_there_is_room() -> None:
+    disk, _ = full_disk(100)
+    waiting = asyncio.ensure_future(wait_for_room(disk, "/data", SEGMENT_BYTES))
+    await let_pass(0.01)
+    assert not waiting.done()
+    disk.capacity_bytes = 2 * SEGMENT_BYTES + 200
+    await asyncio.wait_for(waiting, 10)
+
+
+def test_the_cause_of_a_failure_tells_whether_room_is_missing() -> None:
+    def failed(number: int) -> FatalError:
+        try:
+            try:
+                raise OSError(number, os.strerror(number))
+            except OSError as error:
+                raise FatalError("the journal failed") from error
+        except FatalError as error:
+            return error
+
+    assert is_out_of_room(failed(errno.ENOSPC))
+    assert is_out_of_room(failed(errno.EDQUOT))
+    assert not is_out_of_room(failed(errno.EIO))
+    assert not is_out_of_room(None)
+
+
+@pytest.mark.parametrize("left_bytes", [0, 1_000_000, 2_000_000])
+def test_a_file_system_that_only_pretends_to_reserve_gets_bytes_that_take_their_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left_bytes: int
+) -> None:
+    """As ZFS does. It would also store zeros as nothing. Release 0.1.0 left such files."""
+    monkeypatch.setattr(
+        os, "posix_fallocate", lambda file, offset, length: os.truncate(file, offset + length)
+    )
+    path = tmp_path / "reserve"
+    path.touch()
+    os.truncate(path, left_bytes)
+    held = Reserve(RealDisk(), str(path))
+    held.hold(1_000_000)
+    assert held.is_written
+    assert path.stat().st_blocks * 512 >= 1_000_000 == path.stat().st_size
+    contents = path.read_bytes()
+    assert len(zlib.compress(contents)) > 990_000
+    held.hold(1_500_000)
+    assert path.read_bytes()[:1_000_000] == contents  # what takes its place is not written again
+    assert path.stat().st_blocks * 512 >= 1_500_000
+
+
+async def test_a_log_says_what_cannot_be_checked(
+    reserves: Reserves, caplog: pytest.LogCaptureFixture
+) -> None:
+    await reserves.follow(1000)
+    assert not caplog.messages
+    reserves.journal.is_written = True
+    await reserves.follow(2000)
+    await reserves.follow(3000)
+    assert [text.split()[0] for text in caplog.messages] == ["reserve_written"]
+
+
+def test_a_real_file_has_its_room_and_gives_it_back(tmp_path: Path) -> None:
+    held = Reserve(RealDisk(), str(tmp_path / "reserve"))
+    held.hold(1_000_000)
+    assert (tmp_path / "reserve").stat().st_blocks * 512 >= 1_000_000
+    assert held.give_up(300_000)
+    assert (tmp_path / "reserve").stat().st_size == 700_000
+    with pytest.raises(OSError):  # the text depends on the file system
+        held.hold(2**62)
+    assert (tmp_path / "reserve").stat().st_size == 700_000

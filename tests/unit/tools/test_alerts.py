@@ -1,0 +1,222 @@
+"""Each alert fires with its fault, and no other does; alerts and panels ask for metrics that exist."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from autojump_loop import run
+from prometheus_client import generate_latest
+from server_harness import serving
+
+from raftcoord.server.ops.prometheus import make_registry
+
+needs_promtool = pytest.mark.skipif(
+    shutil.which("promtool") is None, reason="promtool is missing (Debian: prometheus)"
+)
+CLUSTER = Path(__file__).resolve().parents[3] / "cluster"
+RULES = yaml.safe_load((CLUSTER / "alerts.yml").read_text("utf-8"))["groups"][0]["rules"]
+# The series of a healthy cluster, and how they go on. r1 leads; `@` stands for its labels.
+HEALTHY = {
+    "up{@}": "1",
+    "raftcoord_ready_leader{@}": "1",
+    'raftcoord_peer_connected{@, peer="r2"}': "1",
+    "raftcoord_behind{@}": "0",
+    "raftcoord_term{@}": "7",
+    "process_start_time_seconds{@}": "1000",
+    "raftcoord_store_fullness{@}": "0",
+    "raftcoord_store_bytes{@}": "700",
+    "raftcoord_store_max_bytes{@}": "1000",
+    "raftcoord_disk_has_room{@}": "1",
+    "raftcoord_disk_free_bytes{@}": "200",
+    "raftcoord_disk_bytes{@}": "1000",
+    'raftcoord_sync_duration_seconds_bucket{@, le="0.05"}': "0+99.5",
+    'raftcoord_sync_duration_seconds_bucket{@, le="0.2"}': "0+100",
+    'raftcoord_sync_duration_seconds_bucket{@, le="0.5"}': "0+100",
+    'raftcoord_sync_duration_seconds_bucket{@, le="+Inf"}': "0+100",
+    "raftcoord_disk_damages_total{@}": "0",
+    "raftcoord_disk_set_aside{@}": "0",
+    "raftcoord_refusals_total{@}": "5",
+    'raftcoord_comparisons_total{@, outcome="different"}': "0",
+    'raftcoord_queue_idle_seconds{@, queue="jobs"}': "30",
+    "raftcoord_schedules_late_seconds{@}": "200",
+    "raftcoord_backup_ago_seconds{@}": "86400",
+    'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "2592000",
+    "raftcoord_cluster_version{@}": "2",
+    "raftcoord_cluster_version_max{@}": "2",
+}
+# The other replica of the cluster, as far as it matters: it does not lead, and is out of touch.
+FOLLOWER = {"raftcoord_ready_leader{@}": "0", 'raftcoord_queue_idle_seconds{@, queue="jobs"}': "9000"}
+# How the labels of two clusters differ, whose replicas have the same names. By the annotations of the chart,
+# all pods are in one job. The Prometheus Operator makes one for each of its monitors.
+SITES = {
+    "a job for each": ['job="raftcoord"', 'job="another"'],
+    "two namespaces": ['job="pods", namespace="prod"', 'job="pods", namespace="test"'],
+    "two releases": [
+        f'job="pods", namespace="prod", app_kubernetes_io_instance="{release}"' for release in ("a", "b")
+    ],
+}
+# What differs from that while an alert fires.
+FAULTS: dict[str, dict[str, str]] = {
+    "RaftcoordNoLeader": {"raftcoord_ready_leader{@}": "0"},
+    "RaftcoordTwoLeaders": {"raftcoord_ready_leader{@}": "2"},  # together
+    "RaftcoordReplicaDown": {'raftcoord_peer_connected{@, peer="r2"}': "0"},
+    "RaftcoordReplicaBehind": {"raftcoord_behind{@}": "3"},
+    "RaftcoordReplicaSilent": {"up{@}": "0"},
+    "RaftcoordLeaderChanges": {"raftcoord_term{@}": "0+1"},
+    "RaftcoordRestarts": {"process_start_time_seconds{@}": "0+60"},
+    "RaftcoordStoreFull": {"raftcoord_store_fullness{@}": "1"},
+    "RaftcoordStoreFillsUp": {"raftcoord_store_bytes{@}": "850"},
+    "RaftcoordDiskFull": {"raftcoord_disk_has_room{@}": "0"},
+    "RaftcoordDiskFillsUp": {"raftcoord_disk_free_bytes{@}": "50"},
+    "RaftcoordDiskSlow": {'raftcoord_sync_duration_seconds_bucket{@, le="0.05"}': "0+40"},
+    "RaftcoordDiskDamaged": {"raftcoord_disk_damages_total{@}": "1"},
+    "RaftcoordStatesDiffer": {'raftcoord_comparisons_total{@, outcome="different"}': "0 1"},
+    "RaftcoordQueueIdle": {'raftcoord_queue_idle_seconds{@, queue="jobs"}': "1200"},
+    "RaftcoordSchedulesLate": {"raftcoord_schedules_late_seconds{@}": "0+60"},
+    "RaftcoordClientsRefused": {"raftcoord_refusals_total{@}": "0+1"},
+    "RaftcoordBackupOld": {"raftcoord_backup_ago_seconds{@}": "200000"},
+    "RaftcoordCertificateEnds": {'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "1728000"},
+    "RaftcoordCertificateEndsNow": {'raftcoord_certificate_left_seconds{@, setting="tls_cert"}': "-60"},
+    "RaftcoordUpgradeUnfinished": {"raftcoord_cluster_version_max{@}": "3"},
+}
+GONE = "1x10 stale"
+# Others of the same alerts.
+MORE_FAULTS: list[tuple[str, dict[str, str]]] = [
+    ("RaftcoordNoLeader", dict.fromkeys(HEALTHY, GONE) | {"up{@}": "1x10 0"}),
+    (
+        "RaftcoordDiskSlow",
+        {f'raftcoord_sync_duration_seconds_bucket{{@, le="{le}"}}': "0+90" for le in (0.05, 0.2)},
+    ),
+    ("RaftcoordDiskDamaged", {"raftcoord_disk_set_aside{@}": "1"}),
+]
+
+
+def cluster(labels: str, fault: dict[str, str]) -> dict[str, str]:
+    """Return the series of two replicas with these labels. The fault is that of r1, or takes both away."""
+    follower = {series: GONE if fault.get(series) == GONE else FOLLOWER[series] for series in FOLLOWER}
+    replicas = (("r1", {**HEALTHY, **fault}), ("r2", follower))
+    return {
+        series.replace("@", f'{labels}, instance="{name}"'): values
+        for name, found in replicas
+        for series, values in found.items()
+    }
+
+
+def case(
+    series: dict[str, str], firing: dict[str, int], *at: str, every: str = "2m", length: int = 100
+) -> dict[str, Any]:
+    """Return a test for promtool: how often each alert fires at these times, or after three hours.
+
+    Args:
+        length: so many values come `every` so often.
+    """
+    samples = [{"labels": f'{{alertname="{name}"}}', "value": count} for name, count in firing.items()]
+    return {
+        "interval": every,
+        "input_series": [
+            {"series": name, "values": values if " " in values[-6:] else f"{values}x{length}"}
+            for name, values in series.items()
+        ],
+        "promql_expr_test": [
+            {
+                "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+                "eval_time": time,
+                "exp_samples": samples,
+            }
+            for time in at or ("3h",)
+        ],
+    }
+
+
+def check(tests: list[dict[str, Any]], folder: Path, every: str = "15m") -> None:
+    """Have Prometheus' own tool try the rules, which it evaluates so often."""
+    rules = {"rule_files": [str(CLUSTER / "alerts.yml")], "evaluation_interval": every}
+    path = folder / "tests.yml"
+    path.write_text(yaml.safe_dump({**rules, "tests": tests}), "utf-8")
+    done = subprocess.run(["promtool", "test", "rules", str(path)], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@needs_promtool
+@pytest.mark.parametrize("site", SITES)
+def test_each_alert_fires_with_its_fault_alone_and_for_each_cluster(site: str, tmp_path: Path) -> None:
+    one, another = SITES[site]
+    tests = [case(cluster(one, {}) | cluster(another, {}), {})]
+    for alert, fault in [*FAULTS.items(), *MORE_FAULTS]:
+        if alert == "RaftcoordUpgradeUnfinished":
+            continue  # it takes a day: see below
+        for second, count in (({}, 1), (fault, 2)):
+            tests.append(case(cluster(one, fault) | cluster(another, second), {alert: count}))
+    check(tests, tmp_path)
+
+
+@needs_promtool
+def test_without_any_cluster_there_is_no_leader(tmp_path: Path) -> None:
+    silent = cluster(SITES["a job for each"][0], {**dict.fromkeys(HEALTHY, GONE), "up{@}": "1x10 0"})
+    check([case({}, {"RaftcoordNoLeader": 1}), case(silent, {"RaftcoordNoLeader": 1})], tmp_path)
+
+
+@needs_promtool
+def test_some_alerts_take_days(tmp_path: Path) -> None:
+    """A cluster that never had a backup may be a new one; somebody may still look at the new release."""
+    one, another = SITES["two namespaces"]
+    tests = []
+    for alert, fault, before, after in (
+        ("RaftcoordBackupOld", {"raftcoord_backup_ago_seconds{@}": " stale"}, "47h", "49h"),
+        ("RaftcoordUpgradeUnfinished", FAULTS["RaftcoordUpgradeUnfinished"], "23h", "25h"),
+    ):
+        series = cluster(one, fault) | cluster(another, {})
+        for time, firing in ((before, {}), (after, {alert: 1})):
+            tests.append(case(series, firing, time, every="4m", length=750))
+    check(tests, tmp_path)
+
+
+def restarts(rounds: int, replicas: int) -> dict[str, str]:
+    """Return two hours in minutes. From the 60th on, replicas restart, and leaders change each time."""
+    every_minutes, series = 2, {}
+    term, start = [7] * 121, [[0] * 121 for _ in range(replicas)]
+    for number in range(rounds * replicas):
+        minute = 60 + every_minutes * number
+        term[minute:] = [term[minute] + 1] * (121 - minute)
+        start[number % replicas][minute:] = [60 * minute] * (121 - minute)
+    for number, values in enumerate(start):
+        labels = f'job="raftcoord", instance="r{number}"'
+        series[f"raftcoord_term{{{labels}}}"] = " ".join(map(str, term))
+        series[f"process_start_time_seconds{{{labels}}}"] = " ".join(map(str, values))
+        series[f"raftcoord_ready_leader{{{labels}}}"] = str(int(number == 0))
+    return series
+
+
+@needs_promtool
+@pytest.mark.parametrize(("rounds", "replicas"), [(1, 3), (2, 3), (1, 5), (2, 5)])
+def test_restarts_on_purpose_fire_no_alert(rounds: int, replicas: int, tmp_path: Path) -> None:
+    """As for a new release, or for another `secret`, which takes two rounds."""
+    minutes = [f"{minute}m" for minute in range(60, 121)]
+    check([case(restarts(rounds, replicas), {}, *minutes, every="1m", length=120)], tmp_path, "1m")
+
+
+def test_each_alert_has_a_fault_and_says_what_to_do() -> None:
+    assert [rule["alert"] for rule in RULES] == list(FAULTS)
+    assert all(rule["annotations"].keys() == {"summary", "description"} for rule in RULES)
+
+
+def test_alerts_and_panels_ask_for_metrics_that_exist(tmp_path: Path) -> None:
+    async def scenario() -> str:
+        async with serving(tmp_path) as server:
+            return generate_latest(make_registry(server.observe, str(tmp_path))).decode()
+
+    there = set(re.findall(r"^(?:# HELP )?(\w+)[ {]", run(scenario()), re.MULTILINE))
+    for name in ("alerts.yml", "grafana.json"):
+        text = (CLUSTER / name).read_text("utf-8")
+        asked = set(re.findall(r"\b(?:raftcoord|process)_\w+(?=[ {\[)<>=]|$)", text, re.MULTILINE))
+        assert asked
+        assert asked - there == set()
+
+
+# Faults that are made here, on real replicas. The others need a disk, a processor or a day.

@@ -1,0 +1,177 @@
+"""The arithmetic behind the published figures, and the bytes that etcd is asked with."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from benchmarks import generator, path_of_a_set, report
+from benchmarks.failover import longest_pause_s
+from benchmarks.figures import Figure, Load, Series, percentile
+from benchmarks.notification_latency import Audience
+from benchmarks.systems.protobuf import decode, encode
+
+
+def figure(*values: float, etcd: tuple[float, ...] = (), statistic: str = "median") -> Figure:
+    others = {"etcd": Series(values=etcd)} if etcd else {}
+    return Figure(name="sets", unit="/s", section="sets", values=values, others=others, statistic=statistic)
+
+
+def test_percentiles_are_values_that_were_seen() -> None:
+    hundred = [float(number) for number in range(100)]
+    assert [percentile(hundred, share) for share in (0.0, 0.5, 0.99, 1.0)] == [0.0, 50.0, 99.0, 99.0]
+    assert percentile([7.0], 0.99) == 7.0
+
+
+def test_ratios_are_taken_round_by_round() -> None:
+    # The machine slowed down after the first round; the ratio of the two medians would be 2.
+    found = figure(400, 100, 90, etcd=(100, 50, 10))
+    assert list(found.ratios("etcd")) == [4, 2, 9]
+    assert found.as_map()["others"]["etcd"]["ratio"] == 4
+    assert (found.value, found.others["etcd"].value) == (100, 50)
+
+
+def test_the_worst_is_the_longest() -> None:
+    assert figure(1, 9, 3, statistic="worst").value == 9
+
+
+def test_generators_side_by_side_add_up() -> None:
+    parts = [
+        Load(operations=100, seconds=2, median_ms=1, p99_ms=5, generator_cpu=0.5),
+        Load(operations=300, seconds=2, median_ms=2, p99_ms=4, generator_cpu=0.25),
+    ]
+    joined = Load.joined(parts)
+    assert joined == Load(
+        operations=400, seconds=2, median_ms=2, p99_ms=5, generator_cpu=0.75, generator_cpu_max=0.5
+    )
+    assert joined.per_second == 200
+
+
+async def test_each_answer_in_the_window_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+
+    async def step() -> None:
+        nonlocal now
+        now += 3
+
+    monkeypatch.setattr(generator, "time", SimpleNamespace(perf_counter=lambda: now))
+    latencies: list[float] = []
+    late: list[float] = []
+    await generator._drive(step, 4, 10, latencies, late)
+    assert (latencies, late) == ([3, 3], [3]), "one in 3 s, although only one has begun and ended there"
+
+
+class _Radio:
+    """Tells each of its listeners one after the other, until one fails."""
+
+    def __init__(self) -> None:
+        self.listeners: list[Callable[[bytes], None]] = []
+        self.told: list[bytes] = []
+        self.fails = asyncio.Event()
+
+    async def tell(self, measure: str, key: str, value: bytes) -> None:
+        self.told.append(value)
+        for heard in self.listeners:
+            asyncio.get_running_loop().call_soon(heard, value)
+
+    async def listen(self, measure: str, key: str, heard: Callable[[bytes], None]) -> None:
+        self.listeners.append(heard)
+        await self.fails.wait()
+        raise ValueError("silence")
+
+
+async def test_news_take_until_all_have_heard_them() -> None:
+    radio: Any = _Radio()
+    audience = Audience(radio, [radio, radio], "publish", "news", 4)
+    await asyncio.sleep(0)  # else the first news would come before the listeners
+    await audience.begin()
+    assert radio.told == [b"0001"]
+    assert len(radio.listeners) == 2
+    first, second = radio.listeners
+    radio.listeners = [first]
+    telling = asyncio.ensure_future(audience.tell())
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert not telling.done()
+    second(b"0001")  # late
+    assert not telling.done()
+    second(b"0002")
+    await telling
+    radio.fails.set()
+    with pytest.raises(RuntimeError, match="a listener has stopped"):
+        await audience.tell()
+    await audience.end()
+
+
+@pytest.mark.parametrize(
+    ("client", "client_max", "server", "server_max", "bound"),
+    [
+        (1.5, 0.8, 0.4, 0.4, "all cores (client 79%)"),
+        (0.9, 0.9, 0.3, 0.2, "the client's core"),
+        (0.2, 0.2, 1.2, 0.95, "the server's core"),
+        (0.2, 0.2, 0.9, 0.4, "disk and messages"),
+    ],
+)
+def test_a_load_tells_what_bounds_it(
+    client: float, client_max: float, server: float, server_max: float, bound: str
+) -> None:
+    load = Load(
+        operations=1,
+        seconds=1,
+        median_ms=1,
+        p99_ms=1,
+        generator_cpu=client,
+        generator_cpu_max=client_max,
+        cluster_cpu=server,
+        cluster_cpu_max=server_max,
+    )
+    assert load.bound_by(cores=2) == bound
+
+
+def test_the_longest_pause_counts_from_the_last_answer_before_the_signal() -> None:
+    answers = [0.0, 5.0, 5.1, 9.9, 12.0, 12.1]
+    assert longest_pause_s(answers, since=10.0) == pytest.approx(2.1)
+    assert longest_pause_s(answers, since=0.0) == pytest.approx(5.0)
+    assert longest_pause_s(answers, since=13.0) == 0.0
+
+
+def test_messages_are_encoded_as_protobuf() -> None:
+    assert encode({1: b"key", 2: b"v"}) == b"\x0a\x03key\x12\x01v"
+    assert encode({1: 30, 2: 300}) == b"\x08\x1e\x10\xac\x02"
+    assert encode({1: b"x" * 200})[:3] == b"\x0a\xc8\x01"
+
+
+def test_messages_are_decoded_whatever_fields_they_have() -> None:
+    message: dict[int, int | bytes] = {1: b"header", 2: 2**63, 16: b"", 3: 0}
+    assert decode(encode(message)) == message
+    assert decode(b"\x09" + b"12345678" + b"\x15" + b"1234" + b"\x18\x05") == {
+        1: b"12345678",
+        2: b"1234",
+        3: 5,
+    }
+    with pytest.raises(ValueError, match="wire type 3"):
+        decode(b"\x0b")
+
+
+def test_the_report_shows_each_figure_and_saves_all_rounds(tmp_path: Path) -> None:
+    figures = [figure(31_000, 29_000, etcd=(6_000, 5_000)), figure(1.234)]
+    assert "\n  etcd           5,500/s   5.48" in report.text(figures, "Here.")
+    report.save(figures, {"cores": 2}, tmp_path / "deep" / "out.json")
+    document = json.loads((tmp_path / "deep" / "out.json").read_text())
+    assert document["about"] == {"cores": 2}
+    assert document["figures"][0]["values"] == [31_000, 29_000]
+
+
+def test_a_set_goes_through_few_functions(tmp_path: Path) -> None:
+    steps = asyncio.run(path_of_a_set.record(tmp_path, sets=5))
+    hops = path_of_a_set.hops(steps)
+    assert ("server/proposals/batcher.py", "Batcher.submit") in hops, "leader and client are in it"
+    assert ("objects/variable/handle.py", "Variable.set") in hops
+    assert sum(hops.values()) <= 75, sorted(hops)
+    assert sum(step.role == path_of_a_set.LEADER for step in steps) <= 180, "each time that one is entered"

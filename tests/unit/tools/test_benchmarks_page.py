@@ -1,0 +1,93 @@
+"""From the figures of a run to the page of the manual, and to what is wanted of them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks import page, plot, report, targets
+from benchmarks.cases import CASES, REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, apart
+from benchmarks.figures import Figure, Series
+
+
+def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:
+    figures = [
+        Figure(
+            name=case.title + what,
+            unit=unit,
+            section="zones",
+            values=(1000 * times_etcd if unit == "/s" else median_ms,),
+            others={"etcd": Series(values=(1000,))},
+        )
+        for case in CASES
+        if case.section == "zones"
+        for what, unit, _ in case.readings
+    ]
+    times = {apart(each, REAL_ROUND_TRIP): each for each in ROUND_TRIPS_MS} | {SYNC: 0.5}
+    return figures + [
+        Figure(name=name, unit="ms", section="zones", values=(ms,)) for name, ms in times.items()
+    ]
+
+
+def saved(path: Path, day: int, *figures: Figure) -> Path:
+    about = {"cores": 2, "file_system": "ext4", "python": "3.11", "systems": ["etcd 3.5", "redis 7"]}
+    report.save(figures, about | {"measured_at": f"2030-01-0{day}T00:00:00"}, path)
+    return path
+
+
+@pytest.fixture
+def copy(tmp_path: Path) -> Path:
+    (tmp_path / "_static").mkdir()
+    (tmp_path / "page.md").write_bytes(page.PAGE.read_bytes())
+    return tmp_path / "page.md"
+
+
+def test_the_page_has_a_place_for_each_table() -> None:
+    assert sorted(part["name"] for part in page.PART.finditer(page.PAGE.read_text("utf-8"))) == sorted(
+        page.PARTS
+    )
+
+
+def test_the_newest_figures_are_written_and_all_else_stays(tmp_path: Path, copy: Path) -> None:
+    def restart(seconds: float) -> Figure:
+        return Figure(name="a restart", unit="s", section="restart", values=(seconds,))
+
+    half = Figure(name="a pause, median of 1", unit="ms", section="failover", values=(1,))
+    before = copy.read_text("utf-8")
+    left = page.write(
+        [saved(tmp_path / "a", 2, restart(7.5)), saved(tmp_path / "b", 1, restart(9), half)], copy
+    )
+    assert set(page.PARTS) - set(left) == {"restart"}
+    after = copy.read_text("utf-8")
+    assert "| a restart | 7.5 s |\n\nMeasured on 2030-01-02 with 2 cores, ext4, Python 3.11.\n" in after
+    assert sum(one != two for one, two in zip(*map(page.PART.split, (before, after)), strict=True)) == 0
+    changed = zip(*map(page.PART.finditer, (before, after)), strict=True)
+    assert [one["name"] for one, two in changed if one[0] != two[0]] == ["restart"]
+
+
+def test_zones_have_a_column_for_each_distance(
+    tmp_path: Path, copy: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    drawn = []
+    monkeypatch.setattr(plot, "draw", lambda figures, path: drawn.append((figures, path)))  # needs the extra
+    figures = zones(times_etcd=4, median_ms=7)
+    page.write([saved(tmp_path / "a", 1, *figures)], copy)
+    text = copy.read_text("utf-8")
+    assert "| raftcoord | 4,000/s | 4,000/s | 4,000/s |\n|  | etcd | 1,000/s (4.0) |" in text
+    assert f"| {REAL_ROUND_TRIP} |  | 0 ms | 1 ms | 5 ms |" in text
+    assert "Python 3.11, etcd 3.5; medians" in text
+    assert drawn == [(figures, tmp_path / page.PLOT)]
+
+
+@pytest.mark.parametrize(
+    ("times_etcd", "median_ms", "missed"), [(6, 7, 0), (5, 7, 1), (6, 7.1, 1), (1, 9, 6)]
+)
+def test_aims_are_met_or_missed(times_etcd: float, median_ms: float, missed: int) -> None:
+    lines = targets.verdicts(zones(times_etcd=times_etcd, median_ms=median_ms))
+    assert (len(lines), sum(line.startswith("MISSED") for line in lines)) == (6, missed)
+
+
+def test_a_failover_is_the_last_load_on_its_cluster() -> None:
+    for distance in ROUND_TRIPS_MS:
+        assert [case.measure for case in CASES if case.round_trip_ms == distance][-1] == "failover"

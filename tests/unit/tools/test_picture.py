@@ -1,0 +1,26 @@
+"""`make picture`: `make lint` notices when the page has changed since its picture was taken."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import screenshot
+
+
+def test_a_picture_of_another_page_is_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(screenshot, "PAGE", tmp_path)
+    (tmp_path / "app.js").write_text("1")
+    png = screenshot.png_of(2, 1, [[0, 0, 0, 255], [9, 9, 9, 0]], b"\0\1")
+    assert screenshot.digest_in(png) == screenshot.digest()
+    (tmp_path / "app.js").write_text("2")
+    assert screenshot.digest_in(png) != screenshot.digest()
+    (tmp_path / "app.js").write_text("1")
+    (tmp_path / "style.css").touch()
+    assert screenshot.digest_in(png) != screenshot.digest()
+
+
+def test_the_picture_is_small_and_a_picture_without_a_digest_is_old() -> None:
+    png = screenshot.PICTURE.read_bytes()
+    assert len(png) < 150_000
+    assert screenshot.digest_in(png.replace(screenshot.KEY, bytes(len(screenshot.KEY)))) is None
