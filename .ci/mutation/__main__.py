@@ -33,7 +33,7 @@ from mutation.report import (
     survivor,
     unreached_errors,
 )
-from mutation.runner import MISSED, Court, Finding, Verdict, verdict_on
+from mutation.runner import MISSED, Finding, MutantRunner, Verdict, verdict_on
 
 PYTEST_ARGUMENTS: Final = (
     *("-q", "-q", "-s", "--tb", "short", "-p", "no:cacheprovider", "--hypothesis-profile", "mutate"),
@@ -171,7 +171,7 @@ class Run:
                 for line in unreached_errors(each, bench.reached_lines(each)):
                     print(line)
             return True
-        court = Court(bench, installer, jobs=self._options.jobs, seeds=self._options.seeds)
+        court = MutantRunner(bench, installer, jobs=self._options.jobs, seeds=self._options.seeds)
         mutants = self._mutants()
         print(f"{len(mutants)} mutants", flush=True)
         began = time.perf_counter()

@@ -56,7 +56,7 @@ class Verdict(msgspec.Struct, frozen=True):
         return f"{self.function}\n{self.change}"
 
 
-class Court:
+class MutantRunner:
     """Judges mutants with `jobs` processes at a time and at most `seeds` seeds for each."""
 
     def __init__(self, bench: Bench, installer: Installer, *, jobs: int, seeds: int) -> None:

@@ -5,7 +5,7 @@ other copy: a majority of the folders is lost, or the folder was copied while it
 
 Invariants:
   1. What is read is a state that the replica had: a whole snapshot, and the entries behind it without a gap.
-  2. `Survivor.flaws` names everything that should be there and is not. It is empty after a crash of any kind:
+  2. `OfflineReplica.flaws` names everything that should be there and is not. It is empty after a crash of any kind:
      the last write may be torn then, and was never acknowledged.
 """
 
@@ -25,7 +25,7 @@ from raftcoord.storage.journal.memory_log import COMMAND, MEMBERS, NO_OP, Entry
 from raftcoord.storage.journal.salvage import JournalRuns
 from raftcoord.storage.rejoin import GIVEN_UP
 from raftcoord.storage.snapshot.store import SnapshotStore
-from raftcoord.storage.vote_floor import Promise
+from raftcoord.storage.vote_floor import VoteFloor
 
 
 class SurvivorError(FatalError):
@@ -33,7 +33,7 @@ class SurvivorError(FatalError):
 
 
 @dataclass(frozen=True, slots=True)
-class Survivor:
+class OfflineReplica:
     """The contents of a folder. `owner` is None if the identity file is damaged.
 
     `differs` is whether its replica has stopped because its state was not that of the others.
@@ -99,7 +99,7 @@ class Survivor:
 
 
 @contextmanager
-def surviving_folder(disk: Disk, path: str) -> Iterator[Survivor]:
+def surviving_folder(disk: Disk, path: str) -> Iterator[OfflineReplica]:
     """Read a folder, and keep its replica from starting while the block runs.
 
     Raises:
@@ -141,7 +141,7 @@ def _lock(disk: Disk, path: str) -> File:
         ) from error
 
 
-def read_folder(disk: Disk, path: str) -> Survivor:
+def read_folder(disk: Disk, path: str) -> OfflineReplica:
     """Read a folder whose replica cannot start meanwhile. Raises OSError."""
     flaws: list[str] = []
     owner: Owner | None = None
@@ -164,13 +164,13 @@ def read_folder(disk: Disk, path: str) -> Survivor:
     latest = snapshots.latest
     entries = _entries_behind(runs, (0, 0) if latest is None else (latest.index, latest.term), flaws)
     term = max([run.term for run in runs.logs] + [0 if latest is None else latest.term])
-    return Survivor(path, owner, term, snapshots, tuple(entries), tuple(flaws), differs)
+    return OfflineReplica(path, owner, term, snapshots, tuple(entries), tuple(flaws), differs)
 
 
 def _unkept_promise(disk: Disk, path: str) -> list[str]:
     """Return what a damaged replica lacks that has not caught up with the others."""
     try:
-        promise = Promise(disk, path)
+        promise = VoteFloor(disk, path)
     except FatalError as error:
         return [str(error)]
     if promise.reached is None:

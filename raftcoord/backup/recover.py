@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from raftcoord.backup.backup_file import BackupError
-from raftcoord.backup.offline_reader import Survivor, surviving_folder
+from raftcoord.backup.offline_reader import OfflineReplica, surviving_folder
 from raftcoord.backup.restore import NewCluster, begin_cluster, give_to_owner_of
 from raftcoord.machine import Machine, MachineError
 from raftcoord.members.membership import name_of
@@ -32,8 +32,8 @@ from raftcoord.storage.errors import FatalError
 class Comparison:
     """The folders that are left, and which of them goes furthest."""
 
-    survivors: tuple[Survivor, ...]
-    furthest: Survivor
+    survivors: tuple[OfflineReplica, ...]
+    furthest: OfflineReplica
 
     @property
     def voters(self) -> list[str]:
@@ -91,7 +91,7 @@ def compared(paths: Sequence[str]) -> Iterator[Comparison]:
         yield Comparison(survivors, furthest)
 
 
-def _refuse_strangers(survivors: tuple[Survivor, ...]) -> None:
+def _refuse_strangers(survivors: tuple[OfflineReplica, ...]) -> None:
     """Refuse folders that have no member in common, or know one by different identities."""
     known = {
         survivor.path: survivor.owner.members or {survivor.owner.name: survivor.owner.identity}
@@ -107,7 +107,7 @@ def _refuse_strangers(survivors: tuple[Survivor, ...]) -> None:
 
 
 def recover(
-    survivor: Survivor,
+    survivor: OfflineReplica,
     data_dir: str,
     name: str,
     *,

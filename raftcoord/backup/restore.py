@@ -33,7 +33,7 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.values import Name, unpack_value
 from raftcoord.runtime import Disk, Runtime
 from raftcoord.runtime.clock import wall_clock_ms
-from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.snapshot.store import SnapshotStore
@@ -197,7 +197,7 @@ async def found_cluster(
         FatalError: the folder has data of a replica, or the disk failed.
     """
     older = older or OlderCluster()
-    folder = DataFolder.begin(disk=runtime.disk, rng=runtime.rng, path=path, name=name, older=older.voters)
+    folder = DataDirectory.begin(disk=runtime.disk, rng=runtime.rng, path=path, name=name, older=older.voters)
     try:
         _begin_journal(runtime, folder, index, term, segment_bytes)
         store = SnapshotStore.open(disk=runtime.disk, directory=folder.snapshot_directory)
@@ -213,7 +213,9 @@ async def found_cluster(
         folder.close()
 
 
-def _begin_journal(runtime: Runtime, folder: DataFolder, index: int, term: int, segment_bytes: int) -> None:
+def _begin_journal(
+    runtime: Runtime, folder: DataDirectory, index: int, term: int, segment_bytes: int
+) -> None:
     journal = Journal.open(
         disk=runtime.disk,
         directory=folder.journal_directory,
@@ -227,7 +229,7 @@ def _begin_journal(runtime: Runtime, folder: DataFolder, index: int, term: int, 
         journal.sync()
 
 
-def _empty(disk: Disk, folder: DataFolder) -> None:
+def _empty(disk: Disk, folder: DataDirectory) -> None:
     """Remove what was written, the journal last: until then no replica starts with the folder."""
     if disk.exists(f"{folder.path}/identity"):
         return  # complete, but perhaps not on stable storage

@@ -57,7 +57,7 @@ async def give_back(claim: Claim) -> None:
     await claim.nack(delay=0)
 
 
-class Intake:
+class Prefetcher:
     """The messages that one consumer has claimed. Any thread may call its methods, but not the loop thread.
 
     Args:
@@ -256,7 +256,7 @@ class Intake:
         self._wake()
 
 
-_intakes: Final[weakref.WeakSet[Intake]] = weakref.WeakSet()
+_intakes: Final[weakref.WeakSet[Prefetcher]] = weakref.WeakSet()
 
 
 def _flush_all() -> None:

@@ -27,7 +27,7 @@ from kombu.transport import base, virtual
 
 from raftcoord import Client, ClientState, Variable, __version__
 from raftcoord.brokers.clients import SCHEME, Place, client_at, outages_as, place_of, without_token
-from raftcoord.brokers.prefetch import AHEAD_MAX, Claim, Intake, give_back
+from raftcoord.brokers.prefetch import AHEAD_MAX, Claim, Prefetcher, give_back
 from raftcoord.celery import publishing, routing
 from raftcoord.celery.messages import Payload, delivered
 from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_of
@@ -77,7 +77,7 @@ class Channel(virtual.Channel):
         self._transport, self._client = connection, connection.raftcoord
         self._by_tag: dict[str, _Consumer] = {}
         # By `no_ack`: the prefetch does not count for consumers that acknowledge nothing.
-        self._intakes: dict[bool, Intake] = {}
+        self._intakes: dict[bool, Prefetcher] = {}
         self._unfollowed: set[bool] = set()  # those that do not know of their newest consumers yet
         self._unacknowledged: dict[int, Claim] = {}
 
@@ -152,9 +152,9 @@ class Channel(virtual.Channel):
 
     # Consuming
 
-    def _intake(self, *, no_ack: bool) -> Intake:
+    def _intake(self, *, no_ack: bool) -> Prefetcher:
         if no_ack not in self._intakes:
-            self._intakes[no_ack] = Intake(self._client, self._transport.wake)
+            self._intakes[no_ack] = Prefetcher(self._client, self._transport.wake)
         return self._intakes[no_ack]
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:

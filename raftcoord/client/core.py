@@ -26,7 +26,7 @@ from raftcoord.client.net.backoff import Backoff
 from raftcoord.client.net.resolver import HostNames
 from raftcoord.client.net.standby import StandbyConnections
 from raftcoord.client.ownership import Owner
-from raftcoord.client.session.dispatcher import Exchange
+from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.session.keepalive import Heartbeat
 from raftcoord.client.session.leader_discovery import LeaderSearch, Welcome
 from raftcoord.client.session.state import ClientSession
@@ -106,7 +106,7 @@ class Core:
         self._on_lost: dict[object, tuple[Callable[[], None], Owner | None]] = {}
         self._attach_waiters: list[asyncio.Future[None]] = []
         self._closing_task: asyncio.Task[None] | None = None  # an event loop keeps no task alive
-        self.exchange = Exchange(
+        self.exchange = Dispatcher(
             self._new_session(), timeout_s, runtime, self.start, self.why_unanswered, self._end_if_expired
         )
         self.follower_reads = FollowerReads(self._replicas, self._names, token, runtime, lambda: self._server)
@@ -123,7 +123,7 @@ class Core:
         return self.exchange.session
 
     async def read(self, operation: Operation[Any], timeout_s: float | None) -> tuple[int, Any]:
-        """Make a read at a follower, if that answers soon, else at the leader; as `Exchange.request`."""
+        """Make a read at a follower, if that answers soon, else at the leader; as `Dispatcher.request`."""
         if self.session.id and not self.is_closing and (timeout_s is None or timeout_s >= _HASTY_S):
             began = self.loop.time()
             answer = await self.follower_reads.read_newest(self.session.id, operation)

@@ -24,7 +24,7 @@ except ImportError as error:
 
 from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, client_at, outages_as, place_of
-from raftcoord.brokers.prefetch import Claim, Ending, Intake, acknowledge, give_back
+from raftcoord.brokers.prefetch import Claim, Ending, Prefetcher, acknowledge, give_back
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_duration
 
@@ -159,7 +159,7 @@ def _message_of(item: Any) -> dramatiq.Message[Any] | None:
 class _Delivery(dramatiq.MessageProxy):
     """A message with its claim. After a pause, a worker ends it through another consumer."""
 
-    def __init__(self, message: dramatiq.Message[Any], claim: Claim, intake: Intake) -> None:
+    def __init__(self, message: dramatiq.Message[Any], claim: Claim, intake: Prefetcher) -> None:
         super().__init__(message)
         self._claim, self._intake = claim, intake
 
@@ -174,7 +174,7 @@ class _Consumer(dramatiq.Consumer):
         self._dead = aio.Queue[bytes](_DEAD + queue_name, client=client.aio)
         self._timeout_s, self._dead_s = timeout_s, dead_s
         self._has_news = threading.Event()
-        self._intake = Intake(client, self._has_news.set)
+        self._intake = Prefetcher(client, self._has_news.set)
         self._intake.set_prefetch(prefetch)
         self._intake.consume([_QUEUES + queue_name])
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftcoord.machine.deadlines import Deadlines
 from raftcoord.machine.outcome import CANCELLED, OK, STALE, Applied, Completed, Result
 from raftcoord.machine.reader_quota import Readers
-from raftcoord.machine.revision_times import Moments
+from raftcoord.machine.revision_times import RevisionTimes
 from raftcoord.machine.session import Hold, Loan, Session
 from raftcoord.machine.sizes import ANSWER_BYTES, BARE, OBJECT_BYTES, PLACE_BYTES, size_of, size_of_stored
 from raftcoord.machine.snapshot import CopyOnWrite, Stored
@@ -75,7 +75,7 @@ class Context:
         self.applied = Applied()
         self.copies = CopyOnWrite()
         self.touch = self.copies.touch
-        self.moments = Moments()
+        self.moments = RevisionTimes()
         self.clock: Callable[[], int] = lambda: 0
         self.wall_clock: Callable[[], int] = lambda: 0
         self.permits: Callable[[str, Operation[Any]], bool] = lambda bearer, operation: True

@@ -30,7 +30,7 @@ from raftcoord.machine.outcome import (
     SessionView,
 )
 from raftcoord.machine.session import Session
-from raftcoord.machine.session_cleanup import Endings
+from raftcoord.machine.session_cleanup import SessionCleanup
 from raftcoord.machine.sizes import size_of_stored
 from raftcoord.machine.snapshot import (
     FORMAT,
@@ -108,7 +108,7 @@ class Machine:
         context.clock, context.wall_clock = lambda: self.clock(), lambda: self.wall_clock()
         cluster = Cluster(context, self.release, run=lambda: self.run, freeze=self.begin_snapshot)
         self._kinds = tuple(kind(context) for kind in self._kind_classes)
-        self._endings = Endings(context, self._kinds)
+        self._endings = SessionCleanup(context, self._kinds)
         self.tokens = Tokens(context, self._end_sessions_of)
         context.permits = self.tokens.permits
         self._handlers: dict[type[Operation[Any]], Handler] = {

@@ -22,7 +22,7 @@ _EVERY_MS: Final = 1000
 _PARTS_OF_AGE: Final = 32
 
 
-class Moments:
+class RevisionTimes:
     """Notes of which numbers were given out by when."""
 
     __slots__ = ("_numbers", "_times_ms", "mark", "size_bytes")

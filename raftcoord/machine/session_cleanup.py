@@ -25,7 +25,7 @@ RELEASED_PER_BATCH_MAX: Final = 1000  # objects, and as many waits; more would h
 _ALL: Final = 2**62
 
 
-class Endings:
+class SessionCleanup:
     """Ends sessions.
 
     Args:

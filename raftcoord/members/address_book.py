@@ -14,14 +14,14 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from raftcoord.members.membership import Contact, Membership
-from raftcoord.members.peer_hello import NAMES_MAX, Profile
+from raftcoord.members.peer_hello import NAMES_MAX, PeerHello
 from raftcoord.protocol.addresses import parse_address
 
 TOLD_MAX: Final = 4
 REPLICAS_MAX: Final = 256
 
 
-class Contacts:
+class AddressBook:
     """Addresses by id.
 
     Args:
@@ -53,7 +53,7 @@ class Contacts:
     def __repr__(self) -> str:
         return f"<Contacts of {self.own_address} told={self._told}>"
 
-    def hear(self, profile: Profile) -> None:
+    def hear(self, profile: PeerHello) -> None:
         """A replica has connected, and says where it is, and where others are."""
         self.introduced[profile.sender] = profile.contact
         self.lost.pop(profile.sender, None)
@@ -63,7 +63,7 @@ class Contacts:
         self._note(profile.sender, profile.peer_address, first=True)
         self.hear_of_others(profile.addresses)
 
-    def find_lost(self, profile: Profile) -> None:
+    def find_lost(self, profile: PeerHello) -> None:
         """A replica has proved itself that has only the name and the address of the one that was sought."""
         if profile.folder:
             self.lost[profile.sender] = profile.contact

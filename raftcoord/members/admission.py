@@ -28,10 +28,10 @@ from typing import Final
 
 from raftcoord.members.eligibility_actions import follow
 from raftcoord.members.membership import Membership, expected_as, founding, is_same_host, name_of
-from raftcoord.members.peer_hello import Profile, Refused
+from raftcoord.members.peer_hello import PeerHello, Refused
 from raftcoord.runtime import Clock
-from raftcoord.storage.data_directory import DataFolder
-from raftcoord.storage.eligibility import Fact, Found
+from raftcoord.storage.data_directory import DataDirectory
+from raftcoord.storage.eligibility import Condition, Diagnosis
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class Members:
 
     def __init__(
         self,
-        folder: DataFolder,
+        folder: DataDirectory,
         name: str,
         names: list[str],
         clock: Clock | None = None,
@@ -144,7 +144,7 @@ class Members:
         """Whether it wants that place without an order of an operator."""
         return self._may_heal and self.may_begin_again
 
-    def identity_known_to(self, profile: Profile) -> str | None:
+    def identity_known_to(self, profile: PeerHello) -> str | None:
         """Return by which other identity a member of another cluster knows this replica, if that matters.
 
         The sender has not proved anything yet.
@@ -155,7 +155,7 @@ class Members:
         return None if profile.sought == self._folder.identity else profile.sought or None
 
     def follow(
-        self, facts: Fact, own_address: str = "HOST:PORT", others: str = "", join: Iterable[str] = ()
+        self, facts: Condition, own_address: str = "HOST:PORT", others: str = "", join: Iterable[str] = ()
     ) -> None:
         """Members have said this of the folder, and have proved themselves: do what follows.
 
@@ -167,25 +167,27 @@ class Members:
             Refused: it waits.
         """
         name, path = self._folder.name, self._folder.path
-        found = Found(facts=facts, name=name, path=path, address=own_address, others=others, join=tuple(join))
+        found = Diagnosis(
+            facts=facts, name=name, path=path, address=own_address, others=others, join=tuple(join)
+        )
         error = follow(found, self._folder.disk, self._folder)
         if error is not None:
             raise error
 
-    def follow_expectation(self, profile: Profile, own_address: str) -> None:
+    def follow_expectation(self, profile: PeerHello, own_address: str) -> None:
         """The cluster of a member has a place for this replica, but not with this folder; see `follow`."""
-        empty = Fact.EMPTY.when(self.may_begin_again)
-        awaited = Fact.AWAITED.when(profile.awaits and not self.joins)
+        empty = Condition.EMPTY.when(self.may_begin_again)
+        awaited = Condition.AWAITED.when(profile.awaits and not self.joins)
         join = (profile.peer_address, *profile.addresses.values())
         try:
-            self.follow(Fact.EXPECTED | empty | awaited, own_address, profile.name, join)
+            self.follow(Condition.EXPECTED | empty | awaited, own_address, profile.name, join)
         except Refused as waits:
             self.lost_place = str(waits)
             raise Refused(f"replica {self._folder.name!r} waits for {waits}") from None
 
     # Older clusters.
 
-    def is_older(self, profile: Profile) -> bool:
+    def is_older(self, profile: PeerHello) -> bool:
         """Whether a replica belongs to a cluster whose data this one has gone on with, after a restore."""
         return (
             bool(profile.members)
@@ -193,11 +195,11 @@ class Members:
             and not self.removed.isdisjoint([profile.identity, *profile.members.values()])
         )
 
-    def older_among(self, answers: Iterable[Profile]) -> list[Profile]:
+    def older_among(self, answers: Iterable[PeerHello]) -> list[PeerHello]:
         """Return the members of the older cluster that have answered, each once."""
         return [*{profile.identity: profile for profile in answers if self.is_older(profile)}.values()]
 
-    def begin_beside(self, living: Collection[Profile], own_address: str) -> None:
+    def begin_beside(self, living: Collection[PeerHello], own_address: str) -> None:
         """These members of the older cluster run while this one is to serve first.
 
         If they are a majority, there would be two clusters. At another address, this one is a copy, for
@@ -212,7 +214,7 @@ class Members:
         if is_copy:
             found = ", ".join(sorted(f"{each.name} ({each.peer_address})" for each in living))
             is_same = any(is_same_host(own_address, address) for address in folder.owner.older)
-            self.follow(Fact.COPIED | Fact.SAME_HOST.when(is_same), own_address, found)
+            self.follow(Condition.COPIED | Condition.SAME_HOST.when(is_same), own_address, found)
             logger.warning("copy_of_a_cluster_that_runs members=%r", found)
         folder.record_begin(is_copy=is_copy)
 
@@ -223,7 +225,7 @@ class Members:
 
     # Who may connect.
 
-    def is_newcomer(self, profile: Profile) -> bool:
+    def is_newcomer(self, profile: PeerHello) -> bool:
         """Whether a replica wants to form a cluster with members of this one, and is none of them.
 
         Its settings name it beside them, as those of all replicas do after more were added. Releases before
@@ -236,7 +238,7 @@ class Members:
             and all(member.name != profile.name for member in self.current.members)
         )
 
-    def awaits(self, receiver: str, newcomer: Profile | None) -> bool:
+    def awaits(self, receiver: str, newcomer: PeerHello | None) -> bool:
         """Whether an order lets an empty folder take the place of a member, or lets a newcomer in."""
         if any(each.replaces == receiver for each in self.committed.expected):
             return True
@@ -255,7 +257,7 @@ class Members:
         if version >= GUARDED_SINCE and not self._folder.owner.is_guarded:
             self._folder.record_guard()
 
-    def objection(self, profile: Profile) -> str | None:
+    def objection(self, profile: PeerHello) -> str | None:
         """Return why a replica cannot be a peer, or None."""
         if self.is_older(profile):  # without a secret nobody is sent away for good
             return (
@@ -271,7 +273,7 @@ class Members:
             return f"replica {which!r} has no cluster yet that one could join; this is tried again"
         return None if self.joins else self._objection_to_founder(profile)
 
-    def _conflict(self, profile: Profile) -> str | None:
+    def _conflict(self, profile: PeerHello) -> str | None:
         """Compare what both know."""
         known = self._known.get(profile.name)
         if not profile.joins and known is not None and known != profile.identity:
@@ -291,7 +293,7 @@ class Members:
             return f"replica {profile.sender!r} belongs to another cluster, which began with {founders}"
         return None
 
-    def _objection_to_founder(self, profile: Profile) -> str | None:
+    def _objection_to_founder(self, profile: PeerHello) -> str | None:
         own = self._folder
         if profile.members and own.name not in profile.members:
             return (
@@ -309,7 +311,7 @@ class Members:
             )
         return self._conflict(profile)
 
-    def _objection_to_newcomer(self, profile: Profile) -> str | None:
+    def _objection_to_newcomer(self, profile: PeerHello) -> str | None:
         """A replica that is no member by its own log comes in by an operator's order only."""
         if not profile.joins:
             if profile.name in self._known:
@@ -322,7 +324,7 @@ class Members:
             return None
         return self.order_for(profile)
 
-    def order_for(self, profile: Profile) -> str:
+    def order_for(self, profile: PeerHello) -> str:
         """Say which order of an operator would let a replica join."""
         is_taken = any(member.name == profile.name for member in self.current.members)
         verb = "replace" if is_taken else "add"

@@ -11,8 +11,8 @@ import logging
 from raftcoord.members.membership import VOTERS_TO_HEAL, Contact, Membership, is_at_its_place
 from raftcoord.members.peer_hello import Refused
 from raftcoord.runtime import Disk
-from raftcoord.storage.data_directory import BeginsAgain, DataFolder, DataFolderError, Excluded
-from raftcoord.storage.eligibility import Fact, Found, Step
+from raftcoord.storage.data_directory import DataDirectory, DataFolderError, Excluded, RestartRequired
+from raftcoord.storage.eligibility import Action, Condition, Diagnosis
 from raftcoord.storage.errors import FatalError, os_error_text
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.rejoin import give_up
@@ -22,7 +22,7 @@ from raftcoord.storage.space_reserve import is_out_of_room
 logger = logging.getLogger(__name__)
 
 
-def found_among(facts: Fact, now: Membership | None, own_id: str, own: Contact, path: str) -> Found:
+def found_among(facts: Condition, now: Membership | None, own_id: str, own: Contact, path: str) -> Diagnosis:
     """Return what was found of a folder, with what its log says of the members; None if that is not known.
 
     Args:
@@ -31,13 +31,13 @@ def found_among(facts: Fact, now: Membership | None, own_id: str, own: Contact, 
     join: tuple[str, ...] = ()
     if now is not None:
         old = now.find(own_id)
-        facts |= Fact.MANY_VOTERS if len(now.voters) >= VOTERS_TO_HEAL else Fact.FEW_VOTERS
-        facts |= Fact.AT_ITS_PLACE.when(old is not None and is_at_its_place(old, own))
+        facts |= Condition.MANY_VOTERS if len(now.voters) >= VOTERS_TO_HEAL else Condition.FEW_VOTERS
+        facts |= Condition.AT_ITS_PLACE.when(old is not None and is_at_its_place(old, own))
         join = tuple(each.peer_address for each in now.members if each is not old and each.peer_address)
-    return Found(facts=facts, name=own.name, path=path, address=own.peer_address, join=join)
+    return Diagnosis(facts=facts, name=own.name, path=path, address=own.peer_address, join=join)
 
 
-def follow(found: Found, disk: Disk, folder: DataFolder | None = None) -> FatalError | None:
+def follow(found: Diagnosis, disk: Disk, folder: DataDirectory | None = None) -> FatalError | None:
     """Do what follows; return the error with which the replica ends, or None if it goes on.
 
     Args:
@@ -49,39 +49,39 @@ def follow(found: Found, disk: Disk, folder: DataFolder | None = None) -> FatalE
     """
     refusal: OSError | None = None
     for step, advice in found.what_follows():
-        if step is Step.JOIN_ANEW and is_out_of_room(refusal):
+        if step is Action.JOIN_ANEW and is_out_of_room(refusal):
             continue  # with room, it can keep its folder; and a new one would need more
         try:
             match step:
-                case Step.GO_ON:
+                case Action.GO_ON:
                     pass
-                case Step.ACCEPT_LOSS:
+                case Action.ACCEPT_LOSS:
                     SyncedMark(disk, found.path).remove()
                     logger.error("end_of_log_lost folder=%s", found.path)
-                case Step.SET_ASIDE:
+                case Action.SET_ASIDE:
                     assert found.left is not None
                     set_aside(disk, found.path, found.left, found.reached)
                     logger.warning("damage_set_aside folder=%s/damaged", found.path)
-                case Step.JOIN_ANEW if folder is not None:
+                case Action.JOIN_ANEW if folder is not None:
                     return folder.begin_again(found.join)
-                case Step.JOIN_ANEW:
+                case Action.JOIN_ANEW:
                     give_up(disk, found.path, found.join)
                     logger.warning("folder_given_up folder=%s/given_up", found.path)
-                    return BeginsAgain(
+                    return RestartRequired(
                         f"replica {found.name!r} has moved its data folder to {found.path}/given_up, "
                         "and takes its old place"
                     )
-                case Step.WAIT:
+                case Action.WAIT:
                     raise Refused(advice)
-                case Step.STOP:
+                case Action.STOP:
                     error = DataFolderError(advice)
                     error.__cause__ = refusal  # if that was for want of room, the process waits for some
                     return error
-                case Step.STOP_FOR_GOOD:
+                case Action.STOP_FOR_GOOD:
                     return Excluded(advice, found.facts)
-                case Step.STAY_OUT:
+                case Action.STAY_OUT:
                     assert folder is not None
-                    folder.record_exclusion("" if Fact.REMOVED in found.facts else advice)
+                    folder.record_exclusion("" if Condition.REMOVED in found.facts else advice)
                     return Excluded(advice, found.facts)
             return None
         except OSError as problem:

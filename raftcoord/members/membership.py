@@ -293,7 +293,7 @@ class Contact(msgspec.Struct, frozen=True):
     folder: str = ""
 
 
-class Sight(msgspec.Struct, frozen=True):
+class PeerView(msgspec.Struct, frozen=True):
     """What a leader sees, by id.
 
     Attributes:
@@ -309,7 +309,7 @@ class Sight(msgspec.Struct, frozen=True):
     lost: Mapping[str, Contact] = {}
 
 
-def next_step(now: Membership, sight: Sight) -> Membership | None:
+def next_step(now: Membership, sight: PeerView) -> Membership | None:
     """Return the next value that the leader should log, or None if there is nothing to do."""
     for rule in (_let_in, _promote, _retire, _note_addresses, _expect_again):
         following = rule(now, sight)
@@ -324,7 +324,7 @@ def has_majority(membership: Membership, reachable: Collection[str]) -> bool:
     return 2 * sum(voter in reachable for voter in voters) > len(voters)
 
 
-def _let_in(now: Membership, sight: Sight) -> Membership | None:
+def _let_in(now: Membership, sight: PeerView) -> Membership | None:
     """Make a replica that is expected, and has come, a member without a vote."""
     for identifier, contact in sorted(sight.connected.items()):
         expected = expected_as(now, contact)
@@ -365,7 +365,7 @@ def is_same_host(one: str, other: str) -> bool:
     return port == other_port and (host == full or full.startswith(f"{host}."))
 
 
-def _promote(now: Membership, sight: Sight) -> Membership | None:
+def _promote(now: Membership, sight: PeerView) -> Membership | None:
     """Make a newcomer that keeps up a voter. If it replaces a member that is down, remove that one first."""
     for member in now.members:
         if member.standing == "joining" and member.id in sight.keeping_up:
@@ -376,7 +376,7 @@ def _promote(now: Membership, sight: Sight) -> Membership | None:
     return None
 
 
-def _retire(now: Membership, sight: Sight) -> Membership | None:
+def _retire(now: Membership, sight: PeerView) -> Membership | None:
     """Remove a member whose place was taken."""
     for member in now.members:
         if member.replaces and member.standing != "joining" and member.id in sight.keeping_up:
@@ -385,7 +385,7 @@ def _retire(now: Membership, sight: Sight) -> Membership | None:
     return None
 
 
-def _note_addresses(now: Membership, sight: Sight) -> Membership | None:
+def _note_addresses(now: Membership, sight: PeerView) -> Membership | None:
     """Note where the members say that they are."""
     members = tuple(_at_its_address(member, sight.connected.get(member.id)) for member in now.members)
     return None if members == now.members else replace(now, members=members)
@@ -402,7 +402,7 @@ def _at_its_address(member: Member, contact: Contact | None) -> Member:
     )
 
 
-def _expect_again(now: Membership, sight: Sight) -> Membership | None:
+def _expect_again(now: Membership, sight: PeerView) -> Membership | None:
     """Let a replica that has lost its folder take its own place, as a new member."""
     for identifier, contact in sorted(sight.lost.items()):
         old = now.find(identifier)

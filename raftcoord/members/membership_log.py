@@ -26,7 +26,7 @@ def members_command(membership: Membership) -> bytes:
     return bytes([MEMBERS]) + membership.encode()
 
 
-class MembersInForce:
+class MembershipLog:
     """The members at each index from the newest snapshot on.
 
     Args:

@@ -32,7 +32,7 @@ class Unproved(Refused):
     """The other side has not proved the secret. The text has nothing that it said, and tells it nothing."""
 
 
-class Profile(msgspec.Struct, frozen=True):
+class PeerHello(msgspec.Struct, frozen=True):
     """The description of a replica. `epoch` is new at every connection.
 
     Attributes:
@@ -100,11 +100,11 @@ class Profile(msgspec.Struct, frozen=True):
 
 
 # Each field with its type; of a list or a dict, the type of its items is checked apart.
-_FIELDS: Final = {name: get_origin(hint) or hint for name, hint in get_type_hints(Profile).items()}
+_FIELDS: Final = {name: get_origin(hint) or hint for name, hint in get_type_hints(PeerHello).items()}
 _START: Final = "incarnation"  # so release 0.1.0 calls the start of a replica
 
 
-def pack_profile(profile: Profile) -> bytes:
+def pack_profile(profile: PeerHello) -> bytes:
     """Return a profile as it is sent."""
     fields = {_START if name == "start" else name: value for name, value in asdict(profile).items()}
     packed: bytes = msgpack.packb({"magic": PEER_MAGIC, **fields})
@@ -120,7 +120,7 @@ def _all_texts(items: Any) -> bool:
     return all(map(is_text, items))
 
 
-def parse_profile(packed: bytes) -> Profile:
+def parse_profile(packed: bytes) -> PeerHello:
     """Return the profile in `packed`.
 
     Raises:
@@ -145,7 +145,7 @@ def parse_profile(packed: bytes) -> Profile:
         raise FrameError("malformed profile")
     if not is_text(fields["folder"]):
         fields["folder"] = ""  # then an operator must order that it gets its place again
-    profile = Profile(**{key: fields[key] for key in _FIELDS})
+    profile = PeerHello(**{key: fields[key] for key in _FIELDS})
     texts = [
         profile.names,
         profile.members,

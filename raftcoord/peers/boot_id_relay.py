@@ -20,16 +20,16 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Final
 
-from raftcoord.members.address_book import Contacts
+from raftcoord.members.address_book import AddressBook
 from raftcoord.members.admission import Members
 from raftcoord.peers import messages as m
 from raftcoord.runtime import Clock
-from raftcoord.storage.boot_history import Lives
+from raftcoord.storage.boot_history import BootHistory
 
 ASK_EVERY_S: Final = 1.0
 
 
-class Witnesses:
+class BootIdRelay:
     """One replica's part in it.
 
     Args:
@@ -39,9 +39,9 @@ class Witnesses:
     def __init__(
         self,
         own_id: str,
-        lives: Lives,
+        lives: BootHistory,
         members: Members,
-        contacts: Contacts,
+        contacts: AddressBook,
         queue: Callable[[str, m.Body], int],
         clock: Clock,
     ) -> None:

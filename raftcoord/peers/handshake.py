@@ -31,13 +31,13 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftcoord.members.address_book import Contacts
+from raftcoord.members.address_book import AddressBook
 from raftcoord.members.admission import Members
 from raftcoord.members.membership import name_of
 from raftcoord.members.peer_hello import (
     NONCE_BYTES,
     PEER_VERSION,
-    Profile,
+    PeerHello,
     Refused,
     Unproved,
     pack_profile,
@@ -46,16 +46,16 @@ from raftcoord.members.peer_hello import (
 from raftcoord.protocol.authentication import is_one_of, proof
 from raftcoord.runtime import Rng
 from raftcoord.runtime.tls import Certificate
-from raftcoord.storage.boot_history import Lives
+from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import id_of
-from raftcoord.storage.eligibility import Fact
+from raftcoord.storage.eligibility import Condition
 
-__all__ = ["NONCE_BYTES", "Handshake", "Profile", "Refused", "parse_profile"]
+__all__ = ["NONCE_BYTES", "Handshake", "PeerHello", "Refused", "parse_profile"]
 
 _PROOF_BYTES: Final = 32
 _PROOFS_BYTES_MAX: Final = 2 * _PROOF_BYTES
 _NOBODY: Final = "0" * 32  # in place of an identity
-_BLANK: Final = Profile(
+_BLANK: Final = PeerHello(
     version=PEER_VERSION,
     sender=id_of("blank", _NOBODY, joins=True),
     name="blank",
@@ -100,9 +100,9 @@ class Handshake:
         client_address: str,
         secret: str,
         members: Members,
-        lives: Lives,
+        lives: BootHistory,
         rng: Rng,
-        contacts: Contacts,
+        contacts: AddressBook,
         certificate: Certificate,
         secret_old: str | None = None,
     ) -> None:
@@ -134,7 +134,7 @@ class Handshake:
         return pack_profile(replace(_BLANK, nonce=nonce, certificate=certificate, wants_tls=wants_tls))
 
     def make_profile(
-        self, receiver: str, to: Profile | None = None, *, certificate: bytes = b"", wants_tls: bool = False
+        self, receiver: str, to: PeerHello | None = None, *, certificate: bytes = b"", wants_tls: bool = False
     ) -> tuple[bytes, int]:
         """Return a packed profile for one connection, and the epoch that it announces.
 
@@ -142,10 +142,10 @@ class Handshake:
             receiver: the id of the other side; empty if any replica will do.
             to: the profile of the other side, if it has come already.
             certificate: the hash of the one that was shown on this connection.
-            wants_tls: see `Profile`.
+            wants_tls: see `PeerHello`.
         """
         self._epoch += 1
-        profile = Profile(
+        profile = PeerHello(
             version=PEER_VERSION,
             sender=self.id,
             name=self._name,
@@ -173,7 +173,7 @@ class Handshake:
         return pack_profile(profile), self._epoch
 
     def make_question(
-        self, to: Profile | None = None, *, certificate: bytes = b"", is_proven: bool = True
+        self, to: PeerHello | None = None, *, certificate: bytes = b"", is_proven: bool = True
     ) -> bytes:
         """Return a profile that others answer with their proof, and of which no connection comes.
 
@@ -188,7 +188,7 @@ class Handshake:
         """
         self._epoch += 1
         known = None if to is None else self._members.identity_known_to(to)
-        profile = Profile(
+        profile = PeerHello(
             version=PEER_VERSION,
             sender=id_of(self._name, self._identity, joins=True) if to is None else to.receiver,
             name=self._name,
@@ -217,7 +217,7 @@ class Handshake:
             )
         return pack_profile(profile)
 
-    def make_farewell(self, to: Profile, *, certificate: bytes = b"") -> bytes:
+    def make_farewell(self, to: PeerHello, *, certificate: bytes = b"") -> bytes:
         """Return a profile that tells a member of an older cluster (`Members.is_older`) that it was removed.
 
         It says nothing that the other side has not said itself: so it may leave before a proof. Members of
@@ -239,15 +239,15 @@ class Handshake:
         )
         return pack_profile(farewell)
 
-    def sends_away(self, profile: Profile) -> bool:
+    def sends_away(self, profile: PeerHello) -> bool:
         """Whether the sender belongs to an older cluster, and must hear that. Only a secret proves it."""
         return any(self._secrets) and not self._members.is_copy and self._members.is_older(profile)
 
-    def is_known_otherwise(self, profile: Profile) -> bool:
+    def is_known_otherwise(self, profile: PeerHello) -> bool:
         """Whether a member of another cluster seeks this replica, and knows it by another identity."""
         return self._members.identity_known_to(profile) is not None
 
-    def heed_expectation(self, profile: Profile) -> None:
+    def heed_expectation(self, profile: PeerHello) -> None:
         """A member has answered such a question with its proof.
 
         Raises:
@@ -291,7 +291,7 @@ class Handshake:
                 "this cluster needs a newer release: install raftcoord 0.3.0 or newer on this host"
             )
 
-    def check_certificate(self, profile: Profile, certificate: bytes, *, wants_tls: bool) -> None:
+    def check_certificate(self, profile: PeerHello, certificate: bytes, *, wants_tls: bool) -> None:
         """Raise Refused if somebody in between decrypts the connection, or prevents that it is encrypted.
 
         Args:
@@ -308,7 +308,7 @@ class Handshake:
         if wants_tls and profile.knows_tls:
             raise Unproved("both replicas know TLS, but somebody in between prevents it")
 
-    def check_profile(self, profile: Profile) -> None:
+    def check_profile(self, profile: PeerHello) -> None:
         """Raise Refused if the sender of `profile` cannot be a peer.
 
         One that was removed may seek only replicas that have gone, too: whoever it finds instead tells it so.
@@ -321,7 +321,7 @@ class Handshake:
         if objection is not None:
             raise Refused(objection)
 
-    def invites(self, profile: Profile) -> bool:
+    def invites(self, profile: PeerHello) -> bool:
         """Whether the sender wants to form a cluster with members of this one, and may join it instead.
 
         Raises:
@@ -333,30 +333,30 @@ class Handshake:
             raise Refused(self._members.order_for(profile))
         return True
 
-    def follow_invitation(self, profile: Profile) -> None:
+    def follow_invitation(self, profile: PeerHello) -> None:
         """Raise the error with which this replica begins again if the sender, a member, awaits it."""
         if profile.awaits and self._members.may_begin_again and not self._members.joins:
             self._members.follow_expectation(profile, self.contacts.own_address)
 
-    def refuse_removed(self, profile: Profile) -> None:
+    def refuse_removed(self, profile: PeerHello) -> None:
         """Raise Refused if the sender was removed; our profile has told it so."""
         if profile.identity in self._members.removed:
             raise Refused(f"replica {profile.sender!r} was removed from the cluster")
 
-    def heed(self, profile: Profile) -> None:
+    def heed(self, profile: PeerHello) -> None:
         """The sender has proved itself: believe what it says of this replica.
 
         Raises:
             FatalError: this replica was removed, or its folder is an older copy.
         """
         if profile.removed:
-            self._members.follow(Fact.REMOVED)
+            self._members.follow(Condition.REMOVED)
         if not self.lives.holds(profile.remembers):
-            self._members.follow(Fact.OLDER, self.contacts.own_address)
+            self._members.follow(Condition.OLDER, self.contacts.own_address)
         if not (profile.holds or profile.members):  # such a question, from the place of a member
             self.contacts.find_lost(profile)
 
-    def meet(self, profile: Profile, asked: list[str], *, has_stored: bool = False) -> None:
+    def meet(self, profile: PeerHello, asked: list[str], *, has_stored: bool = False) -> None:
         """Store the start of the sender, which holds what it was asked for.
 
         Args:
@@ -369,7 +369,7 @@ class Handshake:
             raise Refused(f"another process of replica {profile.sender!r} has connected meanwhile")
         self.lives.meet(profile.sender, profile.identity, profile.start, has_stored=has_stored)
 
-    def accept(self, profile: Profile) -> None:
+    def accept(self, profile: PeerHello) -> None:
         """The sender has proved that it knows the secret: store its identity."""
         self._members.learn(profile.sender, profile.identity, profile.members)
         self.contacts.hear(profile)

@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcoord.members.peer_hello import Profile, Refused, Unproved, is_text, parse_profile
+from raftcoord.members.peer_hello import PeerHello, Refused, Unproved, is_text, parse_profile
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol.frames import FrameDecoder, FrameError, decode_payload, encode_frame
@@ -48,11 +48,11 @@ class PeerLink(asyncio.Protocol):
     def __init__(
         self,
         *,
-        on_up: Callable[[PeerLink, Profile], None],
+        on_up: Callable[[PeerLink, PeerHello], None],
         on_down: Callable[[PeerLink, str], None],
         on_message: Callable[[str, m.Envelope], None],
         on_fatal: Callable[[BaseException], None],
-        objection: Callable[[Profile], str | None],
+        objection: Callable[[PeerHello], str | None],
         handshake: Handshake,
         dial: str | None,
         tells: bool,
@@ -69,7 +69,7 @@ class PeerLink(asyncio.Protocol):
         self._own_profile = b""
         self._own_epoch = self._their_epoch = 0
         self._is_fixed = False  # whether the other side knows the fixed layout of messages
-        self._their_profile: tuple[bytes, Profile] | None = None
+        self._their_profile: tuple[bytes, PeerHello] | None = None
         self._expect: Callable[[bytes], None] = self._on_dialer_profile if dial is None else self._on_welcome
         self._reason = "closed by the other side"
         self.peer = dial or ""
@@ -176,7 +176,7 @@ class PeerLink(asyncio.Protocol):
         if not self.is_closed:
             self._transport.write(encode_frame(message))
 
-    def _take_profile(self, packed: Any) -> Profile:
+    def _take_profile(self, packed: Any) -> PeerHello:
         if type(packed) is not bytes:
             raise FrameError("not a profile of a replica")
         profile = parse_profile(packed)
@@ -234,12 +234,12 @@ class PeerLink(asyncio.Protocol):
         self._write([self._own_profile, self._proofs_for(profile, packed)])
         self._expect = self._on_dialer_proof
 
-    def _proofs_for(self, profile: Profile, packed: bytes) -> bytes:
+    def _proofs_for(self, profile: PeerHello, packed: bytes) -> bytes:
         """Return the proof of each secret, or one for a dialer that knows no other form."""
         make = self._handshake.proofs if profile.knows_tls else self._handshake.proof
         return make(b"acceptor", packed, self._own_profile)
 
-    def _take_dialer_proof(self, payload: bytes) -> Profile:
+    def _take_dialer_proof(self, payload: bytes) -> PeerHello:
         """Return the profile of the dialer, which has proved that it knows the secret."""
         assert self._their_profile is not None
         (proof,) = self._parts(payload, 1)
@@ -309,11 +309,11 @@ class PeerLink(asyncio.Protocol):
         self._handshake.lives.stored_by(self._their_profile[1].sender)
         self._come_up()
 
-    def _meet(self, profile: Profile, *, has_stored: bool = False) -> None:
+    def _meet(self, profile: PeerHello, *, has_stored: bool = False) -> None:
         self._refuse_twin(profile)  # which must not be remembered
         self._handshake.meet(profile, self._remembered, has_stored=has_stored)
 
-    def _refuse_twin(self, profile: Profile) -> None:
+    def _refuse_twin(self, profile: PeerHello) -> None:
         if (objection := self._objection(profile)) is not None:
             raise Refused(objection)
 

@@ -14,15 +14,15 @@ import asyncio
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from raftcoord.members.address_book import Contacts
+from raftcoord.members.address_book import AddressBook
 from raftcoord.members.admission import Members
-from raftcoord.members.peer_hello import Profile, Refused, parse_profile
+from raftcoord.members.peer_hello import PeerHello, Refused, parse_profile
 from raftcoord.peers.dialling import dial
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol.frames import FrameDecoder, FrameError, encode_frame
 from raftcoord.runtime import Network, Runtime
 from raftcoord.runtime.tls import certificate_of
-from raftcoord.storage.eligibility import Fact
+from raftcoord.storage.eligibility import Condition
 
 ANSWER_S = 2.0
 ASK_EVERY_S = 0.5
@@ -31,7 +31,7 @@ _PROFILE_BYTES_MAX = 64 * 1024
 
 
 async def refuse_own_cluster(
-    join: Sequence[str], members: Members, contacts: Contacts, handshake: Handshake, network: Network
+    join: Sequence[str], members: Members, contacts: AddressBook, handshake: Handshake, network: Network
 ) -> None:
     """Raise DataFolderError if `join` names another cluster than the one that this replica has begun.
 
@@ -47,7 +47,7 @@ async def refuse_own_cluster(
         clusters = [profile.members for profile in profiles if profile is not None]
         if not clusters or members.recorded in clusters:
             return
-    members.follow(Fact.ASTRAY)
+    members.follow(Condition.ASTRAY)
 
 
 async def refuse_beside_older(
@@ -63,7 +63,7 @@ async def refuse_beside_older(
     """
     until = runtime.clock.now() + OTHERS_RETURN_S
     while True:
-        asked, answers = {own_address, ""}, list[Profile]()
+        asked, answers = {own_address, ""}, list[PeerHello]()
         while to_ask := {*voters, *(each for one in answers for each in one.addresses.values())} - asked:
             asked |= to_ask
             questions = (_ask(address, handshake, runtime.network) for address in sorted(to_ask))
@@ -75,7 +75,7 @@ async def refuse_beside_older(
     members.begin_beside(living, own_address)
 
 
-async def _ask(address: str, handshake: Handshake, network: Network) -> Profile | None:
+async def _ask(address: str, handshake: Handshake, network: Network) -> PeerHello | None:
     """Return what the member at an address says of itself; None if there is none."""
     question = _Question(handshake)
     try:
@@ -92,7 +92,7 @@ class _Question(asyncio.Protocol):
     """A handshake that ends when the other side has said who it is, and has proved the secret."""
 
     def __init__(self, handshake: Handshake) -> None:
-        self.answer: asyncio.Future[Profile | None] = asyncio.get_running_loop().create_future()
+        self.answer: asyncio.Future[PeerHello | None] = asyncio.get_running_loop().create_future()
         self._handshake = handshake
         self._profile, self._is_proven = b"", False
         self._decoder = FrameDecoder(_PROFILE_BYTES_MAX)
@@ -132,7 +132,7 @@ class _Question(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._finish(None)
 
-    def _finish(self, profile: Profile | None) -> None:
+    def _finish(self, profile: PeerHello | None) -> None:
         if not self.answer.done():
             self.answer.set_result(profile)
 

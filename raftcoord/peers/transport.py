@@ -18,7 +18,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
-from raftcoord.members.peer_hello import NAMES_MAX, Profile
+from raftcoord.members.peer_hello import NAMES_MAX, PeerHello
 from raftcoord.peers import messages as m
 from raftcoord.peers.dialling import dial, wants_tls
 from raftcoord.peers.handshake import Handshake
@@ -27,7 +27,7 @@ from raftcoord.protocol.addresses import parse_address
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.listener import Bounds
 from raftcoord.runtime.load_shedding import of_busiest_host
-from raftcoord.runtime.log_throttle import Seldom
+from raftcoord.runtime.log_throttle import LogThrottle
 from raftcoord.runtime.rng import draw_timeout_s
 
 logger = logging.getLogger(__name__)
@@ -99,7 +99,10 @@ class PeerTransport:
         self._is_dialling = False
         self._last_reason: dict[str, str] = {}
         self._of_old_release: set[str] = set()  # addresses where one has proved itself; see `handshake.py`
-        self._seldom, self._seldom_of_strangers = Seldom(runtime.clock.now), Seldom(runtime.clock.now)
+        self._seldom, self._seldom_of_strangers = (
+            LogThrottle(runtime.clock.now),
+            LogThrottle(runtime.clock.now),
+        )
         self.refused_count = 0
 
     def __repr__(self) -> str:
@@ -190,7 +193,7 @@ class PeerTransport:
         if unproven:
             of_busiest_host(unproven)[0].close("too many connections without a handshake")
 
-    def _twin_of(self, profile: Profile) -> str | None:
+    def _twin_of(self, profile: PeerHello) -> str | None:
         """Object to a second process of a replica while the first one is connected.
 
         If it is the same replica, started again, and the end of its connection has not been noticed, that
@@ -203,7 +206,7 @@ class PeerTransport:
         where = known.peer_address if known is not None else "another address"
         return f"replica {profile.name!r} already runs at {where}: stop one of the two processes"
 
-    def _link_up(self, link: PeerLink, profile: Profile) -> None:
+    def _link_up(self, link: PeerLink, profile: PeerHello) -> None:
         self._strangers.pop(link, None)
         older = self._links.get(link.peer)
         if older is not None:

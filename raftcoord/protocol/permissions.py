@@ -40,7 +40,7 @@ _FIRST_TOKEN: Final = (
 )
 
 
-class Lack(NamedTuple):
+class MissingPermission(NamedTuple):
     """What an operation needs, and a token does not permit.
 
     Attributes:
@@ -81,14 +81,14 @@ class Rights(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     writes: Grants = ()
     admin: bool = False
 
-    def lack_for(self, operation: Operation[Any]) -> Lack | None:
+    def lack_for(self, operation: Operation[Any]) -> MissingPermission | None:
         """Return the first thing that an operation needs, and this does not permit; None if it permits it."""
         for lack in needed_by(operation):
             if not self.permits(lack):
                 return lack
         return None
 
-    def permits(self, needed: Lack) -> bool:
+    def permits(self, needed: MissingPermission) -> bool:
         """Whether this is enough."""
         if needed.needs is Needs.ADMIN:
             return self.admin
@@ -139,7 +139,7 @@ def _covers(grants: tuple[str, ...], wanted: str) -> bool:
 # What operations need.
 
 
-def needed_by(operation: Operation[Any]) -> Iterator[Lack]:
+def needed_by(operation: Operation[Any]) -> Iterator[MissingPermission]:
     """Yield all that the token of the caller must permit."""
     needs, fields = operation.needs, _fields_with_names(type(operation))
     found = False
@@ -149,17 +149,17 @@ def needed_by(operation: Operation[Any]) -> Iterator[Lack]:
             yield needed
     area = operation.area
     if needs is Needs.ADMIN:
-        yield Lack(needs)
+        yield MissingPermission(needs)
     elif needs is not Needs.OWN_SESSION and (area is not None or not found):
         # Of "jobs/a" all after the last "/" does not count: a grant for the name "jobs/a" covers only that.
-        yield Lack(needs, (area or "")[: (area or "").rfind("/") + 1] or EVERYTHING)
+        yield MissingPermission(needs, (area or "")[: (area or "").rfind("/") + 1] or EVERYTHING)
 
 
-def _needed_in(value: Any, needs: Needs) -> Iterator[Lack]:
+def _needed_in(value: Any, needs: Needs) -> Iterator[MissingPermission]:
     """Yield what is needed for a field that has names, or for a part of it."""
     if type(value) is bytes:
         if needs is not Needs.OWN_SESSION:
-            yield Lack(needs, path_of(value) or EVERYTHING)
+            yield MissingPermission(needs, path_of(value) or EVERYTHING)
     elif isinstance(value, Operation):
         yield from needed_by(value)
     elif isinstance(value, Struct):

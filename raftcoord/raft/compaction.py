@@ -23,7 +23,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
-from raftcoord.members.membership_log import MembersInForce
+from raftcoord.members.membership_log import MembershipLog
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Runtime
@@ -63,7 +63,7 @@ class Compaction:
         runtime: Runtime,
         store: SnapshotStore,
         journal: Journal,
-        members: MembersInForce,
+        members: MembershipLog,
         state_machine: StateMachine,
         reserves: Reserves,
         snapshot_in_use: Callable[[], int | None],

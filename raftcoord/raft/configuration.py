@@ -12,22 +12,22 @@ from __future__ import annotations
 
 from math import ceil
 
-from raftcoord.members.address_book import Contacts
+from raftcoord.members.address_book import AddressBook
 from raftcoord.members.membership import Member, has_majority
 from raftcoord.peers import messages as m
-from raftcoord.peers.boot_id_relay import Witnesses
+from raftcoord.peers.boot_id_relay import BootIdRelay
 from raftcoord.peers.transport import ANYONE, PeerTransport
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.interface import PeerStatus
 from raftcoord.raft.outbox import Outbox
 from raftcoord.raft.replication import Replication
-from raftcoord.raft.startup import Recovered
+from raftcoord.raft.startup import RecoveredState
 from raftcoord.runtime import Clock
-from raftcoord.storage.eligibility import Fact
+from raftcoord.storage.eligibility import Condition
 from raftcoord.storage.snapshot.store import SnapshotMeta
 
 
-class Participation:
+class Configuration:
     """One replica's part in its cluster. `begin` is called once, before anything else.
 
     Attributes:
@@ -38,8 +38,8 @@ class Participation:
 
     def __init__(
         self,
-        recovered: Recovered,
-        contacts: Contacts,
+        recovered: RecoveredState,
+        contacts: AddressBook,
         transport: PeerTransport,
         outbox: Outbox,
         elections: Elections,
@@ -51,7 +51,7 @@ class Participation:
         self.contacts, self._transport, self._outbox = contacts, transport, outbox
         self._elections, self._replication = elections, replication
         self._told_index = -1  # the newest membership whose removals were told
-        self.witnesses = Witnesses(self._id, self._lives, self._members, contacts, outbox.put, clock)
+        self.witnesses = BootIdRelay(self._id, self._lives, self._members, contacts, outbox.put, clock)
         self.handlers: dict[str, m.Handler] = {
             m.ADDRESSES: lambda peer, envelope, body: contacts.hear_of_others(body["addresses"]),
             m.FORMED: lambda peer, envelope, body: self._members.hear_formed(peer, body["members"]),
@@ -204,11 +204,11 @@ class Participation:
         self.witnesses.receive(peer, body, self._replication.connected)
 
     def _on_removed(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        self._members.follow(Fact.REMOVED)
+        self._members.follow(Condition.REMOVED)
 
     def _on_older(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        damaged = Fact.CATCHES_UP.when(self._elections.was_damaged)
-        self._members.follow(Fact.OLDER | damaged, self.contacts.own_address)
+        damaged = Condition.CATCHES_UP.when(self._elections.was_damaged)
+        self._members.follow(Condition.OLDER | damaged, self.contacts.own_address)
         self._outbox.put(peer, {"type": m.DAMAGED})
 
     # For people.

@@ -27,7 +27,7 @@ from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.rng import draw_timeout_s
 from raftcoord.storage.journal.journal import Journal
-from raftcoord.storage.vote_floor import Promise
+from raftcoord.storage.vote_floor import VoteFloor
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class Elections:
         runtime: Runtime,
         core: RaftCore,
         journal: Journal,
-        promise: Promise,
+        promise: VoteFloor,
         outbox: Outbox,
     ) -> None:
         self._name, self._core, self._journal, self._promise = name, core, journal, promise

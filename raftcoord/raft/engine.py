@@ -31,7 +31,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from raftcoord.members.address_book import Contacts
+from raftcoord.members.address_book import AddressBook
 from raftcoord.members.eligibility_actions import follow, found_among
 from raftcoord.members.membership import Change, name_of
 from raftcoord.peers import messages as m
@@ -40,17 +40,17 @@ from raftcoord.peers.split_brain_guard import refuse_beside_older, refuse_own_cl
 from raftcoord.peers.transport import PORT_FILES, PeerTransport
 from raftcoord.raft.applier import Applier
 from raftcoord.raft.compaction import Compaction
-from raftcoord.raft.configuration import Participation
+from raftcoord.raft.configuration import Configuration
 from raftcoord.raft.elections import Elections
 from raftcoord.raft.follower import Follower
 from raftcoord.raft.interface import (
     EngineConfig,
     EngineStatus,
-    Happened,
     NotLeaderError,
     OpenSnapshot,
     Role,
     StateMachine,
+    TurnEvents,
 )
 from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.member_changes import MemberChanges
@@ -66,8 +66,8 @@ from raftcoord.runtime import Runtime, at_work
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
 from raftcoord.runtime.redaction import describe, is_out_of_memory
 from raftcoord.runtime.tls import Certificate
-from raftcoord.storage.data_directory import BeginsAgain, Excluded
-from raftcoord.storage.eligibility import Fact
+from raftcoord.storage.data_directory import Excluded, RestartRequired
+from raftcoord.storage.eligibility import Condition
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.memory_log import COMMAND
 from raftcoord.storage.snapshot.store import SnapshotMeta
@@ -99,7 +99,7 @@ class RaftEngine:
         self._runtime = runtime
         self._clock = runtime.clock
         self._state_machine, self._has_applied = state_machine, has_applied
-        self._happened = Happened()
+        self._happened = TurnEvents()
         self._background = Background(failed=self.fail, done=self._background_done)
         self._timer = DeadlineTimer(runtime.clock, self._want_tick)
         self._tick_wanted = self._has_chores = True
@@ -187,7 +187,7 @@ class RaftEngine:
         """Build what knows the other replicas, and what this one does while it leads them."""
         config, runtime, found = self.config, self._runtime, self._recovered
         self._own = own = own_contact(config, found.folder.identity, runtime.disk)
-        contacts = Contacts(own.peer_address, config.peers, own.folder)
+        contacts = AddressBook(own.peer_address, config.peers, own.folder)
         handshake = Handshake(
             name=config.name,
             identity=found.folder.identity,
@@ -210,7 +210,7 @@ class RaftEngine:
             frame_bytes_max=config.entry_bytes_max + _FRAME_OVERHEAD_BYTES,
         )
         below = (self._outbox, self._elections, self._replication, runtime.clock)
-        self._participation = Participation(found, contacts, self._transport, *below)
+        self._participation = Configuration(found, contacts, self._transport, *below)
         changes = MemberChanges(
             own_id=found.folder.id,
             own=own,
@@ -234,7 +234,7 @@ class RaftEngine:
         )
         self._build_handlers(contacts)
 
-    def _build_handlers(self, contacts: Contacts) -> None:
+    def _build_handlers(self, contacts: AddressBook) -> None:
         """Build what hands each message to the part that it is for."""
         found = self._recovered
         self._questions = FollowerRounds(
@@ -276,13 +276,13 @@ class RaftEngine:
         """Stop permanently (invariant 3)."""
         if self._failure is not None:
             return
-        if isinstance(error, Excluded) and Fact.OLDER in error.facts and self.config.heal:
+        if isinstance(error, Excluded) and Condition.OLDER in error.facts and self.config.heal:
             now, folder = self._recovered.in_force.newest, self._recovered.folder
-            found = found_among(error.facts | Fact.HEALS, now, folder.id, self._own, folder.path)
+            found = found_among(error.facts | Condition.HEALS, now, folder.id, self._own, folder.path)
             error = follow(found, self._runtime.disk) or error
         self._failure = error
         self._running = False
-        if isinstance(error, BeginsAgain):
+        if isinstance(error, RestartRequired):
             logger.warning("begins_again text=%r", str(error))
         elif not is_out_of_memory(error):  # else the process says so while it ends
             logger.critical("engine_failed name=%s error=%r", self.config.name, describe(error))
@@ -293,7 +293,7 @@ class RaftEngine:
             (token, False) for token, _ in self._happened.follower_reads
         ] + self._questions.refuse_all()
         # Instead of unreported results.
-        self._happened = Happened(leadership_lost=True, follower_reads=refused, failure=error)
+        self._happened = TurnEvents(leadership_lost=True, follower_reads=refused, failure=error)
         self._wake()
         self._background.spawn(self._transport.stop())
 
@@ -308,7 +308,7 @@ class RaftEngine:
         self._tick_wanted = self._has_chores = True
         self._wake()
 
-    def begin_turn(self) -> Happened:
+    def begin_turn(self) -> TurnEvents:
         """See `Engine.begin_turn`."""
         self._turn_at = self._clock.now()
         if self._turn_at >= self._upkeep_at:
@@ -327,7 +327,7 @@ class RaftEngine:
                     self._happened.follower_reads += self._questions.take_ended()
             except Exception as error:
                 self.fail(error)
-        happened, self._happened = self._happened, Happened()
+        happened, self._happened = self._happened, TurnEvents()
         happened.has_chores = self._has_chores
         return happened
 

@@ -9,8 +9,8 @@ The user of an engine drives it, turn by turn (`turns.py` does that for a replic
 
 Invariants:
   1. `StateMachine.apply_entry` is called once for each entry, in the order of the log, on every replica.
-  2. An accepted proposal ends once. Either it is committed and applied here, and `Happened.applied` has its
-     token. Or `Happened.leadership_lost` is set, and this replica will not learn the outcome.
+  2. An accepted proposal ends once. Either it is committed and applied here, and `TurnEvents.applied` has its
+     token. Or `TurnEvents.leadership_lost` is set, and this replica will not learn the outcome.
   3. A read barrier is passed only if this replica was leader at some moment after the call, has applied an
      entry of its own term, and has applied everything that was committed at the moment of the call.
   4. A read at a follower is confirmed only if this replica has applied everything that was acknowledged
@@ -51,7 +51,7 @@ class StateMachine(Protocol):
         """The cluster's version, as far as the log is applied: it decides what new files look like."""
 
     def apply_entry(self, payload: bytes | memoryview) -> Any:
-        """Apply one committed entry; `Happened.applied` has the return value."""
+        """Apply one committed entry; `TurnEvents.applied` has the return value."""
 
     def begin_snapshot(self) -> Iterator[bytes]:
         """Freeze the state as of now; return its bytes in slices, each cheap to produce.
@@ -67,7 +67,7 @@ class StateMachine(Protocol):
         """Forget the whole state, also one that was restored in part."""
 
 
-class Happened(msgspec.Struct):
+class TurnEvents(msgspec.Struct):
     """All events since the last turn. The user handles them in the order of the fields.
 
     leadership_lost  This replica was a ready leader and is not any more, or it has stopped. If a proposal was
@@ -256,7 +256,7 @@ class Engine(Protocol):
     def fail(self, error: BaseException) -> None:
         """Stop permanently, as after a failure of its own. Must not be called within a turn."""
 
-    def begin_turn(self) -> Happened:
+    def begin_turn(self) -> TurnEvents:
         """Handle messages, apply committed entries, and return all events since the last turn."""
 
     def propose(self, parts: Sequence[bytes | memoryview], token: object) -> bool:
@@ -280,7 +280,7 @@ class Engine(Protocol):
     def read_at_follower(self, token: object) -> bool:
         """Between the two halves of a turn: `token` comes back when a read of this follower is linearizable.
 
-        If that takes too long, or the leader is lost, it comes back as refused (`Happened.follower_reads`).
+        If that takes too long, or the leader is lost, it comes back as refused (`TurnEvents.follower_reads`).
 
         Returns False if this replica leads, is behind, or has no leader that it can ask.
         """

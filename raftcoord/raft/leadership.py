@@ -19,8 +19,8 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from raftcoord.raft.applier import Applier
-from raftcoord.raft.configuration import Participation
-from raftcoord.raft.interface import Happened
+from raftcoord.raft.configuration import Configuration
+from raftcoord.raft.interface import TurnEvents
 from raftcoord.raft.member_changes import MemberChanges
 from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.raft.read_index import LeaderRounds
@@ -90,7 +90,7 @@ class Leadership:
         core: RaftCore,
         journal: Journal,
         replication: Replication,
-        participation: Participation,
+        participation: Configuration,
         changes: MemberChanges,
         reads: LeaderRounds,
         applier: Applier,
@@ -112,7 +112,7 @@ class Leadership:
         """Whether this leader has applied the entry with which its term began."""
         return self._journal.term_at(self._journal.applied_index) == self._core.term
 
-    def tick(self, happened: Happened) -> None:
+    def tick(self, happened: TurnEvents) -> None:
         """As leader, report that it may serve (invariant 2), and the reads that may be answered now."""
         if not self.ready_term and self.has_applied_own_term():
             self.ready_term = happened.ready_term = self._core.term

@@ -25,19 +25,19 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from raftcoord.members.address_book import Contacts
+from raftcoord.members.address_book import AddressBook
 from raftcoord.members.membership import (
     Change,
     Contact,
     Member,
     Membership,
-    Sight,
+    PeerView,
     has_majority,
     is_changing,
     next_step,
     replaced_in_place,
 )
-from raftcoord.members.membership_log import MembersInForce, members_command
+from raftcoord.members.membership_log import MembershipLog, members_command
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import NotLeaderError
 from raftcoord.raft.replication import Replication
@@ -91,10 +91,10 @@ class MemberChanges:
         *,
         own_id: str,
         own: Contact,
-        in_force: MembersInForce,
+        in_force: MembershipLog,
         journal: Journal,
         replication: Replication,
-        contacts: Contacts,
+        contacts: AddressBook,
         clock: Clock,
         timeout_s: float,
         version: Callable[[], int],
@@ -194,7 +194,7 @@ class MemberChanges:
             logger.warning("folder_lost member=%s text=%r", lost.replaces, "a new replica takes its place")
         return True
 
-    def _requested(self, now: Membership, sight: Sight) -> tuple[Membership | None, _Request | None]:
+    def _requested(self, now: Membership, sight: PeerView) -> tuple[Membership | None, _Request | None]:
         """Return what the first request makes of the members; end those that are done or impossible."""
         while self._requests:
             request = self._requests[0]
@@ -222,7 +222,7 @@ class MemberChanges:
             self._requests.popleft().end()
         return None, None
 
-    def _answering(self, sight: Sight, since: float) -> set[str]:
+    def _answering(self, sight: PeerView, since: float) -> set[str]:
         """Return who has answered since a change is wanted: one may just have failed."""
         return {
             each
@@ -230,10 +230,10 @@ class MemberChanges:
             if each == self._id or self._replication.last_answer_at(each) > since
         }
 
-    def _look(self, now: Membership) -> Sight:
+    def _look(self, now: Membership) -> PeerView:
         connected = [each for each in self._replication.connected if each in self._contacts.introduced]
         since = self._clock.now() - DOWN_AFTER_TIMEOUTS * self._timeout_s
-        return Sight(
+        return PeerView(
             reachable={
                 self._id,
                 *(

@@ -51,7 +51,7 @@ _WEIGHT: Final = 1 / 16  # of the newest round
 Ended = tuple[Any, bool]  # the token of a read, and whether the state may be read for it now
 
 
-class Question(Struct, frozen=True):
+class ReadIndexRequest(Struct, frozen=True):
     """What a leader was asked, as it waits among its own reads."""
 
     peer: str
@@ -157,7 +157,7 @@ class LeaderRounds(Rounds):
         """Answer the questions whose round has ended; return the other reads of such rounds."""
         passed = []
         for token in self._take_confirmed():
-            if type(token) is Question:
+            if type(token) is ReadIndexRequest:
                 self._answer(token)
             else:
                 passed.append(token)
@@ -165,7 +165,7 @@ class LeaderRounds(Rounds):
 
     def on_question(self, peer: str, term: int, number: int, *, is_ready: bool) -> None:
         """A follower in a term asks up to where it must apply the log (invariant 3)."""
-        question = Question(peer, number, self._journal.commit_index if is_ready else 0)
+        question = ReadIndexRequest(peer, number, self._journal.commit_index if is_ready else 0)
         if not is_ready:
             self._answer(question)
         elif term == self._core.term and self._replication.is_majority_with(peer):
@@ -174,7 +174,7 @@ class LeaderRounds(Rounds):
         else:
             self.arrived.append(question)
 
-    def _answer(self, question: Question) -> None:
+    def _answer(self, question: ReadIndexRequest) -> None:
         body = {"type": m.READ_INDEX_REPLY, "number": question.number, "index": question.index}
         self._outbox.put(question.peer, body)
 

@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 from raftcoord.raft.compaction import Compaction
 from raftcoord.runtime import Runtime
 from raftcoord.storage.bad_sectors import ReadableFile, WhatIsLeft
-from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import check_segment, segment_name
 from raftcoord.storage.metadata_file import SmallFile, fields_in
@@ -58,7 +58,7 @@ class Scrubber:
         self,
         *,
         runtime: Runtime,
-        folder: DataFolder,
+        folder: DataDirectory,
         store: SnapshotStore,
         journal: Journal,
         compaction: Compaction,

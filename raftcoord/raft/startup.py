@@ -18,37 +18,37 @@ from msgspec.structs import replace
 from raftcoord.members.admission import Members
 from raftcoord.members.eligibility_actions import follow, found_among
 from raftcoord.members.membership import Contact
-from raftcoord.members.membership_log import MembersInForce, newest_members
+from raftcoord.members.membership_log import MembershipLog, newest_members
 from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Disk, Runtime
-from raftcoord.storage.boot_history import Lives
-from raftcoord.storage.data_directory import BeginsAgain, DataFolder, read_owner
-from raftcoord.storage.eligibility import Fact, Found
+from raftcoord.storage.boot_history import BootHistory
+from raftcoord.storage.data_directory import DataDirectory, RestartRequired, read_owner
+from raftcoord.storage.eligibility import Condition, Diagnosis
 from raftcoord.storage.errors import FatalError, FolderDamaged
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.repair import find_reached
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.storage.space_reserve import ReservedDisk, Reserves
-from raftcoord.storage.vote_floor import Promise
+from raftcoord.storage.vote_floor import VoteFloor
 
 logger = logging.getLogger(__name__)
 
 
-class Recovered(msgspec.Struct, frozen=True):
+class RecoveredState(msgspec.Struct, frozen=True):
     """What a replica has on its disk."""
 
-    folder: DataFolder
+    folder: DataDirectory
     store: SnapshotStore
     journal: Journal
     members: Members
-    lives: Lives
-    in_force: MembersInForce
+    lives: BootHistory
+    in_force: MembershipLog
     reserves: Reserves
-    promise: Promise
+    promise: VoteFloor
 
 
-def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine) -> Recovered:
+def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine) -> RecoveredState:
     """Read the data folder, and restore the state machine from the newest snapshot.
 
     If the folder is damaged, do what follows (`eligibility.py`), and read it again.
@@ -64,11 +64,11 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
     disk = ReservedDisk(runtime.disk, reserves.journal)
     with ExitStack() as opened:
         follows: FatalError | None = None
-        folder: DataFolder | None = None
+        folder: DataDirectory | None = None
         while follows is None:
             try:
                 if folder is None:
-                    folder = DataFolder.open(
+                    folder = DataDirectory.open(
                         disk=disk,
                         rng=runtime.rng,
                         path=config.data_dir,
@@ -81,7 +81,7 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
                 return recovered
             except FolderDamaged as damage:
                 follows = follow(_examine(config, disk, damage), disk)
-                if follows is not None and not isinstance(follows, BeginsAgain):
+                if follows is not None and not isinstance(follows, RestartRequired):
                     damage.args = (f"{damage}. {follows}",)
                     damage.__cause__ = follows.__cause__ or damage.__cause__
                     raise
@@ -89,22 +89,22 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
     return recover(config, runtime, state_machine)  # the folder is empty now
 
 
-def _examine(config: EngineConfig, disk: Disk, damage: FolderDamaged) -> Found:
+def _examine(config: EngineConfig, disk: Disk, damage: FolderDamaged) -> Diagnosis:
     """Return what was found of a damaged folder. What cannot be read stays unknown."""
-    path, left, now, own_id, facts = config.data_dir, damage.left, None, "", Fact.DAMAGED
+    path, left, now, own_id, facts = config.data_dir, damage.left, None, "", Condition.DAMAGED
     with suppress(OSError, ValueError, FatalError):
         now = newest_members(disk, path)
         owner = read_owner(disk, path)
-        own_id, facts = owner.id, facts | Fact.HEALS.when(config.heal and owner.members is not None)
+        own_id, facts = owner.id, facts | Condition.HEALS.when(config.heal and owner.members is not None)
     found = found_among(facts, now, own_id, own_contact(config, "", disk), path)
     if left is None:
         return found
     is_moving, reached = False, None
     with suppress(OSError, FatalError):
-        is_moving = Promise(disk, path).is_moving
+        is_moving = VoteFloor(disk, path).is_moving
         reached = None if is_moving else find_reached(disk, path, left)
-    facts = Fact.IS_MOVING.when(is_moving) | Fact.REACH_KNOWN.when(reached is not None)
-    facts |= Fact.END_LOST.when(left.is_end_lost)
+    facts = Condition.IS_MOVING.when(is_moving) | Condition.REACH_KNOWN.when(reached is not None)
+    facts |= Condition.END_LOST.when(left.is_end_lost)
     return replace(found, facts=found.facts | facts, left=left, reached=reached)
 
 
@@ -118,14 +118,14 @@ def _read(
     config: EngineConfig,
     runtime: Runtime,
     state_machine: StateMachine,
-    folder: DataFolder,
+    folder: DataDirectory,
     reserves: Reserves,
-) -> Recovered:
+) -> RecoveredState:
     """Read what is in the folder. Raises FatalError; then nothing of it is open, or in the state machine."""
     disk = ReservedDisk(runtime.disk, reserves.journal)
     with ExitStack() as undo:
         undo.callback(state_machine.clear)
-        promise = Promise(disk, folder.path)
+        promise = VoteFloor(disk, folder.path)
         store = SnapshotStore.open(
             disk=ReservedDisk(runtime.disk, reserves.snapshot),
             directory=folder.snapshot_directory,
@@ -144,12 +144,12 @@ def _read(
         )
         undo.callback(journal.close)
         promise.resume(journal)
-        lives = Lives(disk, folder, runtime.rng)
+        lives = BootHistory(disk, folder, runtime.rng)
         # After the journal: the folder of a single replica forms here, and a formed folder must have one.
         clock = None if config.found else runtime.clock
         members = Members(folder, config.name, list(config.peers), clock, may_heal=config.heal)
-        in_force = MembersInForce(
+        in_force = MembershipLog(
             journal, members.founders, None if snapshot is None else (snapshot.index, snapshot.members)
         )
         undo.pop_all()
-    return Recovered(folder, store, journal, members, lives, in_force, reserves, promise)
+    return RecoveredState(folder, store, journal, members, lives, in_force, reserves, promise)

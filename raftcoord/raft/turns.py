@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from raftcoord.raft.interface import Engine, Happened
+from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.runtime import Clock
 
 _MARGIN_S: Final = 0.0005  # the engine acts only once a deadline has passed
@@ -25,7 +25,7 @@ class Turns:
         serve: handles what happened, and gives new entries to the engine.
     """
 
-    def __init__(self, engine: Engine, serve: Callable[[Happened], None]) -> None:
+    def __init__(self, engine: Engine, serve: Callable[[TurnEvents], None]) -> None:
         self._engine, self._serve = engine, serve
         self._is_asked = False
         self._loop: asyncio.AbstractEventLoop | None = None  # to look it up takes a system call

@@ -44,7 +44,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from raftcoord.runtime.load_shedding import of_busiest_host
-from raftcoord.runtime.log_throttle import Seldom
+from raftcoord.runtime.log_throttle import LogThrottle
 from raftcoord.runtime.tls import Certificate, TlsError
 from raftcoord.runtime.tls_transport import TlsTransport
 
@@ -128,7 +128,7 @@ class Listener(asyncio.AbstractServer):
         self._room_timer: asyncio.TimerHandle | None = None
         self._rest_timer: asyncio.TimerHandle | None = None
         self._is_accepting = False
-        self._seldom = Seldom(self._loop.time)
+        self._seldom = LogThrottle(self._loop.time)
         self._accept()
 
     def __repr__(self) -> str:

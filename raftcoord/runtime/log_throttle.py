@@ -13,7 +13,7 @@ EVERY_S: Final = 60.0
 TEXTS_MAX: Final = 20
 
 
-class Seldom:
+class LogThrottle:
     """Remembers what was logged.
 
     Args:

@@ -32,7 +32,7 @@ from raftcoord.server.auth.audit_file import write_audit_log
 from raftcoord.server.config.settings import ConfigError, ServerConfig, refuse_open_beginning
 from raftcoord.server.config.sources import add_arguments, load_config
 from raftcoord.server.health.operator_warnings import log_warnings
-from raftcoord.server.host.fd_limit import Shares, raise_file_limit
+from raftcoord.server.host.fd_limit import FdBudget, raise_file_limit
 from raftcoord.server.host.file_modes import close_to_others
 from raftcoord.server.host.store_limit import fitting_store_bytes
 from raftcoord.server.logs import configure_logging
@@ -176,7 +176,7 @@ def _end_if_out_of_memory(error: BaseException | None) -> None:
         os._exit(ExitCode.FATAL)
 
 
-def _make(config: ServerConfig, shares: Shares, count_from: int, *, ends_with_owner: bool) -> ReplicaServer:
+def _make(config: ServerConfig, shares: FdBudget, count_from: int, *, ends_with_owner: bool) -> ReplicaServer:
     gc.unfreeze()
     gc.collect()  # an earlier replica of this process had a state as large as the next one's
     fits = fitting_store_bytes(config.data_dir)

@@ -20,32 +20,32 @@ from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER, Sealer
-from raftcoord.raft.interface import Engine, Happened
+from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.raft.turns import Turns
 from raftcoord.runtime import Clock, Rng, Runtime, at_work
 from raftcoord.runtime.clock import wall_clock_ms
-from raftcoord.server.admin.dispatch import Operators
+from raftcoord.server.admin.dispatch import AdminApi
 from raftcoord.server.admin.tokens import TokenRequests
 from raftcoord.server.api.control import Control
 from raftcoord.server.api.dispatch import Requests
 from raftcoord.server.api.handshake import HelloHandler, Phase, refuse
-from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.api.reads import Reads, Subscribers, readers_of
-from raftcoord.server.auth.authorizer import Judge
-from raftcoord.server.auth.keyring import TokenKeys
+from raftcoord.server.auth.authorizer import Authorizer
+from raftcoord.server.auth.keyring import Keyring
 from raftcoord.server.config.settings import Limits, ServerConfig
-from raftcoord.server.host.fd_limit import Shares
-from raftcoord.server.leader.bootstrap import Beginning
-from raftcoord.server.leader.object_expiry import ExpiryClock
-from raftcoord.server.leader.quota import Capacity
-from raftcoord.server.leader.scheduler import ScheduleClock
-from raftcoord.server.leader.session_expiry import SessionClock
+from raftcoord.server.host.fd_limit import FdBudget
+from raftcoord.server.leader.bootstrap import Bootstrapper
+from raftcoord.server.leader.object_expiry import ObjectExpirer
+from raftcoord.server.leader.quota import Quota
+from raftcoord.server.leader.scheduler import Scheduler
+from raftcoord.server.leader.session_expiry import SessionExpirer
 from raftcoord.server.maintenance import ClusterCare
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import Connection, ConnectionState
 from raftcoord.server.net.connection_table import Connections
 from raftcoord.server.proposals.batcher import Batcher
-from raftcoord.server.proposals.internal_proposer import LeaderLog
+from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 logger = logging.getLogger(__name__)
 
@@ -55,12 +55,12 @@ class Gateway:
 
     Args:
         shares: how many connections may be open.
-        store_bytes_fit: see `Capacity`.
+        store_bytes_fit: see `Quota`.
         status: returns the map that answers a status request.
         beginning: the first operation in the log of a new cluster.
         failed: called with the error when the engine has stopped itself.
-        differs: see `SelfCheck`.
-        is_of_program: see `Judge`.
+        differs: see `StateHasher`.
+        is_of_program: see `Authorizer`.
 
     Attributes:
         turns: of the engine, which gets their `ask` when it starts.
@@ -73,7 +73,7 @@ class Gateway:
         machine: Machine,
         runtime: Runtime,
         config: ServerConfig,
-        shares: Shares,
+        shares: FdBudget,
         store_bytes_fit: tuple[int, ...],
         metrics: Metrics,
         status: Callable[[], dict[str, Any]],
@@ -94,7 +94,7 @@ class Gateway:
             pending_bytes_max=limits.pending_bytes_max,
             version=lambda: machine.version,
         )
-        self.leader_log = LeaderLog(self.batcher)
+        self.leader_log = InternalProposer(self.batcher)
         self.care = ClusterCare(
             engine=engine,
             machine=machine,
@@ -104,7 +104,7 @@ class Gateway:
             verify_every_s=config.verify_every_s,
             differs=differs,
         )
-        self.capacity = Capacity(
+        self.capacity = Quota(
             engine=engine,
             machine=machine,
             batcher=self.batcher,
@@ -113,19 +113,19 @@ class Gateway:
             store_bytes_max=limits.store_bytes_max,
             store_bytes_fit=store_bytes_fit,
         )
-        self._beginning = Beginning(engine, machine, self.care.reports, beginning, self.turns.ask)
-        self.barrier = DeferredWork(engine.expect_read)
+        self._beginning = Bootstrapper(engine, machine, self.care.reports, beginning, self.turns.ask)
+        self.barrier = ReadBarrier(engine.expect_read)
         self.subscribers = Subscribers(machine=machine, in_touch=lambda: engine.is_in_touch, metrics=metrics)
-        self.session_clock = SessionClock(batcher=self.batcher, clock=clock)
+        self.session_clock = SessionExpirer(batcher=self.batcher, clock=clock)
         self.expiry_clock = self._make_expiry_clock()
         self.schedule_clock = self._make_schedule_clock(clock)
-        self._token_keys = TokenKeys(machine, self.batcher, Sealer(config.client_secrets))
-        self._judge = Judge(machine, config, is_of_program=is_of_program)
+        self._token_keys = Keyring(machine, self.batcher, Sealer(config.client_secrets))
+        self._judge = Authorizer(machine, config, is_of_program=is_of_program)
         self.reads = Reads(engine, machine, self._judge, metrics)
         self._control = self._make_control(status)
         self._hello = self._make_hello(config, runtime.rng)
 
-    def _make_connections(self, clock: Clock, limits: Limits, shares: Shares) -> Connections:
+    def _make_connections(self, clock: Clock, limits: Limits, shares: FdBudget) -> Connections:
         return Connections(
             clock=clock,
             limits=limits,
@@ -135,15 +135,15 @@ class Gateway:
             closed=self._connection_closed,
         )
 
-    def _make_expiry_clock(self) -> ExpiryClock:
-        return ExpiryClock(
+    def _make_expiry_clock(self) -> ObjectExpirer:
+        return ObjectExpirer(
             batcher=self.batcher,
             next_deadline_ms=self._machine.next_deadline_ms,
             machine_now_ms=lambda: self._machine.now_ms,
         )
 
-    def _make_schedule_clock(self, clock: Clock) -> ScheduleClock:
-        return ScheduleClock(
+    def _make_schedule_clock(self, clock: Clock) -> Scheduler:
+        return Scheduler(
             machine=self._machine,
             batcher=self.batcher,
             clock=clock,
@@ -167,7 +167,7 @@ class Gateway:
             },
             status=status,
             readers=lambda bearer: readers_of(self.connections, self._machine, self._judge, bearer),
-            operators=Operators(self._engine, self.leader_log, self.care.requests, tokens.requests),
+            operators=AdminApi(self._engine, self.leader_log, self.care.requests, tokens.requests),
             judge=self._judge,
         )
 
@@ -220,7 +220,7 @@ class Gateway:
 
     @property
     def access(self) -> str:
-        """See `Judge.access`."""
+        """See `Authorizer.access`."""
         return self._judge.access
 
     @property
@@ -275,7 +275,7 @@ class Gateway:
 
     # --- the turn
 
-    def serve(self, happened: Happened) -> None:
+    def serve(self, happened: TurnEvents) -> None:
         """Answer clients according to what happened, then give new work to the engine."""
         if happened.failure is not None:
             self._failed(happened.failure)
@@ -304,7 +304,7 @@ class Gateway:
         if self.barrier.collected:
             self._engine.read_barrier(self.barrier.take())
 
-    def _answer(self, happened: Happened) -> None:
+    def _answer(self, happened: TurnEvents) -> None:
         """Answer the commands, reads and waits of clients, and end sessions (invariant 2)."""
         for applied, _ in happened.applied:
             for view in applied.opened:
@@ -322,7 +322,7 @@ class Gateway:
             for identifier in applied.ended:
                 self._end_session(identifier, applied.disproved)
 
-    def _follow_state(self, happened: Happened) -> None:
+    def _follow_state(self, happened: TurnEvents) -> None:
         """The state has changed: tell those who go by it, and those who wait for a change."""
         if not self.batcher.is_leading:
             self.batcher.follow(self._machine.now_ms)
@@ -347,7 +347,7 @@ class Gateway:
         if changed:
             self.subscribers.changed(changed)
 
-    def _close_disproved(self, disproved: set[str], happened: Happened) -> None:
+    def _close_disproved(self, disproved: set[str], happened: TurnEvents) -> None:
         """Close the connections of those whose proof, or rights, do not count any more.
 
         A client that can prove its token again comes back at once, and keeps its session if that lives.

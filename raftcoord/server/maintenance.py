@@ -14,13 +14,13 @@ from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock, at_work
 from raftcoord.server.admin.dispatch import Ask
 from raftcoord.server.admin.upgrade import Upgrades
-from raftcoord.server.health.fsync_latency import DiskPace
+from raftcoord.server.health.fsync_latency import FsyncLatency
 from raftcoord.server.health.reports import Reports
-from raftcoord.server.health.state_hash import SelfCheck
-from raftcoord.server.leader.corruption_check import Verifier
+from raftcoord.server.health.state_hash import StateHasher
+from raftcoord.server.leader.corruption_check import CorruptionChecker
 from raftcoord.server.leader.slow_disk_transfer import SlowLeader
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.proposals.internal_proposer import LeaderLog
+from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 LOOK_AT_DISK_EVERY_S: Final = 2.0
 
@@ -30,11 +30,11 @@ class ClusterCare:
 
     Args:
         verify_every_s: how often replicas compare their states; 0: only when an operator asks for it.
-        differs: see `SelfCheck`.
+        differs: see `StateHasher`.
 
     Attributes:
         requests: what operators can ask for, by name.
-        compare, restored: see `SelfCheck`.
+        compare, restored: see `StateHasher`.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class ClusterCare:
         *,
         engine: Engine,
         machine: Machine,
-        leader_log: LeaderLog,
+        leader_log: InternalProposer,
         clock: Clock,
         metrics: Metrics,
         verify_every_s: float,
@@ -50,11 +50,11 @@ class ClusterCare:
     ) -> None:
         self._engine, self._machine, self._leader_log, self._clock = engine, machine, leader_log, clock
         self.reports = reports = Reports(engine)
-        self._pace, self._slow_leader = DiskPace(), SlowLeader(engine, reports)
+        self._pace, self._slow_leader = FsyncLatency(), SlowLeader(engine, reports)
         self._look_at_disk_at = 0.0
-        self._self_check = SelfCheck(machine=machine, reports=reports, metrics=metrics, differs=differs)
+        self._self_check = StateHasher(machine=machine, reports=reports, metrics=metrics, differs=differs)
         self.compare, self.restored = self._self_check.handle, self._self_check.restored
-        self._verifier = Verifier(
+        self._verifier = CorruptionChecker(
             engine=engine,
             leader_log=leader_log,
             reports=reports,

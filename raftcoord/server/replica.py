@@ -32,16 +32,16 @@ from raftcoord.runtime.tls import Certificate, TlsFiles
 from raftcoord.server.api.handshake import Phase
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.gateway import Gateway
-from raftcoord.server.health.operator_warnings import SET_ASIDE, Upkeep
+from raftcoord.server.health.operator_warnings import SET_ASIDE, OperatorWarnings
 from raftcoord.server.health.quarantine import record_that_it_differs, refuse_if_differed
 from raftcoord.server.health.reports import has_applied
-from raftcoord.server.host.fd_limit import Shares
-from raftcoord.server.leader.auto_backup import OwnBackups
+from raftcoord.server.host.fd_limit import FdBudget
+from raftcoord.server.leader.auto_backup import AutoBackup
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.ops.http_server import OpsServer, start_ops
 from raftcoord.server.ops.queue_metrics import WatchedQueues
 from raftcoord.server.ops.status import Observation, status_map
-from raftcoord.storage.data_directory import BeginsAgain
+from raftcoord.storage.data_directory import RestartRequired
 from raftcoord.storage.errors import ConsensusError, FatalError
 from raftcoord.storage.space_reserve import is_out_of_room, wait_for_room
 
@@ -80,7 +80,7 @@ class ReplicaServer:
         runtime: Runtime | None = None,
         machine: Machine | None = None,
         *,
-        shares: Shares | None = None,
+        shares: FdBudget | None = None,
         store_bytes_fit: tuple[int, ...] = (),
         count_from: int = 0,
         ends_with_owner: bool = False,
@@ -88,7 +88,7 @@ class ReplicaServer:
         self.config = config
         self.metrics = Metrics()
         self._ends_with_owner = ends_with_owner
-        self._shares = shares or Shares(config.limits.connections_max)
+        self._shares = shares or FdBudget(config.limits.connections_max)
         self._runtime = runtime if runtime is not None else Runtime()
         self._started_at = self._runtime.clock.now()
         self._fatal: BaseException | None = None
@@ -119,7 +119,7 @@ class ReplicaServer:
             is_of_program=ends_with_owner,
         )
         note_backup = self.gateway.care.requests["backup_taken"]
-        self._own_backups = OwnBackups(config, self._engine, self.gateway.leader_log, note_backup)
+        self._own_backups = AutoBackup(config, self._engine, self.gateway.leader_log, note_backup)
 
     def _random(self, size_bytes: int) -> int:
         return int.from_bytes(self._runtime.rng.token(size_bytes), "big")
@@ -201,10 +201,10 @@ class ReplicaServer:
             upkeep=self.upkeep(),
         )
 
-    def upkeep(self) -> Upkeep:
+    def upkeep(self) -> OperatorWarnings:
         """Return what an operator should look after."""
         folder, disk = self.config.data_dir, self._runtime.disk
-        return Upkeep(
+        return OperatorWarnings(
             now_s=wall_clock_ms() / 1000,
             certificates=self._tls_files.ends(),
             tls_problem=self._tls_files.problem,
@@ -215,7 +215,7 @@ class ReplicaServer:
         )
 
     def _unsaved_s(self) -> float | None:
-        """See `Upkeep.unsaved_s`. The time of a cluster begins at 0."""
+        """See `OperatorWarnings.unsaved_s`. The time of a cluster begins at 0."""
         machine = self._machine
         if self._ends_with_owner or not self.gateway.is_serving or machine.version < NoteBackup.since:
             return None
@@ -245,7 +245,7 @@ class ReplicaServer:
         return self._ops is not None
 
     def _engine_failed(self, error: BaseException) -> None:
-        if not (is_out_of_room(error) or is_out_of_memory(error) or isinstance(error, BeginsAgain)):
+        if not (is_out_of_room(error) or is_out_of_memory(error) or isinstance(error, RestartRequired)):
             logger.critical("fatal error=%r", describe(error))
         self._fatal = error
         self._has_failed.set()

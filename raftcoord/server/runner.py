@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from raftcoord.runtime.redaction import is_out_of_memory
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.storage.data_directory import BeginsAgain
+from raftcoord.storage.data_directory import RestartRequired
 from raftcoord.storage.space_reserve import is_out_of_room
 
 PAUSE_S_MAX: Final = 60.0  # between two starts that soon found no room
@@ -46,7 +46,7 @@ async def run_replica(
         await _first_of(server.wait_fatal(), stopping.wait())
         if is_out_of_memory(server.fatal_error):
             return server.fatal_error
-        begins_again = isinstance(server.fatal_error, BeginsAgain)
+        begins_again = isinstance(server.fatal_error, RestartRequired)
         if not (is_out_of_room(server.fatal_error) or begins_again) or stopping.is_set():
             await server.stop(graceful=server.fatal_error is None)
             # An error may also have come during the stop: then unacknowledged commands may be lost.

@@ -27,7 +27,7 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from raftcoord.runtime import Disk, Rng
-from raftcoord.storage.data_directory import DataFolder, DataFolderError, SmallFileDamaged
+from raftcoord.storage.data_directory import DataDirectory, DataFolderError, SmallFileDamaged
 from raftcoord.storage.errors import os_error_text
 from raftcoord.storage.metadata_file import read_fields, write_fields
 
@@ -36,7 +36,7 @@ REPLICAS_MAX: Final = 256
 _START_BYTES: Final = 8
 
 
-class Lives:
+class BootHistory:
     """The starts of one replica, and the newest one of each other replica that it met.
 
     Raises:
@@ -48,7 +48,7 @@ class Lives:
         identity: that of the folder.
     """
 
-    def __init__(self, disk: Disk, folder: DataFolder, rng: Rng) -> None:
+    def __init__(self, disk: Disk, folder: DataDirectory, rng: Rng) -> None:
         self._disk, self._folder, self.identity = disk, folder, folder.identity
         self.file_path = f"{folder.path}/starts"
         self._has_taken_part = folder.members is not None

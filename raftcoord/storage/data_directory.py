@@ -29,7 +29,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftcoord.runtime import Disk, File, Rng
-from raftcoord.storage.eligibility import Fact, Found
+from raftcoord.storage.eligibility import Condition, Diagnosis
 from raftcoord.storage.errors import ADVICE_DAMAGED, FatalError, FolderDamaged, os_error_text
 from raftcoord.storage.metadata_file import read_fields, write_fields
 from raftcoord.storage.rejoin import forget_given_up, move_given_up
@@ -64,12 +64,12 @@ class Excluded(DataFolderError):
 
     is_final = True
 
-    def __init__(self, text: str, facts: Fact) -> None:
+    def __init__(self, text: str, facts: Condition) -> None:
         super().__init__(text)
         self.facts = facts
 
 
-class BeginsAgain(DataFolderError):
+class RestartRequired(DataFolderError):
     """This replica has an empty folder, and members of a cluster await it: start it again, to join them."""
 
 
@@ -145,7 +145,7 @@ def read_owner(disk: Disk, path: str) -> Owner:
         raise ValueError(f"the file is damaged: its fields make no sense ({error})") from None
 
 
-class DataFolder:
+class DataDirectory:
     """A locked data folder; made by `open`."""
 
     def __init__(self, *, disk: Disk, path: str, lock: File, owner: Owner) -> None:
@@ -160,7 +160,7 @@ class DataFolder:
         return f"<DataFolder {self.path!r} name={self.name!r} identity={self.identity} formed={formed}>"
 
     @classmethod
-    def open(cls, *, disk: Disk, rng: Rng, path: str, name: str, joins: bool = False) -> DataFolder:
+    def open(cls, *, disk: Disk, rng: Rng, path: str, name: str, joins: bool = False) -> DataDirectory:
         """Lock the folder and read its identity; a new or empty folder gets one for `name`.
 
         Args:
@@ -173,7 +173,9 @@ class DataFolder:
         return cls._open(disk, path, name, lambda path: _claim(disk, rng, path, name, joins))
 
     @classmethod
-    def begin(cls, *, disk: Disk, rng: Rng, path: str, name: str, older: tuple[str, ...] = ()) -> DataFolder:
+    def begin(
+        cls, *, disk: Disk, rng: Rng, path: str, name: str, older: tuple[str, ...] = ()
+    ) -> DataDirectory:
         """Lock a new folder for the first replica of a new cluster, which is filled before it starts.
 
         The identity file is only written by `record_members`. Until then, no replica starts with the folder
@@ -197,7 +199,7 @@ class DataFolder:
         return cls._open(disk, path, name, draw)
 
     @classmethod
-    def _open(cls, disk: Disk, path: str, name: str, claim: Callable[[str], Owner]) -> DataFolder:
+    def _open(cls, disk: Disk, path: str, name: str, claim: Callable[[str], Owner]) -> DataDirectory:
         if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
             raise ValueError(f"a replica's name has 1 to {NAME_BYTES_MAX} bytes, not {len(name.encode())}")
         path = path.rstrip("/") or "/"
@@ -256,7 +258,7 @@ class DataFolder:
             )
         self._store(replace(self.owner, members=dict(sorted(members.items()))))
 
-    def begin_again(self, addresses: Collection[str]) -> BeginsAgain:
+    def begin_again(self, addresses: Collection[str]) -> RestartRequired:
         """Store that this replica, whose folder is still empty, joins members at these addresses.
 
         Raises:
@@ -270,7 +272,7 @@ class DataFolder:
             raise DataFolderError(f"data folder {self.path} was replaced while it was in use: start again")
         own_id = id_of(self.name, self.identity, joins=True)
         self._store(replace(self.owner, id=own_id, join=tuple(addresses)))
-        return BeginsAgain(
+        return RestartRequired(
             f"replica {self.name!r} joins the cluster that awaits it, with an empty data folder"
         )
 
@@ -373,7 +375,9 @@ def _claim(disk: Disk, rng: Rng, path: str, name: str, joins: bool) -> Owner:
             "correct the name or the folder in the configuration"
         )
     if owner.removed:
-        found = Found(facts=Fact.EXPECTED if owner.second else Fact.REMOVED, name=name, path=path)
+        found = Diagnosis(
+            facts=Condition.EXPECTED if owner.second else Condition.REMOVED, name=name, path=path
+        )
         raise Excluded(owner.second or found.advice, found.facts)
     if owner.members is None and not owner.join and joins == (owner.id == owner.name):
         if owner.is_fresh:  # it has promised nothing yet: go on as if the folder was still empty

@@ -19,11 +19,11 @@ from typing import Final
 
 import msgspec
 
-from raftcoord.storage.errors import Remains
-from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.errors import IntactPrefix
+from raftcoord.storage.journal.batch_format import DurableMark
 
 
-class Fact(Flag):
+class Condition(Flag):
     """One trouble, and what matters for it."""
 
     DAMAGED = auto()  # a part of the folder does not verify, cannot be read, or is missing
@@ -46,12 +46,12 @@ class Fact(Flag):
     AWAITED = auto()  # the members have agreed to let a new replica in
     SAME_HOST = auto()  # clients of that other cluster would find this one
 
-    def when(self, is_true: bool) -> Fact:
+    def when(self, is_true: bool) -> Condition:
         """Return this fact, or none."""
-        return self if is_true else Fact(0)
+        return self if is_true else Condition(0)
 
 
-class Step(Enum):
+class Action(Enum):
     """What follows."""
 
     GO_ON = auto()
@@ -100,27 +100,39 @@ _ASTRAY: Final = (
 )
 
 RULE: Final = (
-    (Fact.DAMAGED | Fact.HEALS | Fact.IS_MOVING, Step.SET_ASIDE, ""),
-    (Fact.DAMAGED | Fact.HEALS | Fact.MANY_VOTERS | Fact.REACH_KNOWN, Step.SET_ASIDE, ""),
-    (Fact.DAMAGED | Fact.HEALS | Fact.MANY_VOTERS | Fact.AT_ITS_PLACE, Step.JOIN_ANEW, ""),
-    (Fact.DAMAGED | Fact.HEALS | Fact.FEW_VOTERS | Fact.END_LOST, Step.ACCEPT_LOSS, ""),
-    (Fact.DAMAGED | Fact.FEW_VOTERS, Step.STOP, _SAVE),
-    (Fact.DAMAGED, Step.STOP, _DAMAGED),
-    (Fact.OLDER | Fact.CATCHES_UP, Step.GO_ON, ""),
-    (Fact.OLDER | Fact.HEALS | Fact.MANY_VOTERS | Fact.AT_ITS_PLACE, Step.JOIN_ANEW, ""),
-    (Fact.OLDER, Step.STOP_FOR_GOOD, _OLDER),
-    (Fact.REMOVED, Step.STAY_OUT, _REMOVED),
-    (Fact.DIFFERS, Step.STOP_FOR_GOOD, _DIFFERS),
-    (Fact.EXPECTED | Fact.EMPTY | Fact.AWAITED, Step.JOIN_ANEW, ""),
-    (Fact.EXPECTED | Fact.EMPTY, Step.WAIT, _LOST_PLACE),
-    (Fact.EXPECTED, Step.STAY_OUT, _SECOND),
-    (Fact.COPIED | Fact.SAME_HOST, Step.STAY_OUT, _COPIED),
-    (Fact.COPIED, Step.GO_ON, ""),
-    (Fact.ASTRAY, Step.STOP, _ASTRAY),
+    (Condition.DAMAGED | Condition.HEALS | Condition.IS_MOVING, Action.SET_ASIDE, ""),
+    (
+        Condition.DAMAGED | Condition.HEALS | Condition.MANY_VOTERS | Condition.REACH_KNOWN,
+        Action.SET_ASIDE,
+        "",
+    ),
+    (
+        Condition.DAMAGED | Condition.HEALS | Condition.MANY_VOTERS | Condition.AT_ITS_PLACE,
+        Action.JOIN_ANEW,
+        "",
+    ),
+    (Condition.DAMAGED | Condition.HEALS | Condition.FEW_VOTERS | Condition.END_LOST, Action.ACCEPT_LOSS, ""),
+    (Condition.DAMAGED | Condition.FEW_VOTERS, Action.STOP, _SAVE),
+    (Condition.DAMAGED, Action.STOP, _DAMAGED),
+    (Condition.OLDER | Condition.CATCHES_UP, Action.GO_ON, ""),
+    (
+        Condition.OLDER | Condition.HEALS | Condition.MANY_VOTERS | Condition.AT_ITS_PLACE,
+        Action.JOIN_ANEW,
+        "",
+    ),
+    (Condition.OLDER, Action.STOP_FOR_GOOD, _OLDER),
+    (Condition.REMOVED, Action.STAY_OUT, _REMOVED),
+    (Condition.DIFFERS, Action.STOP_FOR_GOOD, _DIFFERS),
+    (Condition.EXPECTED | Condition.EMPTY | Condition.AWAITED, Action.JOIN_ANEW, ""),
+    (Condition.EXPECTED | Condition.EMPTY, Action.WAIT, _LOST_PLACE),
+    (Condition.EXPECTED, Action.STAY_OUT, _SECOND),
+    (Condition.COPIED | Condition.SAME_HOST, Action.STAY_OUT, _COPIED),
+    (Condition.COPIED, Action.GO_ON, ""),
+    (Condition.ASTRAY, Action.STOP, _ASTRAY),
 )
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """What was found of a folder.
 
     Attributes:
@@ -131,16 +143,16 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
         reached: how far its log had reached, if that is known.
     """
 
-    facts: Fact
+    facts: Condition
     name: str
     path: str
     address: str = "HOST:PORT"
     others: str = ""
     join: tuple[str, ...] = ()
-    left: Remains | None = None
-    reached: Reached | None = None
+    left: IntactPrefix | None = None
+    reached: DurableMark | None = None
 
-    def what_follows(self) -> Iterator[tuple[Step, str]]:
+    def what_follows(self) -> Iterator[tuple[Action, str]]:
         """Yield what follows, with advice for the operator; then what does if the disk refuses that."""
         fields = {
             **msgspec.structs.asdict(self),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from typing import ClassVar, NamedTuple
 
-from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.batch_format import DurableMark
 
 _ADVICE = {
     errno.ENOSPC: "free space on this disk; a replica that runs goes on by itself then",
@@ -32,7 +32,7 @@ class FatalError(ConsensusError):
     is_final: ClassVar[bool] = False
 
 
-class Remains(NamedTuple):
+class IntactPrefix(NamedTuple):
     """What is left of the log in a damaged folder.
 
     Attributes:
@@ -44,7 +44,7 @@ class Remains(NamedTuple):
 
     number: int
     offset: int
-    reached: Reached | None
+    reached: DurableMark | None
     is_end_lost: bool = False
     has_snapshots: bool = True
 
@@ -56,7 +56,7 @@ class FolderDamaged(FatalError):
         left: what could be used if the rest was set aside; None if nothing.
     """
 
-    left: Remains | None = None
+    left: IntactPrefix | None = None
 
 
 class JournalDamaged(FolderDamaged):
@@ -80,7 +80,7 @@ def newer_format(path: str, error: NewerFormat) -> FatalError:
 
 
 def damaged(
-    path: str, what: str, *, offset: int | None = None, left: Remains | None = None
+    path: str, what: str, *, offset: int | None = None, left: IntactPrefix | None = None
 ) -> JournalDamaged:
     """Return the error for damage in a file, at `offset` in bytes if that is known."""
     place = path if offset is None else f"{path} at byte {offset}"

@@ -18,16 +18,16 @@ from typing import Final
 
 from raftcoord.runtime import Disk
 from raftcoord.storage.bad_sectors import WhatIsLeft
-from raftcoord.storage.errors import Remains
-from raftcoord.storage.journal.batch_format import Head, Reached
+from raftcoord.storage.errors import IntactPrefix
+from raftcoord.storage.journal.batch_format import DurableMark, Head
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_number
 from raftcoord.storage.journal.synced_mark import SyncedMark
-from raftcoord.storage.vote_floor import Promise
+from raftcoord.storage.vote_floor import VoteFloor
 
 _COPY_BYTES: Final = 1024 * 1024
 
 
-def set_aside(disk: Disk, folder: str, left: Remains, reached: Reached | None) -> None:
+def set_aside(disk: Disk, folder: str, left: IntactPrefix, reached: DurableMark | None) -> None:
     """Keep of a folder only what is `left`, and promise what its replica had reached. Raises OSError.
 
     Args:
@@ -39,7 +39,7 @@ def set_aside(disk: Disk, folder: str, left: Remains, reached: Reached | None) -
         disk.sync_directory(folder)
         for name in disk.list_directory(aside):
             disk.remove(f"{aside}/{name}")
-        Promise(disk, folder).make(reached)
+        VoteFloor(disk, folder).make(reached)
     SyncedMark(disk, folder).remove()
     if not left.has_snapshots:
         _move(disk, snapshots, aside, disk.list_directory(snapshots))
@@ -51,7 +51,7 @@ def _numbers(disk: Disk, journal: str, first: int) -> list[int]:
     return sorted(number for number in numbers if number is not None and number >= first)
 
 
-def find_reached(disk: Disk, folder: str, left: Remains) -> Reached | None:
+def find_reached(disk: Disk, folder: str, left: IntactPrefix) -> DurableMark | None:
     """Return what the last batch says that was ever synced; None if that cannot be known. Raises OSError."""
     journal, reached = f"{folder}/journal", left.reached
     for number in _numbers(disk, journal, left.number):

@@ -11,7 +11,7 @@ from typing import Any, Final
 from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import SmallFileDamaged
 from raftcoord.storage.errors import FatalError, os_error_text
-from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.batch_format import DurableMark
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.metadata_file import read_fields, write_fields
 
@@ -20,7 +20,7 @@ _NOBODY: Final = ""  # whom a replica may have voted for, if that is not known
 logger = logging.getLogger(__name__)
 
 
-class Promise:
+class VoteFloor:
     """How far this replica had reached when it was damaged; nothing if it was not, or has caught up.
 
     Raises:
@@ -32,12 +32,12 @@ class Promise:
 
     def __init__(self, disk: Disk, folder: str) -> None:
         self._disk, self.file_path = disk, f"{folder}/promise"
-        self.reached: Reached | None = None
+        self.reached: DurableMark | None = None
         self.is_moving = False
         try:
             if disk.exists(self.file_path):
                 fields: Any = read_fields(disk, self.file_path)
-                self.reached, self.is_moving = Reached(*fields["reached"]), fields["is_moving"]
+                self.reached, self.is_moving = DurableMark(*fields["reached"]), fields["is_moving"]
         except OSError as error:
             raise FatalError(f"{self.file_path}: {os_error_text(error)}") from error
         except ValueError as error:
@@ -56,10 +56,10 @@ class Promise:
         if self.reached is not None:
             self._store(is_moving=self.is_moving)
 
-    def make(self, reached: Reached) -> None:
+    def make(self, reached: DurableMark) -> None:
         """Store a promise, before files are set aside. An earlier one stays in force. Raises OSError."""
         term = max(reached.term, 0 if self.reached is None else self.reached.term)
-        self.reached = Reached(term, *max(self.last, (reached.last_term, reached.last_index)))
+        self.reached = DurableMark(term, *max(self.last, (reached.last_term, reached.last_index)))
         self._store(is_moving=True)
 
     def resume(self, journal: Journal) -> None:

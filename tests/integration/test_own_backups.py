@@ -22,7 +22,7 @@ from raftcoord import Client, LocalCluster, Variable
 from raftcoord.backup.backup_file import opened_backup
 from raftcoord.backup.restore import restore
 from raftcoord.server.leader import auto_backup
-from raftcoord.server.leader.auto_backup import OwnBackups
+from raftcoord.server.leader.auto_backup import AutoBackup
 
 EVERY_S = 1
 
@@ -149,7 +149,7 @@ def test_what_a_disk_refuses_or_a_killed_process_leaves_costs_no_good_backup(
     assert asked(order(folder, tmp_path, info=own))["ago_s"] is None  # it seems to be from the future
 
 
-async def slowest_turn(backups: OwnBackups, caplog: pytest.LogCaptureFixture) -> float:
+async def slowest_turn(backups: AutoBackup, caplog: pytest.LogCaptureFixture) -> float:
     """Let two backups fail; return for how long the loop did nothing else."""
     backups.start()
     began, longest_s = time.monotonic(), 0.0
@@ -183,6 +183,6 @@ def test_a_disk_that_hangs_or_a_process_that_talks_nonsense_is_tried_again_and_h
     config: Any = SimpleNamespace(client_address="", **settings)
     caplog.set_level(logging.ERROR)
     unused: Any = None
-    longest_s = asyncio.run(slowest_turn(OwnBackups(config, engine, unused, unused), caplog))
+    longest_s = asyncio.run(slowest_turn(AutoBackup(config, engine, unused, unused), caplog))
     assert error.format(folder) in caplog.text
     assert longest_s < 0.5

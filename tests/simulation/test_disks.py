@@ -11,7 +11,7 @@ import pytest
 from little_disk import Host, fill
 from little_world import finish, pass_time
 
-from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.testing.world.disk import MOMENTS, OPERATION_S, THREAD_START_S
 from raftcoord.testing.world.faulty_disk import PowerFailure
 from raftcoord.testing.world.hosts import SimRng
@@ -100,7 +100,7 @@ class TestTime:
 
 
 def _open_folder(host: Host) -> None:
-    DataFolder.open(disk=host.disk, rng=SimRng(stream(1, "rng")), path="/data", name="r1")
+    DataDirectory.open(disk=host.disk, rng=SimRng(stream(1, "rng")), path="/data", name="r1")
 
 
 def _use_journal(host: Host) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from manual_world import Fate
 
-from raftcoord.raft.interface import Engine, Happened
+from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.raft.turns import Turns
 
 
@@ -58,7 +58,7 @@ class EngineUser:
         self.read(done.set_result)
         return await asyncio.wait_for(done, 10)
 
-    def _serve(self, happened: Happened) -> None:
+    def _serve(self, happened: TurnEvents) -> None:
         if happened.leadership_lost:
             self.events.append("lost")
             writes, self._writes = self._writes, []

@@ -11,7 +11,7 @@ from autojump_loop import LoopClock, jumping_loop
 from manual_replica import SeededRng
 from msgspec.structs import replace
 
-from raftcoord.members.address_book import Contacts
+from raftcoord.members.address_book import AddressBook
 from raftcoord.members.admission import GUARDED_SINCE, Members
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
@@ -20,8 +20,8 @@ from raftcoord.peers.transport import PeerTransport
 from raftcoord.protocol.frames import FrameDecoder, encode_frame
 from raftcoord.runtime import LoopNetwork, MonotonicClock, Runtime
 from raftcoord.runtime.tls import NO_FILES, Certificate
-from raftcoord.storage.boot_history import Lives
-from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.boot_history import BootHistory
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 FRAME_BYTES_MAX = 256 * 1024
@@ -44,7 +44,7 @@ class Node:
     ) -> None:
         self.disk = disk = disk or FaultyDisk()
         rng = SeededRng(f"{name}{seed}")
-        folder = DataFolder.open(disk=disk, rng=rng, path="/data", name=name)
+        folder = DataDirectory.open(disk=disk, rng=rng, path="/data", name=name)
         self.name = name
         self.address = addresses[name]
         self.up: list[str] = []
@@ -58,9 +58,9 @@ class Node:
             secret=secret,
             secret_old=secret_old,
             members=self.members,
-            lives=Lives(disk, folder, rng),
+            lives=BootHistory(disk, folder, rng),
             rng=rng,
-            contacts=Contacts(),
+            contacts=AddressBook(),
             certificate=Certificate(NO_FILES, MonotonicClock()),
         )
         self.transport = PeerTransport(

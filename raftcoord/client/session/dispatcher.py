@@ -39,7 +39,7 @@ from raftcoord.client.session.call import (
     Registered,
 )
 from raftcoord.client.session.grant_handoff import Accept, acceptance, receipt
-from raftcoord.client.session.send_queue import Outbox
+from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.protocol.errors import ClientClosed, Code, LimitReached, RaftcoordError, SessionLost
 from raftcoord.protocol.operation import Answer, Operation, name_of, without_waiting
@@ -64,7 +64,7 @@ _LIMIT: Final = int(Code.LIMIT)
 _NOT_FINAL: Final = frozenset({_WAITING, _BUSY, _LIMIT})
 
 
-class Exchange:
+class Dispatcher:
     """All calls of one client; belongs to the event loop that created it.
 
     Args:
@@ -83,7 +83,7 @@ class Exchange:
         why_unanswered: Callable[..., str],
         end_if_expired: Callable[[], None],
     ) -> None:
-        self.outbox = Outbox(session, runtime, connect, self._fail)
+        self.outbox = SendQueue(session, runtime, connect, self._fail)
         self._timeout_s = timeout_s
         self._now = runtime.clock.now
         self._why_unanswered = why_unanswered

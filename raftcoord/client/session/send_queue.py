@@ -31,7 +31,7 @@ BUSY_PAUSE_LAST_S: Final = 0.5
 _TOO_LARGE: Final = int(Code.TOO_LARGE)
 
 
-class Outbox:
+class SendQueue:
     """What one client has to send.
 
     Args:

@@ -18,7 +18,7 @@ from typing import Any, Final, NoReturn
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
 from raftcoord.machine.outcome import BEHIND, OK, UPGRADE_NEEDED, Result
-from raftcoord.machine.revision_times import Moments
+from raftcoord.machine.revision_times import RevisionTimes
 from raftcoord.machine.session import Session
 from raftcoord.machine.snapshot import Stored
 from raftcoord.machine.waiting import Waiter
@@ -253,7 +253,7 @@ class Store(ObjectKind[Any]):
     def stored(self) -> list[Stored]:
         return [self.context.moments] if self.context.moments else []
 
-    def decode(self, fields: list[Any]) -> Moments:
+    def decode(self, fields: list[Any]) -> RevisionTimes:
         (packed,) = fields
-        self.context.moments = Moments(self.context.copies.generation, packed)
+        self.context.moments = RevisionTimes(self.context.copies.generation, packed)
         return self.context.moments

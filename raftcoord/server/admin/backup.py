@@ -25,7 +25,7 @@ from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.protocol.operation import Counter
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import Engine, OpenSnapshot
-from raftcoord.server.proposals.internal_proposer import LeaderLog
+from raftcoord.server.proposals.internal_proposer import InternalProposer
 from raftcoord.version import __version__
 
 BACKUPS_MAX: Final = 1
@@ -76,7 +76,7 @@ class _Backup:
         self.opening.result().close()
 
 
-async def open_for_backup(engine: Engine, leader_log: LeaderLog) -> OpenSnapshot:
+async def open_for_backup(engine: Engine, leader_log: InternalProposer) -> OpenSnapshot:
     """Open a snapshot with everything that was acknowledged before this call."""
     # Ends no session. But whatever was acknowledged is before this entry in the log, and applied with it.
     await leader_log.apply(ExpireSessions([]))
@@ -96,7 +96,7 @@ class Backups:
         requests: the requests of operators, by name; see `dispatch.py`.
     """
 
-    def __init__(self, engine: Engine, leader_log: LeaderLog) -> None:
+    def __init__(self, engine: Engine, leader_log: InternalProposer) -> None:
         self._engine, self._leader_log = engine, leader_log
         self._backups: dict[bytes, _Backup] = {}
         self.requests: dict[str, Callable[..., Coroutine[Any, Any, Any]]] = {

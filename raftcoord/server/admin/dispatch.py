@@ -23,13 +23,13 @@ from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import Engine
 from raftcoord.server.admin.backup import Asker, Backups
 from raftcoord.server.admin.members import KnownName, MemberRequests
-from raftcoord.server.proposals.internal_proposer import LeaderLog
+from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 Ask: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
 FREQUENT: Final = frozenset({"backup_read", "token_list", "access_notes", "refusals"})  # they change nothing
 
 
-class Operators:
+class AdminApi:
     """The requests of operators, by their names on the wire.
 
     Args:
@@ -43,7 +43,7 @@ class Operators:
     def __init__(
         self,
         engine: Engine,
-        leader_log: LeaderLog,
+        leader_log: InternalProposer,
         others: Mapping[str, Ask],
         guarded: Mapping[str, Ask],
     ) -> None:

@@ -26,11 +26,11 @@ from raftcoord.protocol.authorization import (
 )
 from raftcoord.protocol.errors import Code, RequestImpossible
 from raftcoord.protocol.operation import Duration, LeaderOperation, Needs
-from raftcoord.protocol.permissions import EVERYTHING, Lack, Rights, check_grant, path_of
+from raftcoord.protocol.permissions import EVERYTHING, MissingPermission, Rights, check_grant, path_of
 from raftcoord.protocol.tokens import SECRET_BYTES, Sealer, check_token_name
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.server.auth.audit import Audit
-from raftcoord.server.proposals.internal_proposer import LeaderLog
+from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 Secret: TypeAlias = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 OBSERVED_MS: Final = 24 * 3600 * 1000  # then a cluster that was closed closes again
@@ -45,7 +45,7 @@ class TokenRequests:
     """The requests about tokens, by their names on the wire; for proven administrators only."""
 
     def __init__(
-        self, engine: Engine, machine: Machine, leader_log: LeaderLog, sealer: Sealer, audit: Audit
+        self, engine: Engine, machine: Machine, leader_log: InternalProposer, sealer: Sealer, audit: Audit
     ) -> None:
         self._engine, self._machine, self._leader_log = engine, machine, leader_log
         self._sealer, self._audit = sealer, audit
@@ -162,7 +162,7 @@ class TokenRequests:
 
 
 def _may_write(rights: Rights, name: bytes) -> bool:
-    return rights.permits(Lack(Needs.WRITE, path_of(name) or EVERYTHING))
+    return rights.permits(MissingPermission(Needs.WRITE, path_of(name) or EVERYTHING))
 
 
 def _check_rights(rights: Rights) -> None:

@@ -16,7 +16,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Report, Reports
-from raftcoord.server.proposals.internal_proposer import LeaderLog
+from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 AGAIN: Final = "then repeat `raftcoord upgrade`"
 logger = logging.getLogger(__name__)
@@ -25,7 +25,9 @@ logger = logging.getLogger(__name__)
 class Upgrades:
     """The request "upgrade"."""
 
-    def __init__(self, *, engine: Engine, machine: Machine, leader_log: LeaderLog, reports: Reports) -> None:
+    def __init__(
+        self, *, engine: Engine, machine: Machine, leader_log: InternalProposer, reports: Reports
+    ) -> None:
         self._engine, self._machine = engine, machine
         self._leader_log, self._reports = leader_log, reports
 

@@ -17,15 +17,15 @@ from typing import Any, Final, TypeAlias
 
 from raftcoord.protocol.errors import Code, RequestImpossible
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, name_of
-from raftcoord.protocol.permissions import Lack
+from raftcoord.protocol.permissions import MissingPermission
 from raftcoord.protocol.requests import Operations, operation_converter, refusal_of
 from raftcoord.raft.interface import Engine, NotLeaderError
-from raftcoord.server.admin.dispatch import FREQUENT, Operators, checked_arguments
-from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.admin.dispatch import FREQUENT, AdminApi, checked_arguments
+from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.api.reads import Reader
 from raftcoord.server.auth.audit import loggable
-from raftcoord.server.auth.authorizer import KNOWS_NOTHING, Judge
-from raftcoord.server.leader.session_expiry import SessionClock
+from raftcoord.server.auth.authorizer import KNOWS_NOTHING, Authorizer
+from raftcoord.server.leader.session_expiry import SessionExpirer
 from raftcoord.server.net.connection import (
     TOO_MANY_REQUESTS,
     TOO_MUCH_WORK,
@@ -59,13 +59,13 @@ class Control:
         *,
         engine: Engine,
         is_serving: Callable[[], bool],
-        barrier: DeferredWork,
-        session_clock: SessionClock,
+        barrier: ReadBarrier,
+        session_clock: SessionExpirer,
         reads: Mapping[str, tuple[Operations, Callable[[Connection, int, Any], None]]],
         status: Callable[[], dict[str, Any]],
         readers: Callable[[str], list[Reader]],
-        operators: Operators,
-        judge: Judge,
+        operators: AdminApi,
+        judge: Authorizer,
     ) -> None:
         self._engine = engine
         self._is_serving, self._barrier = is_serving, barrier
@@ -220,7 +220,7 @@ class Control:
         else:
             connection.answer(identifier, Code.BUSY, "the token permits it now: repeat the request")
 
-    def _refuse(self, connection: Connection, identifier: int, what: str, lack: Lack) -> None:
+    def _refuse(self, connection: Connection, identifier: int, what: str, lack: MissingPermission) -> None:
         self._judge.audit.refused(connection.bearer, connection.peer, what, lack.option)
         connection.answer(identifier, Code.DENIED, lack.text(connection.bearer))
 

@@ -23,9 +23,9 @@ from raftcoord.protocol.requests import (
     request_decoder,
 )
 from raftcoord.server.api.control import Control
-from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.api.reads import Reads
-from raftcoord.server.auth.authorizer import Judge
+from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import (
     TOO_MANY_REQUESTS,
@@ -44,11 +44,11 @@ class Requests:
         self,
         *,
         batcher: Batcher,
-        barrier: DeferredWork,
+        barrier: ReadBarrier,
         control: Control,
         machine: Machine,
         metrics: Metrics,
-        judge: Judge,
+        judge: Authorizer,
         reads: Reads,
     ) -> None:
         self._batcher = batcher

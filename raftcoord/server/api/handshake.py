@@ -37,10 +37,10 @@ from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, NONCE_BYTES, Open
 from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER, is_bearer
 from raftcoord.runtime import Rng
 from raftcoord.server.api.dispatch import Requests
-from raftcoord.server.api.read_barrier import DeferredWork
-from raftcoord.server.auth.authorizer import ADMINISTRATION, KNOWS_NOTHING, TOKEN_NEEDED, Judge
+from raftcoord.server.api.read_barrier import ReadBarrier
+from raftcoord.server.auth.authorizer import ADMINISTRATION, KNOWS_NOTHING, TOKEN_NEEDED, Authorizer
 from raftcoord.server.config.settings import SECRET_BYTES_MIN, Limits
-from raftcoord.server.leader.session_expiry import SessionClock, SessionEntry
+from raftcoord.server.leader.session_expiry import SessionEntry, SessionExpirer
 from raftcoord.server.net.connection import (
     TOO_MUCH_WORK,
     Connection,
@@ -95,8 +95,8 @@ class HelloHandler:
         server_name: str,
         limits: Limits,
         batcher: Batcher,
-        barrier: DeferredWork,
-        session_clock: SessionClock,
+        barrier: ReadBarrier,
+        session_clock: SessionExpirer,
         requests: Requests,
         rejected: Callable[[Connection, str, str], None],
         has_place: Callable[[Connection], bool],
@@ -108,7 +108,7 @@ class HelloHandler:
         rng: Rng,
         secrets: tuple[bytes, ...],
         keys_of: Callable[[str], tuple[bytes, ...]],
-        judge: Judge,
+        judge: Authorizer,
     ) -> None:
         self.phase = Phase.STARTING
         self._server_name = server_name

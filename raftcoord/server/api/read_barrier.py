@@ -24,7 +24,7 @@ OTHERS_PENDING_MAX: Final = 400_000  # reads included: they leave room for keep-
 Work: TypeAlias = tuple[Callable[[Connection, Any], None], Connection, Any, bool]  # whether it is a read
 
 
-class DeferredWork:
+class ReadBarrier:
     """Collects the work that arrives between two turns, so that one barrier serves all of it.
 
     Args:

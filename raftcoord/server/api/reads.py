@@ -46,9 +46,9 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.folders import folder_key, folders_of
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import FOLLOW_HOLD_S, ReceivedRequest
-from raftcoord.raft.interface import Engine, Happened
-from raftcoord.server.api.read_barrier import DeferredWork
-from raftcoord.server.auth.authorizer import Judge
+from raftcoord.raft.interface import Engine, TurnEvents
+from raftcoord.server.api.read_barrier import ReadBarrier
+from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import TOO_MANY_REQUESTS, TOO_MUCH_WORK, Connection, ConnectionState
 
@@ -72,10 +72,10 @@ class Reads:
         waiting: those that wait until this follower may answer them.
     """
 
-    def __init__(self, engine: Engine, machine: Machine, judge: Judge, metrics: Metrics) -> None:
+    def __init__(self, engine: Engine, machine: Machine, judge: Authorizer, metrics: Metrics) -> None:
         self._engine, self._machine, self._judge, self._metrics = engine, machine, judge, metrics
         self._at_followers = machine.reads - BY_CLOCK
-        self.waiting = DeferredWork(engine.expect_read)
+        self.waiting = ReadBarrier(engine.expect_read)
 
     def __repr__(self) -> str:
         return f"<Reads {self.waiting!r}>"
@@ -119,7 +119,7 @@ class Reads:
         elif not self.waiting.add(self._answer_as_follower, connection, request, is_read=True):
             connection.answer(sequence, Code.BUSY, TOO_MUCH_WORK)
 
-    def serve(self, happened: Happened) -> None:
+    def serve(self, happened: TurnEvents) -> None:
         """Answer the reads at this follower that have ended, and begin others."""
         for works, is_confirmed in happened.follower_reads:
             if is_confirmed:
@@ -342,7 +342,7 @@ def _note_offset(connection: Connection, operation: Read) -> None:
 
 
 def readers_of(
-    connections: Iterable[Connection], machine: Machine, judge: Judge, bearer: str
+    connections: Iterable[Connection], machine: Machine, judge: Authorizer, bearer: str
 ) -> list[Reader]:
     """Return the subscribers of the topics that somebody may read, those that are most behind first."""
     topics: dict[bytes, tuple[int, int] | None] = {}  # next offset, and messages

@@ -22,14 +22,14 @@ from typing import Any, Final
 from raftcoord.machine import Machine
 from raftcoord.protocol.authorization import Access
 from raftcoord.protocol.operation import Needs, Operation
-from raftcoord.protocol.permissions import ALL_RIGHTS, Lack, Rights
+from raftcoord.protocol.permissions import ALL_RIGHTS, MissingPermission, Rights
 from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER
 from raftcoord.runtime.socket_owner import GONE, owner_of
 from raftcoord.server.auth.audit import Audit
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.net.connection import Connection
 
-ADMINISTRATION: Final = Lack(Needs.ADMIN)
+ADMINISTRATION: Final = MissingPermission(Needs.ADMIN)
 TOKEN_NEEDED: Final = "a token is needed: set RAFTCOORD_TOKEN or pass token=. `raftcoord token add` makes one"
 OF_ANOTHER_USER: Final = "this cluster belongs to another user of this machine: ask that user for a token"
 KNOWS_NOTHING: Final = "knows no tokens yet: ask another one, or prove the `secret`"
@@ -45,7 +45,7 @@ def users_of_this_process() -> frozenset[int]:
     return frozenset({0, os.geteuid(), *([int(behind_sudo)] if behind_sudo.isdecimal() else [])})
 
 
-class Judge:
+class Authorizer:
     """Goes by the grants in the log.
 
     Args:
@@ -149,7 +149,7 @@ class Judge:
         is_known = self._has_heard_leader or not self._has_secret or bool(self._users and bearer == NO_BEARER)
         return not is_known and bearer != SECRET_BEARER
 
-    def lack_for(self, bearer: str, operation: Operation[Any]) -> Lack | None:
+    def lack_for(self, bearer: str, operation: Operation[Any]) -> MissingPermission | None:
         """Return what the bearer needs for an operation, and does not have."""
         if not self._look():
             return None
@@ -161,7 +161,7 @@ class Judge:
             return False
         return self._look() and self._refuses and self.rights_of(bearer).lack_for(operation) is not None
 
-    def lack_to_administer(self, bearer: str, *, proven: bool) -> Lack | None:
+    def lack_to_administer(self, bearer: str, *, proven: bool) -> MissingPermission | None:
         """Return what the bearer needs to act as an operator, and does not have.
 
         Args:
@@ -172,7 +172,7 @@ class Judge:
         lack = None if self.rights_of(bearer).permits(ADMINISTRATION) else ADMINISTRATION
         return lack if proven else self._counting(bearer, lack)
 
-    def _counting(self, bearer: str, lack: Lack | None) -> Lack | None:
+    def _counting(self, bearer: str, lack: MissingPermission | None) -> MissingPermission | None:
         """Return what is missing if that counts; else note it."""
         if lack is None or self._refuses:
             return lack

@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 _NOT_OPENED: Final = "rotate them, or set secret_old to the `secret` with which they were made"
 
 
-class TokenKeys:
+class Keyring:
     """Opens and seals the secrets of tokens."""
 
     def __init__(self, machine: Machine, batcher: Batcher, sealer: Sealer) -> None:

@@ -13,7 +13,7 @@ WINDOW_S: Final = 10.0
 _BEYOND_MS: Final = 5000  # for what is above the last bound
 
 
-class DiskPace:
+class FsyncLatency:
     """The median of the newest syncs: those of the last `WINDOW_S`, or `SYNCS_MIN` if there were fewer.
 
     Attributes:

@@ -21,7 +21,7 @@ from raftcoord.runtime.tls import FileEnd
 DAY_S: Final = 86_400
 CERTIFICATE_S: Final = 30 * DAY_S  # before its end
 BACKUP_S: Final = 2 * DAY_S
-SLOW_SYNC_MS: Final = 100  # so half of the last writes took over 50 ms; see `DiskPace`
+SLOW_SYNC_MS: Final = 100  # so half of the last writes took over 50 ms; see `FsyncLatency`
 SET_ASIDE: Final = ("damaged", "given_up")  # folders with what a replica could not use at a start
 LOOK_EVERY_S: Final = 60.0
 _FIRST_LOOK_S: Final = 5.0
@@ -34,14 +34,14 @@ _UNITS: Final = ((DAY_S, "days"), (3600, "hours"), (60, "minutes"), (1, "seconds
 logger = logging.getLogger(__name__)
 
 
-class Upkeep(msgspec.Struct, frozen=True, kw_only=True):
+class OperatorWarnings(msgspec.Struct, frozen=True, kw_only=True):
     """The facts that warnings are about.
 
     Attributes:
         now_s: the time of day, in seconds since 1970.
         certificates: when the files end that are in force.
         tls_problem: why newer files are not used.
-        sync_ms: see `DiskPace`.
+        sync_ms: see `FsyncLatency`.
         unsaved_s: for how long nobody has taken a backup; None if another replica leads, or if a program runs
             the cluster, which ends with it.
         has_backup: whether there is a backup.
@@ -91,7 +91,7 @@ def _duration(seconds: float) -> str:
     return "a second"
 
 
-async def log_warnings(upkeep: Callable[[], Upkeep | None]) -> None:
+async def log_warnings(upkeep: Callable[[], OperatorWarnings | None]) -> None:
     """Log what there is to warn of, until there is no replica any more."""
     loop, logged = asyncio.get_running_loop(), dict[str, float]()
     await asyncio.sleep(_FIRST_LOOK_S)

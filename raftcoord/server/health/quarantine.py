@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import DIFFERS, Excluded
-from raftcoord.storage.eligibility import Fact, Found
+from raftcoord.storage.eligibility import Condition, Diagnosis
 from raftcoord.storage.metadata_file import replace_file
 from raftcoord.storage.space_reserve import ReservedDisk, journal_reserve
 
@@ -39,5 +39,5 @@ def record_that_it_differs(disk: Disk, data_dir: str, name: str, address: str, n
 
 
 def _excluded(data_dir: str, name: str, address: str, problem: str = "") -> Excluded:
-    found = Found(facts=Fact.DIFFERS, name=name, path=data_dir, address=address)
+    found = Diagnosis(facts=Condition.DIFFERS, name=name, path=data_dir, address=address)
     return Excluded(found.advice + problem, found.facts)

@@ -26,7 +26,7 @@ from raftcoord.server.metrics import Metrics
 PAUSE_S: Final = 0.002  # after each slice, which takes about 1 ms
 
 
-class SelfCheck:
+class StateHasher:
     """Takes part in comparisons.
 
     Args:

@@ -4,7 +4,7 @@ Each connection is an open file for the system, and so is each part of the log. 
 last one, the replica would have none for its next part, and would have to stop.
 
 Invariants:
-  1. What all listeners keep open together, and what the replica needs itself, is at most `Shares.files`. That
+  1. What all listeners keep open together, and what the replica needs itself, is at most `FdBudget.files`. That
      many the system allows, or the replica says so when it starts.
 """
 
@@ -31,7 +31,7 @@ _CLIENTS_MIN: Final = 8
 logger = logging.getLogger(__name__)
 
 
-class Shares(msgspec.Struct, frozen=True):
+class FdBudget(msgspec.Struct, frozen=True):
     """What the listener for clients may keep open.
 
     Attributes:
@@ -50,18 +50,18 @@ class Shares(msgspec.Struct, frozen=True):
         return self.clients + self.surplus + self.waiting + PEER_FILES + OPS_FILES + OWN_FILES
 
 
-def shares_within(files: int, wanted: Shares) -> Shares:
+def shares_within(files: int, wanted: FdBudget) -> FdBudget:
     """Return what can be had of the wanted shares if the system allows so many files."""
     if files >= wanted.files:
         return wanted
     left = max(_CLIENTS_MIN, files - PEER_FILES - OPS_FILES - OWN_FILES)
     surplus, waiting = min(wanted.surplus, left // _SHARE), min(wanted.waiting, left // _SHARE)
-    return Shares(min(wanted.clients, left - surplus - waiting), surplus, waiting)
+    return FdBudget(min(wanted.clients, left - surplus - waiting), surplus, waiting)
 
 
-def raise_file_limit(connections_max: int) -> Shares:
+def raise_file_limit(connections_max: int) -> FdBudget:
     """Have the system allow as many open files as are needed; return the shares that it makes possible."""
-    wanted = Shares(connections_max)
+    wanted = FdBudget(connections_max)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted.files:
         return wanted

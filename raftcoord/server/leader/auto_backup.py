@@ -28,7 +28,7 @@ from raftcoord.runtime.redaction import describe
 from raftcoord.server.admin.backup import open_for_backup
 from raftcoord.server.admin.dispatch import Ask
 from raftcoord.server.config.settings import ServerConfig
-from raftcoord.server.proposals.internal_proposer import LeaderLog
+from raftcoord.server.proposals.internal_proposer import InternalProposer
 from raftcoord.version import __version__
 
 LOOK_EVERY_S: Final = 10.0  # whether this replica leads
@@ -48,14 +48,14 @@ class BackupFailed(Exception):
     """No backup was taken; the text says why."""
 
 
-class OwnBackups:
+class AutoBackup:
     """Takes backups while this replica leads. `start` is called in the event loop, once the engine runs.
 
     Args:
         note: has the cluster know that a backup was taken so many milliseconds ago.
     """
 
-    def __init__(self, config: ServerConfig, engine: Engine, leader_log: LeaderLog, note: Ask) -> None:
+    def __init__(self, config: ServerConfig, engine: Engine, leader_log: InternalProposer, note: Ask) -> None:
         self._config, self._engine, self._leader_log, self._note = config, engine, leader_log, note
         self._process: subprocess.Popen[bytes] | None = None
         self._task: asyncio.Task[None] | None = None

@@ -27,7 +27,7 @@ WAIT_S: Final = 1.0  # for a founder that is not connected
 WAIT_MAX_S: Final = 10.0
 
 
-class Beginning:
+class Bootstrapper:
     """What a leader logs before it serves the first client.
 
     Args:

@@ -24,7 +24,7 @@ from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.runtime import Clock
 from raftcoord.server.health.reports import Report, Reports
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.proposals.internal_proposer import LeaderLog
+from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 ANSWER_WAIT_S: Final = 60.0  # a replica that is later still judges itself
 _BYTES_PER_S: Final = 10_000_000  # of the store, which even a busy replica hashes
@@ -32,7 +32,7 @@ _LOOK_EVERY_S: Final = 0.05
 logger = logging.getLogger(__name__)
 
 
-class Verifier:
+class CorruptionChecker:
     """Compares the replicas.
 
     Args:
@@ -44,7 +44,7 @@ class Verifier:
         self,
         *,
         engine: Engine,
-        leader_log: LeaderLog,
+        leader_log: InternalProposer,
         reports: Reports,
         clock: Clock,
         metrics: Metrics,

@@ -26,7 +26,7 @@ STAMP_EVERY_S: Final = 5.0
 _DELAY_S_MIN: Final = 0.001  # a timer may fire a little early, and must not fire again at once
 
 
-class ExpiryClock:
+class ObjectExpirer:
     """One timer for the machine's next deadline.
 
     Args:

@@ -65,7 +65,7 @@ def fullness_of(store_bytes: int, store_bytes_max: int, before: Fullness) -> Ful
     return fullness
 
 
-class Capacity:
+class Quota:
     """Compares the store with its limits.
 
     Args:

@@ -110,7 +110,7 @@ class Agenda:
         return name
 
 
-class ScheduleClock:
+class Scheduler:
     """One timer for the next due time.
 
     Args:

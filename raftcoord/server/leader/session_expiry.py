@@ -67,7 +67,7 @@ class SessionEntry:
         return heard_at + self.ttl_ms / 1000
 
 
-class SessionClock:
+class SessionExpirer:
     """The table of live sessions and their deadlines."""
 
     __slots__ = ("_batcher", "_clock", "_deadlines", "entries")

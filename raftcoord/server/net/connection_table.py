@@ -3,7 +3,7 @@
 Invariants:
   1. Each connection gets one write in a turn.
   2. A connection over the limit gets a refusal, unless it is that of an administrator (`server/api/handshake.py`), or of
-     a token with few connections: no token keeps others out. If more than `Shares.surplus` wait for theirs,
+     a token with few connections: no token keeps others out. If more than `FdBudget.surplus` wait for theirs,
      further ones are cut off.
   3. Connections that stand by, or are without a hello, keep no place that others need. Of the latter, the
      address with most of them loses the oldest one.
@@ -24,7 +24,7 @@ from typing import Final
 from raftcoord.runtime import Clock
 from raftcoord.runtime.load_shedding import of_busiest_host
 from raftcoord.server.config.settings import Limits
-from raftcoord.server.host.fd_limit import Shares
+from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import (
     CLOSE_GRACE_S,
@@ -57,7 +57,7 @@ class Connections:
         *,
         clock: Clock,
         limits: Limits,
-        shares: Shares,
+        shares: FdBudget,
         metrics: Metrics,
         wake: Callable[[], None],
         closed: Callable[[Connection], None],

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from raftcoord.raft.interface import EngineStatus, Role
-from raftcoord.server.health.operator_warnings import Upkeep
+from raftcoord.server.health.operator_warnings import OperatorWarnings
 from raftcoord.server.leader.quota import Fill
 from raftcoord.server.leader.scheduler import Lateness
 from raftcoord.server.metrics import Metrics
@@ -47,7 +47,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     observed_for_s: float | None = None
     secret_flaw: str = ""
     ends_with_owner: bool = False
-    upkeep: Upkeep = Upkeep()
+    upkeep: OperatorWarnings = OperatorWarnings()
 
     @property
     def disk_has_room(self) -> bool:

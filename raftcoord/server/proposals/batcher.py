@@ -40,7 +40,7 @@ from raftcoord.protocol.values import NEWER
 from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.proposals.inflight_window import Pipeline
+from raftcoord.server.proposals.inflight_window import InflightWindow
 
 BATCH_BYTES_MAX: Final = 1024 * 1024  # a single command may be larger, and then gets an entry of its own
 BATCH_COMMANDS_MAX: Final = 1000
@@ -131,7 +131,7 @@ class Batcher:
         self._base_s = 0.0
         self._waiting: deque[Batch] = deque()  # the last one is filling; bounded by _pending_bytes_max
         self._in_flight = 0
-        self._pipeline = Pipeline()
+        self._pipeline = InflightWindow()
         self._busy_s = 0.0  # that of the engine, when the last batch was answered
 
     def __repr__(self) -> str:

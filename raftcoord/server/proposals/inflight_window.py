@@ -15,7 +15,7 @@ PAYS_FROM: Final = 1.3  # times the work for a batch, for each further one
 _WEIGHT: Final = 1 / 16  # of the newest batch
 
 
-class Pipeline:
+class InflightWindow:
     """The number of batches that may be in flight.
 
     Attributes:

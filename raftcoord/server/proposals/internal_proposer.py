@@ -17,7 +17,7 @@ from raftcoord.raft.interface import NotLeaderError
 from raftcoord.server.proposals.batcher import Batcher
 
 
-class LeaderLog:
+class InternalProposer:
     """The leader's own way into the log."""
 
     def __init__(self, batcher: Batcher) -> None:

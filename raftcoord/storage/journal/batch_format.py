@@ -35,7 +35,7 @@ _HEAD_BYTES_MAX: Final = 64  # with stamps
 _U32: Final = 0xFFFFFFFF
 
 
-class Reached(NamedTuple):
+class DurableMark(NamedTuple):
     """What a replica has promised to others once a batch is synced: its term, and how long its log is."""
 
     term: int
@@ -49,7 +49,7 @@ class Head(NamedTuple):
     number: int
     body_bytes: int
     body_crc: int
-    reached: Reached | None
+    reached: DurableMark | None
 
 
 class Batch(NamedTuple):
@@ -65,7 +65,7 @@ class Layout(Protocol):
 
     format: int
 
-    def encode(self, body: bytes, number: int, reached: Reached, seed: int, offset: int) -> bytes:
+    def encode(self, body: bytes, number: int, reached: DurableMark, seed: int, offset: int) -> bytes:
         """Return the bytes of a batch, up to where the next one begins."""
 
     def head_at(self, data: bytes, seed: int, offset: int) -> Head | None:
@@ -93,7 +93,7 @@ class _Plain:
     format = PLAIN
     _head_bytes = _PLAIN_HEAD.size + _CRC.size
 
-    def encode(self, body: bytes, number: int, reached: Reached, seed: int, offset: int) -> bytes:
+    def encode(self, body: bytes, number: int, reached: DurableMark, seed: int, offset: int) -> bytes:
         head = _PLAIN_HEAD.pack(_MAGIC, len(body), number, zlib.crc32(body))
         return b"".join((head, _CRC.pack(zlib.crc32(head, (seed + offset) & _U32)), body))
 
@@ -135,7 +135,7 @@ class _Stamped:
     format = STAMPED
     _head_bytes = _STAMPED_HEAD.size + _CRC.size + len(STAMP)
 
-    def encode(self, body: bytes, number: int, reached: Reached, seed: int, offset: int) -> bytes:
+    def encode(self, body: bytes, number: int, reached: DurableMark, seed: int, offset: int) -> bytes:
         head = _STAMPED_HEAD.pack(_MAGIC, len(body), number, zlib.crc32(body), *reached)
         check = _CRC.pack(zlib.crc32(head, (seed + offset) & _U32))
         logical = b"".join((head, check, STAMP, body))
@@ -155,7 +155,7 @@ class _Stamped:
         if head[_STAMPED_HEAD.size :] != _CRC.pack(check) + STAMP:
             return None
         _, body_bytes, number, body_crc, *reached = _STAMPED_HEAD.unpack_from(head)
-        return Head(number, body_bytes, body_crc, Reached(*reached))
+        return Head(number, body_bytes, body_crc, DurableMark(*reached))
 
     def end_of(self, head: Head, offset: int) -> int:
         end = offset + _stamped_bytes(self._head_bytes + head.body_bytes, offset)

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.batch_format import DurableMark
 from raftcoord.storage.journal.segment import Segment, create_segment, segment_bytes_for, segment_name
 
 
@@ -74,7 +74,7 @@ class JournalFiles:
         """Whether the next file is there when it should be, and no file that may go."""
         return not (self.needs_spare or self._retired)
 
-    def append(self, body: bytes, opening: bytes, reached: Reached) -> int:
+    def append(self, body: bytes, opening: bytes, reached: DurableMark) -> int:
         """Write and sync one batch. If it needs a new file, that begins with `opening`.
 
         Returns the number of the file.

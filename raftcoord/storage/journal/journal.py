@@ -21,8 +21,8 @@ from operator import attrgetter
 from typing import Final, overload
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.errors import JournalDamaged, JournalFailed, Remains, damaged, failed
-from raftcoord.storage.journal.batch_format import STAMPED, Reached
+from raftcoord.storage.errors import IntactPrefix, JournalDamaged, JournalFailed, damaged, failed
+from raftcoord.storage.journal.batch_format import STAMPED, DurableMark
 from raftcoord.storage.journal.files import JournalFiles
 from raftcoord.storage.journal.memory_log import (
     CLEAR,
@@ -31,10 +31,10 @@ from raftcoord.storage.journal.memory_log import (
     RECORD,
     TRUNCATE,
     Entry,
-    HeldLog,
+    MemoryLog,
     meta_record,
 )
-from raftcoord.storage.journal.recovery import Recovered, recover
+from raftcoord.storage.journal.recovery import RecoveredJournal, recover
 from raftcoord.storage.journal.segment import (
     SALT_BYTES,
     SEGMENT_BYTES_MAX,
@@ -65,7 +65,7 @@ class Journal:
             are at the snapshot after a start, and then rise: nothing of them is stored.
     """
 
-    def __init__(self, *, directory: str, files: JournalFiles, held: HeldLog, commit: int) -> None:
+    def __init__(self, *, directory: str, files: JournalFiles, held: MemoryLog, commit: int) -> None:
         self._directory = directory
         self._files = files
         self._held = held
@@ -429,7 +429,7 @@ class Journal:
             logger.error("journal_failed path=%s error=%s", path, error)
         return self._refusal
 
-    def _batches(self, reached: Reached) -> Iterator[tuple[bytes, Reached]]:
+    def _batches(self, reached: DurableMark) -> Iterator[tuple[bytes, DurableMark]]:
         """Yield the bodies of several batches, and what is reached with each: nothing new before the last."""
         group: list[bytes] = []
         group_bytes = 0
@@ -450,12 +450,12 @@ class Journal:
 
 def _without_snapshot(directory: str, what: str) -> JournalDamaged:
     """Return the error for a log that is whole, and of no use."""
-    return damaged(directory, what, left=Remains(0, 0, None))
+    return damaged(directory, what, left=IntactPrefix(0, 0, None))
 
 
-def _begin(disk: Disk, directory: str, segment_bytes: int, salt: bytes) -> Recovered:
+def _begin(disk: Disk, directory: str, segment_bytes: int, salt: bytes) -> RecoveredJournal:
     try:
         active = create_segment(disk=disk, directory=directory, number=1, size_bytes=segment_bytes, salt=salt)
     except OSError as error:
         raise failed("creating a file in", directory, error) from error
-    return Recovered(log=HeldLog(), active=active, spare=None, closed=(), next_batch=1)
+    return RecoveredJournal(log=MemoryLog(), active=active, spare=None, closed=(), next_batch=1)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.batch_format import DurableMark
 
 Entry = tuple[bytes, int, int]  # command, index, term
 
@@ -51,7 +51,7 @@ def begins_anew(body: bytes) -> bool:
     return False
 
 
-class HeldLog:
+class MemoryLog:
     """Entries, term and vote according to the records so far; `last_index` is 0 without an entry."""
 
     __slots__ = ("command_bytes", "entries", "last_index", "marks", "members", "term", "vote")
@@ -76,9 +76,9 @@ class HeldLog:
         return self.entries[0][1] if self.entries else 1
 
     @property
-    def reached(self) -> Reached:
+    def reached(self) -> DurableMark:
         """What a replica has promised to others with all this."""
-        return Reached(self.term, self.entries[-1][2] if self.entries else 0, self.last_index)
+        return DurableMark(self.term, self.entries[-1][2] if self.entries else 0, self.last_index)
 
     def truncate(self, index: int) -> None:
         """Forget the entries from `index` on."""

@@ -26,9 +26,9 @@ from itertools import pairwise
 import msgspec
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.errors import JournalDamaged, NewerFormat, Remains, damaged, failed, newer_format
-from raftcoord.storage.journal.batch_format import Reached
-from raftcoord.storage.journal.memory_log import META, HeldLog, begins_anew
+from raftcoord.storage.errors import IntactPrefix, JournalDamaged, NewerFormat, damaged, failed, newer_format
+from raftcoord.storage.journal.batch_format import DurableMark
+from raftcoord.storage.journal.memory_log import META, MemoryLog, begins_anew
 from raftcoord.storage.journal.segment import (
     HEADER_BYTES,
     TEMPORARY_SUFFIX,
@@ -42,17 +42,17 @@ from raftcoord.storage.journal.synced_mark import Synced
 logger = logging.getLogger(__name__)
 
 
-class Recovered(msgspec.Struct, frozen=True):
+class RecoveredJournal(msgspec.Struct, frozen=True):
     """The recovered log. `closed` are the numbers of the files before the active one, in order."""
 
-    log: HeldLog
+    log: MemoryLog
     active: Segment
     spare: Segment | None
     closed: tuple[int, ...]
     next_batch: int
 
 
-def recover(disk: Disk, directory: str, synced: Synced | None = None) -> Recovered | None:
+def recover(disk: Disk, directory: str, synced: Synced | None = None) -> RecoveredJournal | None:
     """Read and verify all files, and cut a torn tail. Return None if there is no file.
 
     Args:
@@ -81,7 +81,7 @@ def recover(disk: Disk, directory: str, synced: Synced | None = None) -> Recover
 
 def _recover(
     disk: Disk, directory: str, needless: Sequence[int], numbers: Sequence[int], synced: Synced | None
-) -> Recovered:
+) -> RecoveredJournal:
     """Read these files; see `recover`. The needless ones can be removed."""
     walk = _Walk(disk, directory, needless)
     try:
@@ -122,18 +122,18 @@ def _segment_numbers(disk: Disk, directory: str) -> list[int]:
     numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
     for before, number in pairwise(numbers):
         if number != before + 1:
-            left = Remains(before + 1, HEADER_BYTES, None)
+            left = IntactPrefix(before + 1, HEADER_BYTES, None)
             raise damaged(f"{directory}/{segment_name(before + 1)}", "the file is missing", left=left)
     return numbers
 
 
-def _read(disk: Disk, directory: str, number: int, held: Reached | None = None) -> StoredSegment:
+def _read(disk: Disk, directory: str, number: int, held: DurableMark | None = None) -> StoredSegment:
     try:
         return StoredSegment(disk=disk, directory=directory, number=number)
     except NewerFormat as error:
         raise newer_format(f"{directory}/{segment_name(number)}", error) from error
     except ValueError as error:
-        left = Remains(number, HEADER_BYTES, held)
+        left = IntactPrefix(number, HEADER_BYTES, held)
         raise damaged(f"{directory}/{segment_name(number)}", str(error), left=left) from error
 
 
@@ -143,7 +143,7 @@ class _Walk:
     def __init__(self, disk: Disk, directory: str, needless: Sequence[int]) -> None:
         self._disk = disk
         self._directory = directory
-        self._log = HeldLog()
+        self._log = MemoryLog()
         self._tail: StoredSegment | None = None
         self._end = HEADER_BYTES
         self._last = HEADER_BYTES
@@ -155,12 +155,12 @@ class _Walk:
         return f"<_Walk {self._tail!r} end={self._end} expected={self._expected} log={self._log!r}>"
 
     @property
-    def left(self) -> Remains | None:
+    def left(self) -> IntactPrefix | None:
         """The run so far, if what comes next is damaged."""
-        return None if self._tail is None else Remains(self._tail.number, self._end, self._log.reached)
+        return None if self._tail is None else IntactPrefix(self._tail.number, self._end, self._log.reached)
 
     @property
-    def held(self) -> Reached | None:
+    def held(self) -> DurableMark | None:
         """What the replica had reached with the run."""
         return None if self._tail is None else self._log.reached
 
@@ -223,11 +223,11 @@ class _Walk:
         """Raise JournalDamaged if the journal ends before a batch that was synced."""
         assert self._tail is not None
         if synced is not None and synced.number >= (self._expected or 1):
-            left = Remains(self._tail.number, self._end, synced.reached, is_end_lost=True)
+            left = IntactPrefix(self._tail.number, self._end, synced.reached, is_end_lost=True)
             what = f"batch {synced.number} had been synced, and is lost"
             raise damaged(self._tail.path, what, offset=self._end, left=left)
 
-    def finish(self) -> Recovered:
+    def finish(self) -> RecoveredJournal:
         """Cut the torn tail and return the result."""
         tail = self._tail
         assert tail is not None
@@ -235,7 +235,7 @@ class _Walk:
         torn_bytes = tail.written_end() - self._end
         if torn_bytes > 0:
             logger.warning("journal_tail_cut path=%s offset=%d bytes=%d", tail.path, self._end, torn_bytes)
-        return Recovered(
+        return RecoveredJournal(
             log=self._log,
             active=tail.reopen(offset=self._end, rewrite_from=self._last),
             spare=spare,

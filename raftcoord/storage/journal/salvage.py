@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftcoord.runtime import Disk
 from raftcoord.storage.journal.batch_format import Batch
-from raftcoord.storage.journal.memory_log import HeldLog
+from raftcoord.storage.journal.memory_log import MemoryLog
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_number
 
 
@@ -19,7 +19,7 @@ class JournalRuns:
     def __init__(self, disk: Disk, directory: str) -> None:
         self._disk, self._directory = disk, directory
         self._expected: int | None = None  # the number of the next batch; None where a run begins
-        self.logs: list[HeldLog] = []
+        self.logs: list[MemoryLog] = []
         self.flaws: list[str] = []
 
     def __repr__(self) -> str:
@@ -68,7 +68,7 @@ class JournalRuns:
         if number != self._expected:
             if self._expected is not None:
                 self._break(segment_name(stored.number), f"batch {self._expected} is missing")
-            self.logs.append(HeldLog())
+            self.logs.append(MemoryLog())
         self._expected = number + 1
         try:
             self.logs[-1].replay(batch.body, stored.number)

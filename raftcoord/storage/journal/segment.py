@@ -27,9 +27,9 @@ from raftcoord.storage.journal.batch_format import (
     MAGIC,
     PLAIN,
     Batch,
+    DurableMark,
     Head,
     Layout,
-    Reached,
     mended_head_at,
 )
 
@@ -105,7 +105,7 @@ class Segment:
         """How large the next batch may be."""
         return self._layout.room_bytes(self.size_bytes - self.offset)
 
-    def append(self, body: bytes, number: int, reached: Reached) -> None:
+    def append(self, body: bytes, number: int, reached: DurableMark) -> None:
         """Write one batch and sync it. After an OSError, the file must not be used any more."""
         batch = self._layout.encode(body, number, reached, self._seed, self.offset)
         self._file.pwrite(batch, self.offset)

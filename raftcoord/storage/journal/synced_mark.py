@@ -17,7 +17,7 @@ import zlib
 from typing import Final, NamedTuple
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.batch_format import DurableMark
 
 _FIELDS: Final = struct.Struct("<QQQQ")  # batch number; term, term and index of the last entry
 _CRC: Final = struct.Struct("<I")
@@ -27,7 +27,7 @@ class Synced(NamedTuple):
     """The last batch that was synced, and what the replica had reached with it."""
 
     number: int
-    reached: Reached
+    reached: DurableMark
 
 
 class SyncedMark:
@@ -49,7 +49,7 @@ class SyncedMark:
         if len(fields) < _FIELDS.size or crc != _CRC.pack(zlib.crc32(fields)):
             return None
         number, *reached = _FIELDS.unpack(fields)
-        return Synced(number, Reached(*reached))
+        return Synced(number, DurableMark(*reached))
 
     def write(self, synced: Synced) -> None:
         """Replace the mark, in place: half of it would prove nothing."""

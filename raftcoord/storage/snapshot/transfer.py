@@ -16,7 +16,7 @@ import msgspec
 
 from raftcoord.runtime import Disk, File
 from raftcoord.storage.bad_sectors import WhatIsLeft
-from raftcoord.storage.errors import FatalError, FolderDamaged, Remains, os_error_text
+from raftcoord.storage.errors import FatalError, FolderDamaged, IntactPrefix, os_error_text
 
 SNAPSHOT_BYTES_MAX: Final = 1 << 40  # a receiver refuses larger ones
 _T = TypeVar("_T")
@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 class SnapshotDamaged(FolderDamaged):
     """A snapshot does not verify. If it was received, the stored one is unchanged."""
 
-    left = Remains(0, 0, None, has_snapshots=False)  # the log before it is gone: all has to come anew
+    left = IntactPrefix(0, 0, None, has_snapshots=False)  # the log before it is gone: all has to come anew
 
 
 class SnapshotFailed(FatalError):

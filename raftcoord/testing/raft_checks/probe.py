@@ -21,7 +21,7 @@ from raftcoord.machine.sizes import size_of_stored
 from raftcoord.members.membership import Membership
 from raftcoord.peers import messages as m
 from raftcoord.raft.engine import RaftEngine
-from raftcoord.raft.interface import Happened, Role, StateMachine
+from raftcoord.raft.interface import Role, StateMachine, TurnEvents
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import segment_name
@@ -286,7 +286,7 @@ def _watch_barriers(
         asked[id(token)] = token, confirmations.sent
         return read_barrier(token)
 
-    def watched_begin() -> Happened:
+    def watched_begin() -> TurnEvents:
         happened = begin_turn()
         if happened.leadership_lost:
             asked.clear()
@@ -317,7 +317,7 @@ def _watch_reads(view: EngineView, checks: RaftChecks, check: Callable[..., None
         committed[id(token)] = token, checks.commit_index
         return begin_read(token)
 
-    def watched_begin() -> Happened:
+    def watched_begin() -> TurnEvents:
         happened = begin_turn()
         for token, is_confirmed in (*happened.follower_reads, *((token, True) for token in happened.reads)):
             _, index = committed.pop(id(token))

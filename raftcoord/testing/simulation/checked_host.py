@@ -16,7 +16,7 @@ from raftcoord.protocol.versions import Release
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.data_directory import Excluded, read_owner
-from raftcoord.storage.eligibility import Fact
+from raftcoord.storage.eligibility import Condition
 from raftcoord.testing.raft_checks.probe import EngineView
 from raftcoord.testing.simulation.faults.bit_rot import GIVEN_UP, GIVING_UP, PROMISE, Damage
 from raftcoord.testing.simulation.faults.mixed_versions import (
@@ -205,14 +205,14 @@ class JudgedHost(ReplicaHost):
         self._tell(self.name, f"stopped: {error}")
         if self.may_not_take_part:
             self._tell(self.name, "as it must")
-        elif isinstance(error, Excluded) and Fact.REMOVED in error.facts:
+        elif isinstance(error, Excluded) and Condition.REMOVED in error.facts:
             self.was_told = self.is_out = True
         elif error is not None:
             self.stopped_by_itself += 1
             is_outdated = self._went_back and "or newer on this host" in str(error)
             # It cannot give up an older folder while the disk is full, and tries again at its next start.
             was_full = self.disk.store.full_count > self._full_at_start
-            is_full = was_full and isinstance(error, Excluded) and Fact.OLDER in error.facts
+            is_full = was_full and isinstance(error, Excluded) and Condition.OLDER in error.facts
             has_reason = is_outdated or is_full or self.excuse is not None
             if not has_reason and self._excuse_at_start is None:
                 violation = Violation("replicas run on", f"{self.name} stopped: {error}")

@@ -13,7 +13,7 @@ from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import Guard
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.session.call import UNANSWERED, Call, State
-from raftcoord.client.session.dispatcher import Exchange
+from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
@@ -320,7 +320,7 @@ def _cancel(process: Process, task: asyncio.Future[Any]) -> None:
 
 
 def watch_exchange(
-    exchange: Exchange, oracle: Oracle, check: Callable[..., None], refused: dict[Call, None]
+    exchange: Dispatcher, oracle: Oracle, check: Callable[..., None], refused: dict[Call, None]
 ) -> None:
     """Hold every answer that a client takes in against the log; `check` is `Scheduler.check`.
 
@@ -367,7 +367,7 @@ def _watch_followers(reads: FollowerReads, oracle: Oracle, check: Callable[..., 
 
 
 def _watch_callers(
-    exchange: Exchange, impatient: set[asyncio.Future[Any]], on_given_up: Callable[[Call], None]
+    exchange: Dispatcher, impatient: set[asyncio.Future[Any]], on_given_up: Callable[[Call], None]
 ) -> None:
     """Cancel those callers that are to be cancelled between their answer and their next step."""
     callers: dict[Call, asyncio.Future[Any] | None] = {}

@@ -248,8 +248,9 @@ def with_http() -> Iterator[None]:
     if not HAS_HTTP:
         yield
         return
+    from raftcoord.server.ops import prometheus
 
-    with mock.patch.object(ops_metrics, "ProcessCollector"):
+    with mock.patch.object(prometheus, "ProcessCollector"):
         yield
 
 

@@ -10,9 +10,9 @@ import msgspec
 from broken.registry import patched, variant
 from raftcoord.client.holdings import Holdings
 from raftcoord.client.session import call as calls
-from raftcoord.client.session.dispatcher import Exchange
+from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.session.keepalive import Heartbeat
-from raftcoord.client.session.send_queue import Outbox
+from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.objects.queue.operations import Claim, Get
 from raftcoord.protocol.errors import CallTimeout
@@ -57,21 +57,21 @@ def registered_waits_not_repeated() -> Iterator[None]:
 @variant
 def quiet_client_confirms_nothing() -> Iterator[None]:
     """An item that came just before the connection broke is confirmed only with the next call."""
-    with patched(Exchange, attach=lambda self, connection: self.outbox.attach(connection)):
+    with patched(Dispatcher, attach=lambda self, connection: self.outbox.attach(connection)):
         yield
 
 
 @variant
 def waits_end_with_their_session() -> Iterator[None]:
     """If a session ends, the calls that wait for a lock in it fail."""
-    with patched(Exchange, is_made_again=lambda self, operation, ended: False):
+    with patched(Dispatcher, is_made_again=lambda self, operation, ended: False):
         yield
 
 
 @variant
 def lost_lock_replaced_by_the_next() -> Iterator[None]:
     """Who holds a lock, and waits for a second one, gets that in the next session, without the first one."""
-    with patched(Exchange, _has_lost_since=lambda self, ended: False):
+    with patched(Dispatcher, _has_lost_since=lambda self, ended: False):
         yield
 
 
@@ -85,7 +85,7 @@ def floor_raised_early() -> Iterator[None]:
 @variant
 def items_confirmed_before_taken() -> Iterator[None]:
     """Items are confirmed when they arrive, and not when their caller has them."""
-    deliver = Exchange._deliver
+    deliver = Dispatcher._deliver
 
     def broken(self: Any, call: Any, code: int, payload: Any) -> None:
         deliver(self, call, code, payload)
@@ -93,7 +93,7 @@ def items_confirmed_before_taken() -> Iterator[None]:
             self._state.acknowledge(call, took=True)
             self._confirm_soon()
 
-    with patched(Exchange, _deliver=broken):
+    with patched(Dispatcher, _deliver=broken):
         yield
 
 
@@ -103,7 +103,7 @@ def items_confirmed_before_taken() -> Iterator[None]:
 @variant
 def items_of_cancelled_get_kept() -> Iterator[None]:
     """Items that were handed to a caller who gave up are not returned."""
-    undo = Exchange._undo
+    undo = Dispatcher._undo
 
     def broken(self: Any, call: Any, payload: Any) -> None:
         if isinstance(call.operation, Get | Claim):
@@ -111,14 +111,14 @@ def items_of_cancelled_get_kept() -> Iterator[None]:
         else:
             undo(self, call, payload)
 
-    with patched(Exchange, _undo=broken):
+    with patched(Dispatcher, _undo=broken):
         yield
 
 
 @variant
 def lock_of_cancelled_acquire_kept() -> Iterator[None]:
     """A lock that was granted to a caller who gave up is not released."""
-    undo = Exchange._undo
+    undo = Dispatcher._undo
 
     def broken(self: Any, call: Any, payload: Any) -> None:
         if not isinstance(call.operation, Get | Claim):
@@ -126,14 +126,14 @@ def lock_of_cancelled_acquire_kept() -> Iterator[None]:
         else:
             undo(self, call, payload)
 
-    with patched(Exchange, _undo=broken):
+    with patched(Dispatcher, _undo=broken):
         yield
 
 
 @variant
 def taken_items_returned() -> Iterator[None]:
     """Items go back to the queue although their caller has them."""
-    take = Exchange._take
+    take = Dispatcher._take
 
     def broken(self: Any, call: Any) -> None:
         if isinstance(call.operation, Get | Claim):
@@ -141,7 +141,7 @@ def taken_items_returned() -> Iterator[None]:
         else:
             take(self, call)
 
-    with patched(Exchange, _take=broken):
+    with patched(Dispatcher, _take=broken):
         yield
 
 
@@ -204,19 +204,19 @@ def second_refusal_ignored() -> Iterator[None]:
             outbox.repeats.append(call)
             outbox.pump()
 
-    with patched(Outbox, _repeat=broken):
+    with patched(SendQueue, _repeat=broken):
         yield
 
 
 @variant
 def late_grant_without_its_payload() -> Iterator[None]:
     """If the answer to a cancellation says that the call was granted, the client drops what it got."""
-    take = Exchange._on_target_answer
+    take = Dispatcher._on_target_answer
 
     def broken(exchange: Any, call: Any, target: Any, code: int, payload: Any) -> None:
         take(exchange, call, target, code, [payload[0], None] if isinstance(payload, list) else payload)
 
-    with patched(Exchange, _on_target_answer=broken):
+    with patched(Dispatcher, _on_target_answer=broken):
         yield
 
 

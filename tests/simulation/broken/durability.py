@@ -9,7 +9,7 @@ from typing import Any
 from broken.registry import Unsynced, patched, variant
 from raftcoord.raft.compaction import Compaction
 from raftcoord.raft.engine import RaftEngine
-from raftcoord.raft.interface import Happened, Role
+from raftcoord.raft.interface import Role, TurnEvents
 from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.storage.journal import batch_format, files, journal
 from raftcoord.storage.journal.memory_log import meta_record
@@ -21,7 +21,7 @@ def acknowledge_before_fsync() -> Iterator[None]:
     """Answers and votes leave before what they say is synced."""
     begin_turn = RaftEngine.begin_turn
 
-    def broken(engine: Any) -> Happened:
+    def broken(engine: Any) -> TurnEvents:
         if engine._running:
             engine._release()
         return begin_turn(engine)
@@ -35,7 +35,7 @@ def count_own_copy_before_fsync() -> Iterator[None]:
     """A leader counts its own copy of an entry long before it syncs it: at every 16th turn."""
     begin_turn, sync, turns = RaftEngine.begin_turn, RaftEngine._sync, itertools.count()
 
-    def broken(engine: Any) -> Happened:
+    def broken(engine: Any) -> TurnEvents:
         engine.is_lazy = engine._running and engine._core.role is Role.LEADER and next(turns) % 16
         return begin_turn(engine)
 

@@ -11,7 +11,7 @@ from raftcoord.raft.read_index import FollowerRounds, LeaderRounds, Rounds
 from raftcoord.raft.replication import Replication
 from raftcoord.server.api.control import Control
 from raftcoord.server.api.handshake import HelloHandler
-from raftcoord.server.leader.session_expiry import SessionClock
+from raftcoord.server.leader.session_expiry import SessionExpirer
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.server.replica import ReplicaServer
@@ -28,7 +28,7 @@ def session_counted_from_its_connection() -> Iterator[None]:
         if entry is not None and entry.connection is connection:
             entry.connection = None
 
-    with patched(SessionClock, detach=broken):
+    with patched(SessionExpirer, detach=broken):
         yield
 
 
@@ -42,7 +42,7 @@ def older_connection_ends_the_newer_one() -> Iterator[None]:
             entry.connection = None
             entry.renewed_at = max(entry.renewed_at, connection.heard_at)
 
-    with patched(SessionClock, detach=broken):
+    with patched(SessionExpirer, detach=broken):
         yield
 
 
@@ -166,7 +166,7 @@ def attached_without_barrier() -> Iterator[None]:
 @variant
 def ttl_not_restarted_by_new_leader() -> Iterator[None]:
     """A new leader takes sessions for silent since before it led."""
-    lead = SessionClock.lead
+    lead = SessionExpirer.lead
 
     def broken(self: Any, sessions: Any) -> None:
         lead(self, ())
@@ -176,7 +176,7 @@ def ttl_not_restarted_by_new_leader() -> Iterator[None]:
             entry.renewed_at -= 0.9 * entry.ttl_ms / 1000
             self._deadlines.add(entry)
 
-    with patched(SessionClock, lead=broken):
+    with patched(SessionExpirer, lead=broken):
         yield
 
 
@@ -198,7 +198,7 @@ def keep_alives_do_not_renew() -> Iterator[None]:
 @variant
 def dead_sessions_never_expire() -> Iterator[None]:
     """The expiry of a session is never proposed."""
-    with patched(SessionClock, _expire=lambda self, due: None):
+    with patched(SessionExpirer, _expire=lambda self, due: None):
         yield
 
 

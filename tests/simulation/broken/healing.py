@@ -12,7 +12,7 @@ from raftcoord.raft.replication import Replication
 from raftcoord.storage import bad_sectors, data_directory, rejoin, repair
 from raftcoord.storage.journal import recovery
 from raftcoord.storage.journal.segment import StoredSegment
-from raftcoord.storage.vote_floor import Promise
+from raftcoord.storage.vote_floor import VoteFloor
 from raftcoord.testing.raft_checks.probe import WatchedMachine
 
 
@@ -40,7 +40,7 @@ def given_up_state_stays() -> Iterator[None]:
 @variant
 def promise_forgotten_after_damage() -> Iterator[None]:
     """A replica whose disk was damaged votes and campaigns as if it had never had more than it can read."""
-    with patched(Promise, last=(0, 0)):
+    with patched(VoteFloor, last=(0, 0)):
         yield
 
 
@@ -52,7 +52,7 @@ def second_vote_after_damage() -> Iterator[None]:
         if promise.reached is not None and promise.is_moving:
             promise._store(is_moving=False)
 
-    with patched(Promise, resume=broken):
+    with patched(VoteFloor, resume=broken):
         yield
 
 
@@ -77,7 +77,7 @@ def promise_not_stored() -> Iterator[None]:
     def broken(promise: Any, *, is_moving: bool) -> None:
         promise.is_moving = is_moving
 
-    with patched(Promise, _store=broken):
+    with patched(VoteFloor, _store=broken):
         yield
 
 
@@ -113,13 +113,13 @@ def refused_snapshot_sent_again() -> Iterator[None]:
 @variant
 def second_damage_lowers_the_promise() -> Iterator[None]:
     """A replica that is damaged again before it has caught up promises only what it has had since."""
-    make = Promise.make
+    make = VoteFloor.make
 
     def broken(promise: Any, reached: Any) -> None:
         promise.reached = None
         make(promise, reached)
 
-    with patched(Promise, make=broken):
+    with patched(VoteFloor, make=broken):
         yield
 
 

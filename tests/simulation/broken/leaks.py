@@ -14,7 +14,7 @@ from raftcoord.machine.machine import Machine
 from raftcoord.raft.compaction import Compaction
 from raftcoord.raft.follower import Follower
 from raftcoord.raft.replication import Replication, SnapshotSender
-from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.snapshot.store import SnapshotStore
@@ -44,7 +44,7 @@ def reads_of_the_deposed_stay_counted() -> Iterator[None]:
     def broken(self: Any) -> None:
         self.collected = []
 
-    with patched(DeferredWork, clear=broken):
+    with patched(ReadBarrier, clear=broken):
         yield
 
 

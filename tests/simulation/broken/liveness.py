@@ -14,7 +14,7 @@ from raftcoord.client.session.state import SessionState
 from raftcoord.machine.outcome import BEHIND
 from raftcoord.peers import transport
 from raftcoord.server.api.reads import Subscribers
-from raftcoord.server.leader.object_expiry import ExpiryClock
+from raftcoord.server.leader.object_expiry import ObjectExpirer
 
 # In clients.
 
@@ -58,7 +58,7 @@ def new_messages_not_told() -> Iterator[None]:
 @variant
 def expired_with_next_command() -> Iterator[None]:
     """While no commands arrive, nothing expires."""
-    with patched(ExpiryClock, _on_timer=lambda self: self._wait(1000)):
+    with patched(ObjectExpirer, _on_timer=lambda self: self._wait(1000)):
         yield
 
 
@@ -104,5 +104,5 @@ def losses_told_again() -> Iterator[None]:
 @variant
 def idle_log_has_no_time() -> Iterator[None]:
     """While nothing expires, the log does not learn how late it is."""
-    with patched(ExpiryClock, _left_ms=lambda clock, deadline_ms: deadline_ms - clock._batcher.now_ms()):
+    with patched(ObjectExpirer, _left_ms=lambda clock, deadline_ms: deadline_ms - clock._batcher.now_ms()):
         yield

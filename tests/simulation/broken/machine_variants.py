@@ -13,7 +13,7 @@ from raftcoord.machine.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import CANCELLED, OK, Applied, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.session_cleanup import Endings
+from raftcoord.machine.session_cleanup import SessionCleanup
 from raftcoord.objects.queue.items import unplaced
 from raftcoord.objects.queue.operations import Get
 from raftcoord.objects.queue.state import Queues
@@ -149,14 +149,14 @@ def later_parts_stay_held() -> Iterator[None]:
     def broken(endings: Any) -> None:
         endings._room = endings._room_for_waits = endings_module.RELEASED_PER_BATCH_MAX
 
-    with patched(Endings, begin_batch=broken):
+    with patched(SessionCleanup, begin_batch=broken):
         yield
 
 
 @variant
 def older_endings_take_the_room() -> Iterator[None]:
     """What is left of sessions that ended before leaves no room in its batch for those that end now."""
-    begin, go_on = Endings.begin_batch, Endings._go_on
+    begin, go_on = SessionCleanup.begin_batch, SessionCleanup._go_on
     left: list[tuple[int, int]] = []
 
     def noting(endings: Any, sessions: Any) -> None:
@@ -169,7 +169,7 @@ def older_endings_take_the_room() -> Iterator[None]:
         if left:
             endings._room, endings._room_for_waits = left[0]
 
-    with patched(Endings, begin_batch=broken, _go_on=noting):
+    with patched(SessionCleanup, begin_batch=broken, _go_on=noting):
         yield
 
 

@@ -13,16 +13,16 @@ from broken.registry import Unsynced, patched, variant
 from raftcoord.members import membership
 from raftcoord.members.admission import Members
 from raftcoord.members.membership import Membership
-from raftcoord.members.membership_log import MembersInForce
-from raftcoord.peers.boot_id_relay import Witnesses
+from raftcoord.members.membership_log import MembershipLog
+from raftcoord.peers.boot_id_relay import BootIdRelay
 from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.transport import PeerTransport
-from raftcoord.raft.configuration import Participation
+from raftcoord.raft.configuration import Configuration
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.replication import Replication
-from raftcoord.storage.boot_history import Lives
-from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.boot_history import BootHistory
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.snapshot.store import SnapshotStore
 
 
@@ -52,14 +52,14 @@ def older_clusters_stay() -> Iterator[None]:
 @variant
 def learners_counted_for_votes() -> Iterator[None]:
     """A candidate asks learners as well, and counts their votes."""
-    follow = Participation.follow_members
+    follow = Configuration.follow_members
 
     def broken(self: Any) -> None:
         follow(self)
         if self._elections.is_voter:
             self._elections.set_voters([member.id for member in self._members.current.members])
 
-    with patched(Participation, follow_members=broken):
+    with patched(Configuration, follow_members=broken):
         yield
 
 
@@ -124,7 +124,7 @@ def change_before_own_entry() -> Iterator[None]:
 @variant
 def changes_count_from_their_commit() -> Iterator[None]:
     """A replica goes by the newest members that are committed, and not by the newest in its log."""
-    follow, tick = Participation.follow_members, RaftEngine._tick
+    follow, tick = Configuration.follow_members, RaftEngine._tick
 
     def broken(self: Any) -> None:
         in_force, newest = self._in_force, self._in_force.newest
@@ -136,35 +136,35 @@ def changes_count_from_their_commit() -> Iterator[None]:
         tick(engine)
         engine._participation.follow_members()
 
-    with patched(Participation, follow_members=broken), patched(RaftEngine, _tick=broken_tick):
+    with patched(Configuration, follow_members=broken), patched(RaftEngine, _tick=broken_tick):
         yield
 
 
 @variant
 def cut_off_changes_stay() -> Iterator[None]:
     """Members of an entry that a later leader has cut off the log still count."""
-    refresh = MembersInForce.refresh
+    refresh = MembershipLog.refresh
 
     def broken(self: Any) -> bool:
         entries = self._journal.members_entries
         is_cut = self._seen is not None and (not entries or entries[-1][0] < self._seen[0])
         return False if is_cut and self._seen[0] > self._base_index else refresh(self)
 
-    with patched(MembersInForce, refresh=broken):
+    with patched(MembershipLog, refresh=broken):
         yield
 
 
 @variant
 def members_of_the_leader_not_stored() -> Iterator[None]:
     """A replica that learned the members from a leader's snapshot leaves them out of its own."""
-    install = MembersInForce.snapshot_installed
+    install = MembershipLog.snapshot_installed
 
     def broken(self: Any, index: int, stored: bytes) -> None:
         was_founding = self._is_founding
         install(self, index, stored)
         self._is_founding = was_founding
 
-    with patched(MembersInForce, snapshot_installed=broken):
+    with patched(MembershipLog, snapshot_installed=broken):
         yield
 
 
@@ -214,8 +214,8 @@ def lost_folder_keeps_its_vote() -> Iterator[None]:
 @variant
 def removal_told_early() -> Iterator[None]:
     """A replica is told that it is removed as soon as that is in the log."""
-    tell = Participation.tell_removed
-    follow = Participation.follow_members
+    tell = Configuration.tell_removed
+    follow = Configuration.follow_members
 
     def broken(self: Any) -> None:
         journal = self._journal
@@ -227,7 +227,7 @@ def removal_told_early() -> Iterator[None]:
         follow(self)
         broken(self)
 
-    with patched(Participation, tell_removed=broken, follow_members=followed):
+    with patched(Configuration, tell_removed=broken, follow_members=followed):
         yield
 
 
@@ -244,36 +244,36 @@ class _UnsyncedDisk(Unsynced):
 @variant
 def starts_not_synced() -> Iterator[None]:
     """The number of a start is told to others before it is durable."""
-    make = Lives.__init__
+    make = BootHistory.__init__
 
     def broken(lives: Any, disk: Any, folder: Any, rng: Any) -> None:
         make(lives, _UnsyncedDisk(disk), folder, rng)
 
-    with patched(Lives, __init__=broken):
+    with patched(BootHistory, __init__=broken):
         yield
 
 
 @variant
 def starts_passed_on_and_not_stored() -> Iterator[None]:
     """A member that learns of a start from another one says that it has stored it, and has not."""
-    stores = Witnesses._stores
+    stores = BootIdRelay._stores
 
     def broken(witnesses: Any, subject: str, identity: str, starts: list[str]) -> bool:
-        with patched(Lives, meet=lambda *_: None):
+        with patched(BootHistory, meet=lambda *_: None):
             return stores(witnesses, subject, identity, starts)
 
-    with patched(Witnesses, _stores=broken):
+    with patched(BootIdRelay, _stores=broken):
         yield
 
 
 @variant
 def starts_counted() -> Iterator[None]:
     """Starts have consecutive numbers, not random ones: an older copy overtakes what others remember."""
-    make = Lives.__init__
+    make = BootHistory.__init__
 
     class Counter:
         def __init__(self, disk: Any, folder: Any) -> None:
-            self._number = len(Lives._read(_Reader(disk, folder)).get("starts", []))  # type: ignore[arg-type]
+            self._number = len(BootHistory._read(_Reader(disk, folder)).get("starts", []))  # type: ignore[arg-type]
 
         def random(self) -> float:
             return 0.5
@@ -284,17 +284,17 @@ def starts_counted() -> Iterator[None]:
     def broken(lives: Any, disk: Any, folder: Any, rng: Any) -> None:
         make(lives, disk, folder, Counter(disk, folder))
 
-    with patched(Lives, __init__=broken):
+    with patched(BootHistory, __init__=broken):
         yield
 
 
 class _Reader:
-    """What `Lives._read` needs of itself."""
+    """What `BootHistory._read` needs of itself."""
 
     def __init__(self, disk: Any, folder: Any) -> None:
         self._disk, self._folder, self.file_path = disk, folder, f"{folder.path}/starts"
 
-    _unusable = Lives._unusable
+    _unusable = BootHistory._unusable
 
 
 @variant
@@ -314,8 +314,8 @@ def second_cluster_founded_at_once() -> Iterator[None]:
 @variant
 def second_cluster_returns() -> Iterator[None]:
     """A replica that was stopped because it founded a second cluster goes on with it at its next start."""
-    record = DataFolder.record_exclusion
-    with patched(DataFolder, record_exclusion=lambda folder, why: None if why else record(folder, why)):
+    record = DataDirectory.record_exclusion
+    with patched(DataDirectory, record_exclusion=lambda folder, why: None if why else record(folder, why)):
         yield
 
 
@@ -334,5 +334,5 @@ def witnesses_believe_older_folders() -> Iterator[None]:
         witnesses._lives.meet(subject, identity, starts[-1])
         return True
 
-    with patched(Witnesses, _stores=broken):
+    with patched(BootIdRelay, _stores=broken):
         yield

@@ -14,7 +14,7 @@ from raftcoord.protocol.requests import Unreadable
 from raftcoord.raft.compaction import Compaction
 from raftcoord.server import runner
 from raftcoord.server.api.dispatch import Requests
-from raftcoord.server.leader.quota import Capacity
+from raftcoord.server.leader.quota import Quota
 from raftcoord.server.ops.status import Observation
 from raftcoord.storage.space_reserve import Reserves
 
@@ -37,13 +37,13 @@ def store_full_before_the_log() -> Iterator[None]:
 @variant
 def full_for_ever() -> Iterator[None]:
     """A store that was full once stays so, whatever is deleted."""
-    fullness = Capacity._fullness
+    fullness = Quota._fullness
 
     def broken(self: Any) -> Fullness:
         before: Fullness = self._machine.fullness
         return max(fullness(self), before)
 
-    with patched(Capacity, _fullness=broken):
+    with patched(Quota, _fullness=broken):
         yield
 
 
@@ -92,14 +92,14 @@ def snapshot_in_the_middle_of_a_replay() -> Iterator[None]:
 @variant
 def lost_order_awaited() -> Iterator[None]:
     """A leader that was deposed while it logged how full the store is waits for that when it leads again."""
-    stop_leading = Capacity.stop_leading
+    stop_leading = Quota.stop_leading
 
     def broken(self: Any) -> None:
         is_under_way = self._is_under_way
         stop_leading(self)
         self._is_under_way = is_under_way
 
-    with patched(Capacity, stop_leading=broken):
+    with patched(Quota, stop_leading=broken):
         yield
 
 

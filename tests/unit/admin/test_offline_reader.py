@@ -15,12 +15,12 @@ from collections.abc import Iterator
 import pytest
 from hypothesis_profiles import examples
 
-from raftcoord.backup.offline_reader import Survivor, SurvivorError, surviving_folder
+from raftcoord.backup.offline_reader import OfflineReplica, SurvivorError, surviving_folder
 from raftcoord.backup.restore import found_cluster
 from raftcoord.members.membership import founding
 from raftcoord.members.membership_log import members_command
 from raftcoord.runtime import Runtime
-from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import COMMAND
 from raftcoord.storage.snapshot.store import SnapshotStore
@@ -36,7 +36,7 @@ class Replica:
     def __init__(self, seed: int = 0) -> None:
         self.rng = random.Random(seed)
         self.disk = FaultyDisk()
-        self.folder = DataFolder.open(disk=self.disk, rng=Runtime().rng, path=PATH, name="a")
+        self.folder = DataDirectory.open(disk=self.disk, rng=Runtime().rng, path=PATH, name="a")
         self.folder.record_members({"a": self.folder.identity})
         self.store = SnapshotStore.open(disk=self.disk, directory=self.folder.snapshot_directory)
         self.journal = Journal.open(
@@ -78,7 +78,7 @@ class Replica:
         yield copied
 
 
-def reached(survivor: Survivor) -> int:
+def reached(survivor: OfflineReplica) -> int:
     """Return the last entry of the state, which must have all entries before it."""
     known = 0
     if survivor.snapshots.latest is not None:
@@ -182,11 +182,11 @@ def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
             return survivor.voters
 
     new = FaultyDisk()
-    folder = DataFolder.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
+    folder = DataDirectory.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
     new.kill()
     assert voters(new) == [], "it has not met the others yet"
 
-    folder = DataFolder.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
+    folder = DataDirectory.open(disk=new, rng=Runtime().rng, path=PATH, name="a")
     folder.record_members({"b": "2", "a": folder.identity})
     new.kill()
     assert voters(new) == ["a", "b"]
@@ -236,5 +236,5 @@ def test_a_replica_does_not_start_while_its_folder_is_read() -> None:
     replica = Replica()
     replica.disk.kill()
     with surviving_folder(replica.disk, PATH), pytest.raises(Exception, match="is in use by another process"):
-        DataFolder.open(disk=replica.disk, rng=Runtime().rng, path=PATH, name="a")
-    DataFolder.open(disk=replica.disk, rng=Runtime().rng, path=PATH, name="a")
+        DataDirectory.open(disk=replica.disk, rng=Runtime().rng, path=PATH, name="a")
+    DataDirectory.open(disk=replica.disk, rng=Runtime().rng, path=PATH, name="a")

@@ -21,7 +21,7 @@ from raftcoord.members.membership_log import members_command
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.runtime import ReadOnlyDisk, Runtime
-from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import COMMAND
@@ -39,7 +39,7 @@ def make_cluster(folder: Path, logs: dict[str, list[int]]) -> dict[str, str]:
     runtime = Runtime()
     paths = {name: str(folder / name) for name in logs}
     opened = [
-        DataFolder.open(disk=runtime.disk, rng=runtime.rng, path=path, name=name)
+        DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=path, name=name)
         for name, path in paths.items()
     ]
     for data, terms in zip(opened, logs.values(), strict=True):
@@ -139,13 +139,13 @@ def test_of_a_replica_that_has_given_up_its_folder_that_one_counts(tmp_path: Pat
     paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1], "r3": [1]})
     runtime, old = Runtime(), paths["r1"]
     give_up(runtime.disk, old, ["h:1"])
-    again = DataFolder.open(disk=runtime.disk, rng=runtime.rng, path=old, name="r1")
+    again = DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=old, name="r1")
     open_journal(again.journal_directory).close()
     again.close()
     with compared([*paths.values()]) as comparison:
         assert comparison.furthest.path == f"{old}/given_up"
         assert comparison.has_all
-    again = DataFolder.open(disk=runtime.disk, rng=runtime.rng, path=old, name="r1")
+    again = DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=old, name="r1")
     again.record_members({"r1": "1" * 32})
     again.close()
     Path(old, "given_up", "identity").rename(Path(old, "given_up", "kept"))
@@ -204,8 +204,8 @@ def test_on_nfs_the_lock_is_opened_for_writing(tmp_path: Path, monkeypatch: pyte
     with compared([path]) as comparison:
         assert comparison.furthest.last == (1, 1)
         with pytest.raises(FatalError, match="in use by another process"):
-            DataFolder.open(disk=runtime.disk, rng=runtime.rng, path=path, name="r1")
-    with contextlib.closing(DataFolder.open(disk=runtime.disk, rng=runtime.rng, path=path, name="r1")):
+            DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=path, name="r1")
+    with contextlib.closing(DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=path, name="r1")):
         assert "is in use: stop its replica first" in refusal(path)
 
 

@@ -23,7 +23,7 @@ from machine_harness import by_leader, entry
 
 from raftcoord.client.net.connection import ClientLink
 from raftcoord.client.session import send_queue
-from raftcoord.client.session.dispatcher import Exchange
+from raftcoord.client.session.dispatcher import Dispatcher
 from raftcoord.client.session.state import ClientSession
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -84,7 +84,7 @@ class Network:
         session = ClientSession(b"c" * 16, 10.0)
         session.id, session.expires_at = self.client, math.inf
         # Connections come and go by themselves here.
-        self.exchange = Exchange(session, 30.0, Runtime(), lambda: None, lambda: "the dice", lambda: None)
+        self.exchange = Dispatcher(session, 30.0, Runtime(), lambda: None, lambda: "the dice", lambda: None)
         self.wire = Wire(self)
         self.attached = False
 

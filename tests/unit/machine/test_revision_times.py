@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from machine_harness import Harness, by_leader
 
-from raftcoord.machine.revision_times import NOTES_MAX, Moments
+from raftcoord.machine.revision_times import NOTES_MAX, RevisionTimes
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Entry, List
 from raftcoord.objects.variable import operations as variable
@@ -15,7 +15,7 @@ YEAR_S = 365 * 24 * 3600
 
 
 def test_a_time_is_a_little_early_at_most_and_notes_stay_few() -> None:
-    moments, given = Moments(), dict[int, int]()
+    moments, given = RevisionTimes(), dict[int, int]()
     now_ms = number = 0
     step_ms = 40
     while now_ms < 10 * YEAR_S * 1000:
@@ -29,12 +29,12 @@ def test_a_time_is_a_little_early_at_most_and_notes_stay_few() -> None:
     late = [moments.when_ms(one) for one in given]
     for found_ms, given_ms in zip(late, given.values(), strict=True):
         assert 0 <= given_ms - found_ms <= 1000 + (now_ms - given_ms) / 16
-    copy = Moments(0, *moments.fields())
+    copy = RevisionTimes(0, *moments.fields())
     assert [copy.when_ms(one) for one in given] == late
 
 
 def test_notes_stay_few_under_constant_load() -> None:
-    moments = Moments()
+    moments = RevisionTimes()
     for second in range(50_000):
         moments.note(10 * second, 1000 * second)
     assert len(moments) <= NOTES_MAX

@@ -14,8 +14,8 @@ from engine_cluster import Cluster, Member, cluster
 from manual_replica import SeededRng
 
 from raftcoord.members.peer_hello import pack_profile, parse_profile
-from raftcoord.storage.boot_history import REPLICAS_MAX, STARTS_MAX, Lives
-from raftcoord.storage.data_directory import DataFolder, DataFolderError
+from raftcoord.storage.boot_history import REPLICAS_MAX, STARTS_MAX, BootHistory
+from raftcoord.storage.data_directory import DataDirectory, DataFolderError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
@@ -30,8 +30,8 @@ class Replica:
         self.count += 1
         self.disk.kill()
         rng = SeededRng(f"{self.name} {self.count}")
-        self.folder = DataFolder.open(disk=self.disk, rng=rng, path="/data", name=self.name)
-        self.lives = Lives(self.disk, self.folder, rng)
+        self.folder = DataDirectory.open(disk=self.disk, rng=rng, path="/data", name=self.name)
+        self.lives = BootHistory(self.disk, self.folder, rng)
 
     def meets(self, other: Replica) -> bool:
         """Let another replica look at this one, and remember it if it is no older copy."""

@@ -22,7 +22,7 @@ from raftcoord.backup.restore import found_cluster
 from raftcoord.members.admission import OBJECTIONS_S
 from raftcoord.members.membership import expecting, removing
 from raftcoord.runtime import Runtime
-from raftcoord.storage.data_directory import DataFolder, DataFolderError
+from raftcoord.storage.data_directory import DataDirectory, DataFolderError
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
@@ -122,7 +122,7 @@ def test_an_incomplete_folder_is_refused_whenever_the_power_fails() -> None:
             asyncio.run(found(disk))
         disk.lose_power(random.Random(after))
         try:
-            folder = DataFolder.open(disk=disk, rng=Runtime().rng, path=PATH, name="a")
+            folder = DataDirectory.open(disk=disk, rng=Runtime().rng, path=PATH, name="a")
         except DataFolderError:
             refused += 1
             continue
@@ -155,7 +155,7 @@ def test_after_a_failure_of_the_disk_the_same_folder_can_be_made_again() -> None
             assert disk.exists(f"{PATH}/identity")
             refused += 1
         disk.kill()
-        assert DataFolder.open(disk=disk, rng=Runtime().rng, path=PATH, name="a").members
+        assert DataDirectory.open(disk=disk, rng=Runtime().rng, path=PATH, name="a").members
     assert refused <= 1
 
 

@@ -20,7 +20,7 @@ from raftcoord.members.membership import Contact, Membership, founding, replacin
 from raftcoord.members.membership import Member as MemberOf
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.member_changes import HEALED_MAX, MemberChanges
-from raftcoord.storage.data_directory import BeginsAgain, DataFolder, DataFolderError
+from raftcoord.storage.data_directory import DataDirectory, DataFolderError, RestartRequired
 from raftcoord.storage.errors import FolderDamaged
 from raftcoord.storage.rejoin import forget_given_up, give_up, move_given_up
 from raftcoord.testing.simulation.faults.bit_rot import _journal_places
@@ -38,7 +38,7 @@ async def lose_folder(member: Member) -> None:
 async def begins_again(member: Member) -> None:
     """Start it once more when it says that it gets its place, as its process does."""
     await until(lambda: bool(member.user.failures))
-    assert isinstance(member.user.failures[0], BeginsAgain), member.user.failures
+    assert isinstance(member.user.failures[0], RestartRequired), member.user.failures
     await member.engine.stop()
     await member.start()
 
@@ -149,7 +149,7 @@ async def test_giving_up_may_be_cut_short_anywhere(running: Cluster) -> None:
             move_given_up(disk, "/data")
             break
         disk.lose_power(random.Random(operations))
-        folder = DataFolder.open(disk=disk, rng=SeededRng("x"), path="/data", name=victim.name)
+        folder = DataDirectory.open(disk=disk, rng=SeededRng("x"), path="/data", name=victim.name)
         is_old = folder.id == victim.name
         kept = disk.contents()
         where = "/data" if is_old else "/data/given_up"

@@ -20,7 +20,7 @@ from raftcoord.members.membership import (
     Former,
     Member,
     Membership,
-    Sight,
+    PeerView,
     expecting,
     founding,
     has_majority,
@@ -69,7 +69,7 @@ class Cluster:
         for _ in range(50):
             members = {member.id for member in self.now.members} | self.connected.keys()
             up = members - self.down
-            sight = Sight(
+            sight = PeerView(
                 reachable=up,
                 keeping_up=up - self.slow,
                 connected={each: self.connected[each] for each in self.connected if each in up},
@@ -208,7 +208,7 @@ def test_small_clusters_are_left_to_people_unless_a_learner_is_lost() -> None:
     two = _of(2)
     two.down.clear()
     two.down.add("r2")
-    assert next_step(two.now, Sight({"r1"}, {"r1"}, {}, two.lost)) is None
+    assert next_step(two.now, PeerView({"r1"}, {"r1"}, {}, two.lost)) is None
     learner = _of(2, learners=1)
     learner.run()
     assert [(each.name, each.standing) for each in learner.now.expected] == [("r3", "learner")]

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from raftcoord.members.membership import Membership, founding
-from raftcoord.members.membership_log import MembersInForce, members_command
+from raftcoord.members.membership_log import MembershipLog, members_command
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import MEMBERS
@@ -32,7 +32,7 @@ class Log:
     def open(self, founders: Membership = FOUNDERS) -> None:
         held = None if self.snapshot is None else (self.snapshot[0], 1)
         self.journal = Journal.open(disk=self.disk, directory="/j", segment_bytes=8192, snapshot=held)
-        self.in_force = MembersInForce(self.journal, founders, self.snapshot)
+        self.in_force = MembershipLog(self.journal, founders, self.snapshot)
 
     def add(self, *commands: bytes) -> None:
         for command in commands:

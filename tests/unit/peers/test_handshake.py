@@ -9,16 +9,16 @@ import pytest
 from manual_replica import SeededRng
 from msgspec.structs import replace
 
-from raftcoord.members.address_book import REPLICAS_MAX, Contacts
+from raftcoord.members.address_book import REPLICAS_MAX, AddressBook
 from raftcoord.members.admission import Members
 from raftcoord.members.membership import founding
 from raftcoord.members.peer_hello import NAMES_MAX, PEER_VERSION
-from raftcoord.peers.handshake import NONCE_BYTES, Handshake, Profile, Refused, parse_profile
+from raftcoord.peers.handshake import NONCE_BYTES, Handshake, PeerHello, Refused, parse_profile
 from raftcoord.protocol.frames import FrameError
 from raftcoord.runtime import MonotonicClock
 from raftcoord.runtime.tls import NO_FILES, Certificate
-from raftcoord.storage.boot_history import Lives
-from raftcoord.storage.data_directory import DataFolder
+from raftcoord.storage.boot_history import BootHistory
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.errors import FatalError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
@@ -41,9 +41,9 @@ class Side:
         self.name = name
         self.disk = disk or FaultyDisk()
         rng = SeededRng(f"{name}{seed}")
-        self.folder = DataFolder.open(disk=self.disk, rng=rng, path="/data", name=name, joins=joins)
+        self.folder = DataDirectory.open(disk=self.disk, rng=rng, path="/data", name=name, joins=joins)
         self.members = Members(self.folder, name, names)
-        self.lives = Lives(self.disk, self.folder, SeededRng(f"{name} lives{seed}"))
+        self.lives = BootHistory(self.disk, self.folder, SeededRng(f"{name} lives{seed}"))
         self.handshake = Handshake(
             name=name,
             identity=self.folder.identity,
@@ -52,11 +52,11 @@ class Side:
             members=self.members,
             lives=self.lives,
             rng=SeededRng(f"{name} nonce{seed}"),
-            contacts=Contacts(),
+            contacts=AddressBook(),
             certificate=Certificate(NO_FILES, MonotonicClock()),
         )
 
-    def profile(self, receiver: str) -> Profile:
+    def profile(self, receiver: str) -> PeerHello:
         return parse_profile(self.handshake.make_profile(receiver)[0])
 
 
@@ -299,8 +299,8 @@ SEED = 20_240_601
 REPLICAS = [f"r{number}" for number in range(REPLICAS_MAX + 100)]
 
 
-def profile_of(sender: str, *, move: int, addresses: dict[str, str]) -> Profile:
-    return Profile(
+def profile_of(sender: str, *, move: int, addresses: dict[str, str]) -> PeerHello:
+    return PeerHello(
         version=PEER_VERSION,
         sender=sender,
         name=sender,
@@ -324,7 +324,7 @@ def profile_of(sender: str, *, move: int, addresses: dict[str, str]) -> Profile:
 
 def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
     """However many others are known, and whatever these say of it, then and later."""
-    rng, contacts = random.Random(SEED), Contacts("own:1")
+    rng, contacts = random.Random(SEED), AddressBook("own:1")
     for move in range(300):
         others = {each: f"{each}.{rng.randrange(move + 1)}:1" for each in rng.sample(REPLICAS, NAMES_MAX)}
         profile = profile_of(rng.choice(REPLICAS), move=move, addresses=others)
@@ -336,7 +336,7 @@ def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
 
 
 def test_of_whom_has_not_connected_only_the_log_is_known() -> None:
-    contacts = Contacts("own:1")
+    contacts = AddressBook("own:1")
     contacts.hear(profile_of("a", move=0, addresses={"b": "b:1"}))
     assert contacts.client_address_of("b", "b:2") == "b:2"
     assert contacts.client_address_of("b") == ""

@@ -24,7 +24,15 @@ from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import sessions
 from raftcoord.protocol.operation import Key, Name, Needs, Operation, WriteOperation
-from raftcoord.protocol.permissions import ALL_RIGHTS, Lack, Rights, area_of, check_grant, needed_by, path_of
+from raftcoord.protocol.permissions import (
+    ALL_RIGHTS,
+    MissingPermission,
+    Rights,
+    area_of,
+    check_grant,
+    needed_by,
+    path_of,
+)
 from raftcoord.protocol.values import pack_name
 
 A, B = pack_name("a/1"), pack_name("b/2")
@@ -183,9 +191,9 @@ class Listing(WriteOperation[None], tag=9102):
 def test_what_an_operation_contains_is_judged_too() -> None:
     operation = Change([Condition(A)], [variable.Delete(A), variable.Set(B, b"v")])
     assert list(needed_by(operation)) == [
-        Lack(Needs.READ, "a/1"),
-        Lack(Needs.WRITE, "a/1"),
-        Lack(Needs.WRITE, "b/2"),
+        MissingPermission(Needs.READ, "a/1"),
+        MissingPermission(Needs.WRITE, "a/1"),
+        MissingPermission(Needs.WRITE, "b/2"),
     ]
 
 
@@ -204,7 +212,9 @@ def test_what_an_operation_contains_is_judged_too() -> None:
 def test_a_listing_needs_a_grant_for_all(namespace: str | None, prefix: str, needed: str) -> None:
     operation = Listing(None if namespace is None else pack_name(namespace), prefix)
     assert Rights(reads=(needed,)).lack_for(operation) is None
-    assert Rights(reads=("a", "team", "a/b", "team/a", "x/")).lack_for(operation) == Lack(Needs.READ, needed)
+    assert Rights(reads=("a", "team", "a/b", "team/a", "x/")).lack_for(operation) == MissingPermission(
+        Needs.READ, needed
+    )
 
 
 @pytest.mark.parametrize(
@@ -263,11 +273,11 @@ def test_a_refusal_names_the_grant_and_the_command() -> None:
         "`raftcoord token grant worker --write 'web 1/x'`"
     )
     assert lack.text("") == "a token is needed to write 'web 1/x': set RAFTCOORD_TOKEN, or pass token="
-    assert Lack(Needs.ADMIN).text("ops") == (
+    assert MissingPermission(Needs.ADMIN).text("ops") == (
         "the token 'ops' may not administer the cluster; an administrator permits it with "
         "`raftcoord token grant ops --admin`"
     )
-    assert len(Lack(Needs.WRITE, "n" * 500).text("ops")) < 200
+    assert len(MissingPermission(Needs.WRITE, "n" * 500).text("ops")) < 200
 
 
 def test_texts_that_are_no_grants_are_refused() -> None:

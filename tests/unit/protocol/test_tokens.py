@@ -12,7 +12,7 @@ import pytest
 from raftcoord.machine.tokens import Key
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import SECRET_BEARER, Sealer, Token, check_token_name
-from raftcoord.server.auth.keyring import TokenKeys
+from raftcoord.server.auth.keyring import Keyring
 
 SECRET = bytes(range(32))
 TOKEN = Token("web_1.front-end", SECRET)
@@ -86,6 +86,6 @@ def test_a_token_that_nobody_can_open_does_not_keep_the_others_from_being_sealed
     sealed: list[Command[Any]] = []
     machine: Any = SimpleNamespace(tokens=SimpleNamespace(table=table))
     batcher: Any = SimpleNamespace(submit=lambda answer, command, bounded: sealed.append(command))
-    TokenKeys(machine, batcher, both).lead()
+    Keyring(machine, batcher, both).lead()
     assert {command.operation.name for command in sealed} >= {"second"}
     assert "first" not in {command.operation.name for command in sealed}

@@ -18,7 +18,7 @@ from raftcoord.peers.messages import SNAPSHOT_REFUSED
 from raftcoord.raft import scrubber
 from raftcoord.raft.scrubber import RENEW_AGAIN_S
 from raftcoord.runtime import RealDisk
-from raftcoord.storage.journal.batch_format import Reached
+from raftcoord.storage.journal.batch_format import DurableMark
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import CHECKED_BYTES, check_segment, segment_name
 from raftcoord.testing.simulation.faults.bit_rot import Rot, find_rot
@@ -66,7 +66,7 @@ async def test_small_files_are_written_anew(name: str) -> None:
         await members.write(b"value")
         a, path = members["a"], f"/data/{name}"
         if name == "promise":
-            a.engine._recovered.promise.make(Reached(9, 9, 9999))
+            a.engine._recovered.promise.make(DurableMark(9, 9, 9999))
         before = a.disk.contents()[path]
         for data in (a.disk.files[path].current, a.disk.files[path].durable):
             data[3] ^= 1

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from raftcoord.raft.interface import Happened
+from raftcoord.raft.interface import TurnEvents
 from raftcoord.raft.turns import Turns
 
 
@@ -19,9 +19,9 @@ class Steps:
         engine: Any = self
         self.turns = Turns(engine, lambda happened: self._step("serve"))
 
-    def begin_turn(self) -> Happened:
+    def begin_turn(self) -> TurnEvents:
         self._step("begin")
-        return Happened()
+        return TurnEvents()
 
     def end_turn(self) -> None:
         self._step("end")

@@ -20,7 +20,7 @@ from raftcoord.server.host.fd_limit import (
     OPS_FILES,
     OWN_FILES,
     PEER_FILES,
-    Shares,
+    FdBudget,
     raise_file_limit,
     shares_within,
 )
@@ -43,7 +43,7 @@ def files() -> int:
 async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
     tmp_path: Path, said: bytes
 ) -> None:
-    shares = Shares(clients=20, surplus=10, waiting=15)
+    shares = FdBudget(clients=20, surplus=10, waiting=15)
     config = make_config(tmp_path, ops_listen=free_address())
     server = ReplicaServer(config, Runtime(clock=LoopClock()), shares=shares)
     await server.start()
@@ -68,7 +68,7 @@ async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
 
 @pytest.mark.parametrize("allowed", [500, 700, 1024, 4096, 10_000, 11_100, 20_000])
 def test_if_the_system_allows_fewer_files_the_shares_shrink(allowed: int) -> None:
-    wanted = Shares(10_000)
+    wanted = FdBudget(10_000)
     shares = shares_within(allowed, wanted)
     assert shares.files <= allowed
     assert (shares == wanted) == (allowed >= wanted.files)
@@ -80,8 +80,8 @@ def test_the_system_is_asked_for_all_files_and_else_the_replica_says_what_it_doe
 ) -> None:
     connections = min(file_limit, 20_000) // 2
     resource.setrlimit(resource.RLIMIT_NOFILE, (600, file_limit))
-    assert raise_file_limit(connections) == Shares(connections)
-    assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] == Shares(connections).files
+    assert raise_file_limit(connections) == FdBudget(connections)
+    assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] == FdBudget(connections).files
     assert not caplog.records
     system = SimpleNamespace(
         RLIMIT_NOFILE=None, RLIM_INFINITY=-1, getrlimit=lambda _: (600, 700), setrlimit=lambda *_: None
@@ -89,4 +89,4 @@ def test_the_system_is_asked_for_all_files_and_else_the_replica_says_what_it_doe
     monkeypatch.setattr(fd_limit, "resource", system)
     shares = raise_file_limit(connections)
     assert shares.clients < 700 - PEER_FILES - OPS_FILES - OWN_FILES
-    assert f"file_limit_low files=700 needed={Shares(connections).files}" in caplog.text
+    assert f"file_limit_low files=700 needed={FdBudget(connections).files}" in caplog.text

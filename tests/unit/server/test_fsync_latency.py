@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
-from raftcoord.server.health.fsync_latency import SYNCS_MIN, WINDOW_S, DiskPace
+from raftcoord.server.health.fsync_latency import SYNCS_MIN, WINDOW_S, FsyncLatency
 
 
 def test_only_the_newest_syncs_count() -> None:
-    pace, syncs = DiskPace(), Histogram(LATENCY_S_BOUNDS)
+    pace, syncs = FsyncLatency(), Histogram(LATENCY_S_BOUNDS)
     now = 0.0
 
     def write(took_s: float, count: int, seconds: float, every_s: float = 2.0) -> int:

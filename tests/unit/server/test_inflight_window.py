@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 
 from raftcoord.server.proposals import inflight_window
-from raftcoord.server.proposals.inflight_window import Pipeline
+from raftcoord.server.proposals.inflight_window import InflightWindow
 
 
-def after(flight_s: float, work_s: float, batches: int = 200) -> Pipeline:
-    seen = Pipeline()
+def after(flight_s: float, work_s: float, batches: int = 200) -> InflightWindow:
+    seen = InflightWindow()
     for _ in range(batches):
         seen.note(flight_s, work_s)
     return seen
 
 
 def test_a_leader_begins_with_one() -> None:
-    assert Pipeline().width == 1
+    assert InflightWindow().width == 1
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.runtime.certificate_expiry import ends_of
 from raftcoord.runtime.tls import FileEnd
 from raftcoord.server.health import operator_warnings
-from raftcoord.server.health.operator_warnings import DAY_S, Upkeep, log_warnings
+from raftcoord.server.health.operator_warnings import DAY_S, OperatorWarnings, log_warnings
 from raftcoord.server.ops.prometheus import make_registry
 from raftcoord.server.replica import ReplicaServer
 
@@ -149,10 +149,10 @@ async def test_the_log_has_each_warning_at_once_and_then_once_a_day(caplog: pyte
     loop = asyncio.get_running_loop()
     began = loop.time()
 
-    def facts() -> Upkeep | None:
+    def facts() -> OperatorWarnings | None:
         now_s = loop.time() - began
         certificates = (FileEnd("tls_cert", "cert", 32.5 * DAY_S), FileEnd("tls_ca", "ca", 900 * DAY_S))
-        return Upkeep(now_s=now_s, certificates=certificates) if now_s < 35 * DAY_S else None
+        return OperatorWarnings(now_s=now_s, certificates=certificates) if now_s < 35 * DAY_S else None
 
     await log_warnings(facts)
     texts = [record.getMessage() for record in caplog.records if "needs_care" in record.getMessage()]

@@ -1,4 +1,4 @@
-"""`DeferredWork`: when it asks for a turn."""
+"""`ReadBarrier`: when it asks for a turn."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from raftcoord.server.api import read_barrier
-from raftcoord.server.api.read_barrier import DeferredWork
+from raftcoord.server.api.read_barrier import ReadBarrier
 
 
 def test_work_that_is_collected_together_asks_for_one_turn() -> None:
     turns: list[str] = []
     done: list[int] = []
-    queue = DeferredWork(lambda: turns.append("asked"))
+    queue = ReadBarrier(lambda: turns.append("asked"))
     connection: Any = SimpleNamespace(bearer="", is_turn_full=False)
 
     def add(number: int) -> None:
@@ -39,7 +39,7 @@ def test_work_that_is_collected_together_asks_for_one_turn() -> None:
 
 def test_what_does_not_fit_into_a_turn_waits_for_the_next_one_in_order() -> None:
     done: list[int] = []
-    queue = DeferredWork(lambda: None)
+    queue = ReadBarrier(lambda: None)
     connection: Any = SimpleNamespace(bearer="", is_turn_full=True)
     for number in (1, 2, 3, 4):
         queue.add(lambda _, argument: done.append(argument), connection, number, is_read=number != 3)
@@ -57,7 +57,7 @@ def test_a_token_that_floods_leaves_room_and_turns_for_others(monkeypatch: pytes
     monkeypatch.setattr(read_barrier, "READS_PENDING_MAX", 100)
     monkeypatch.setattr(read_barrier, "OTHERS_PENDING_MAX", 200)
     done: list[tuple[str, int]] = []
-    queue = DeferredWork(lambda: None)
+    queue = ReadBarrier(lambda: None)
 
     def add(bearer: str, *, is_read: bool = True) -> int:
         """Add as much as is taken, at most 1000."""

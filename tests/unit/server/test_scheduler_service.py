@@ -27,7 +27,7 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import unpack_value
 from raftcoord.server.health.reports import Report
-from raftcoord.server.leader.scheduler import LOOK_EVERY_S, Agenda, ScheduleClock
+from raftcoord.server.leader.scheduler import LOOK_EVERY_S, Agenda, Scheduler
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"
 BEGIN_S = 1_790_000_000
@@ -42,7 +42,7 @@ class Replica:
         self.began_s = self.clock.now()
         self.own, self.others = Report(), dict[str, Report]()
         self.logged: list[TakeTurns] = []
-        self.schedules = ScheduleClock(
+        self.schedules = Scheduler(
             machine=self.machine,
             batcher=self,  # type: ignore[arg-type]
             clock=self.clock,

@@ -19,7 +19,7 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
 from raftcoord.server.api import control, read_barrier
 from raftcoord.server.config.settings import Limits
-from raftcoord.server.host.fd_limit import Shares
+from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net import connection as connection_module
 from raftcoord.server.net import connection_table as connections_module
@@ -100,7 +100,7 @@ async def test_far_too_many_connections_are_cut_off_without_a_word(
         client = await RawClient.with_session(server, ttl_ms=server.config.limits.session_ttl_ms_max)
         hello = encode_frame([MAGIC, PROTOCOL_VERSION, "session", session_options(b"s" * 16)])
         surplus = []
-        for _ in range(Shares(1).surplus + 1):
+        for _ in range(FdBudget(1).surplus + 1):
             surplus.append(await RawClient.connect(server))
             surplus[-1].send_bytes(hello[:1])
         await until(lambda: server.metrics.connections_accepted == len(surplus) + 1)
@@ -314,7 +314,7 @@ async def test_a_client_whose_address_the_system_does_not_know_is_cut_off_like_a
     connections = Connections(
         clock=LoopClock(),
         limits=Limits(),
-        shares=Shares(1),
+        shares=FdBudget(1),
         metrics=Metrics(),
         wake=lambda: None,
         closed=lambda _: None,

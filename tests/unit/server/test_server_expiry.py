@@ -14,7 +14,7 @@ from server_harness import NAME, VALUE, RawClient, leader_of
 from raftcoord.machine import machine
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
-from raftcoord.server.leader.object_expiry import RETRY_S, STAMP_EVERY_S, ExpiryClock
+from raftcoord.server.leader.object_expiry import RETRY_S, STAMP_EVERY_S, ObjectExpirer
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.proposals.batcher import Batch, Batcher
 from raftcoord.server.replica import ReplicaServer
@@ -53,7 +53,7 @@ async def test_the_log_learns_the_time_while_something_is_going_to_expire() -> N
     batcher = FakeBatcher()
     deadline = batcher.now_ms() + 22_500
     machine_now = [batcher.now_ms()]
-    clock = ExpiryClock(
+    clock = ObjectExpirer(
         batcher=batcher, next_deadline_ms=lambda: deadline, machine_now_ms=lambda: machine_now[0]
     )
     clock.lead()
@@ -108,7 +108,7 @@ async def test_a_proposal_comes_at_its_time_and_is_repeated_while_it_has_no_effe
     batcher = FakeBatcher()
     start_ms = batcher.now_ms()
     deadline: list[int | None] = [start_ms + delay_ms]
-    clock = ExpiryClock(
+    clock = ObjectExpirer(
         batcher=batcher, next_deadline_ms=lambda: deadline[0], machine_now_ms=lambda: start_ms - 1000
     )
     clock.look()

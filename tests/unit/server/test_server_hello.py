@@ -11,7 +11,7 @@ from server_harness import NAME, VALUE, RawClient, serving, session_options
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.raft.interface import Happened
+from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.api.handshake import Phase
 from raftcoord.server.replica import ReplicaServer
 
@@ -66,7 +66,7 @@ async def test_clients_of_another_cluster_are_refused(
         assert own
         for cluster, code in ((own, Code.OK), ("", Code.OK), ("another", Code.OTHER_CLUSTER)):
             assert (await greeted(server, kind, cluster=cluster))[1][2] == code
-    server.gateway.serve(Happened(leadership_lost=True))
+    server.gateway.serve(TurnEvents(leadership_lost=True))
     assert (await greeted(server, cluster="another"))[1][2] == Code.OTHER_CLUSTER
     told = [each for each in caplog.messages if each.startswith("client_of_another_cluster ")]
     assert len(told) == 1, "an operator is told once"
@@ -153,7 +153,7 @@ async def test_a_stopping_replica_says_so(server: ReplicaServer) -> None:
 
 
 async def test_a_replica_that_does_not_lead_points_elsewhere(server: ReplicaServer) -> None:
-    server.gateway.serve(Happened(leadership_lost=True))
+    server.gateway.serve(TurnEvents(leadership_lost=True))
     client, answer = await greeted(server)
     assert answer[:3] == [MAGIC, PROTOCOL_VERSION, Code.NOT_LEADER]
     assert await client.rest() == []

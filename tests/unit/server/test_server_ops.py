@@ -17,7 +17,7 @@ from server_harness import NAME, VALUE, RawClient, free_address, make_config, se
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.values import pack_name
-from raftcoord.raft.interface import EngineStatus, Happened, Role
+from raftcoord.raft.interface import EngineStatus, Role, TurnEvents
 from raftcoord.runtime.histogram import Histogram
 from raftcoord.runtime.tls import client_context
 from raftcoord.server.ops import http_server, prometheus
@@ -179,7 +179,7 @@ async def test_metrics_are_made_at_most_once_a_second(
 
 
 async def test_a_fatal_error_shows(server: ReplicaServer) -> None:
-    server.gateway.serve(Happened(leadership_lost=True, failure=FatalError("the disk is gone")))
+    server.gateway.serve(TurnEvents(leadership_lost=True, failure=FatalError("the disk is gone")))
     assert str(await server.wait_fatal()) == "the disk is gone"
     for path in ("healthz", "readyz"):
         status, text = await get(server, path)

@@ -24,7 +24,7 @@ from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import PeerStatus
 from raftcoord.runtime import Runtime
 from raftcoord.server.health.reports import Report
-from raftcoord.server.leader.bootstrap import Beginning
+from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.leader.quota import fullness_of
 from raftcoord.server.replica import ReplicaServer
 
@@ -212,7 +212,7 @@ async def test_a_detected_limit_fills_the_store_of_a_cluster_that_began_with_it(
 async def test_a_detected_limit_does_not_fill_a_store_when_the_version_rises(tmp_path: Path) -> None:
     runtime = Runtime(clock=LoopClock())
     server = ReplicaServer(make_config(tmp_path), runtime, store_bytes_fit=(LIMIT_BYTES, 2**30))
-    with mock.patch.object(Beginning, "_version", return_value=1):
+    with mock.patch.object(Bootstrapper, "_version", return_value=1):
         await server.start()
         await until(lambda: server.gateway.is_serving)
     caller = Caller(await RawClient.with_session(server))

@@ -13,7 +13,7 @@ from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import tag_of
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, pack_name
-from raftcoord.raft.interface import Happened
+from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.replica import ReplicaServer
 
 SET = tag_of(variable.Set)
@@ -148,7 +148,7 @@ async def test_losing_the_leadership_sends_sessions_away_and_leaves_observers(se
     client.send([1, 0, variable.Set(NAME, VALUE)])
     client.send([2, 0, variable.Get(NAME, wait=False)])
     await let_pass(0)
-    server.gateway.serve(Happened(leadership_lost=True))
+    server.gateway.serve(TurnEvents(leadership_lost=True))
     messages = await client.rest()
     assert messages[-1][:2] == [0, Code.NOT_LEADER]
     assert (await observer.ask([-1, "status"]))[1] == Code.OK

@@ -16,7 +16,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_name
-from raftcoord.raft.interface import Happened
+from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.net.connection import HELLO_TIMEOUT_S
 from raftcoord.server.replica import ReplicaServer
 
@@ -134,8 +134,8 @@ async def test_a_new_leader_gives_every_session_its_full_time(server: ReplicaSer
     client = await RawClient.with_session(server, ttl_ms=2000)
     await client.close()
     await let_pass(1.5)
-    server.gateway.serve(Happened(leadership_lost=True))
-    server.gateway.serve(Happened(ready_term=server.engine_status().term))
+    server.gateway.serve(TurnEvents(leadership_lost=True))
+    server.gateway.serve(TurnEvents(ready_term=server.engine_status().term))
     await let_pass(1.5)
     assert server.counts()["sessions"] == 1
     await let_pass(1.0)
@@ -157,8 +157,8 @@ async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
         await client.close()
     assert server.counts()["sessions"] == 300
     # A new leadership gives all of them the same deadline, however long it took to open them.
-    server.gateway.serve(Happened(leadership_lost=True))
-    server.gateway.serve(Happened(ready_term=server.engine_status().term))
+    server.gateway.serve(TurnEvents(leadership_lost=True))
+    server.gateway.serve(TurnEvents(ready_term=server.engine_status().term))
     before = server.engine_status().last_index
     await let_pass(65)
     assert server.counts()["sessions"] == 0

@@ -10,7 +10,7 @@ from raftcoord.objects.topic import operations as topic
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import FOLLOW_HOLD_S, tag_of
 from raftcoord.protocol.values import pack_name
-from raftcoord.raft.interface import Happened
+from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.api import reads
 from raftcoord.server.net import connection
 from raftcoord.server.replica import ReplicaServer
@@ -175,7 +175,7 @@ async def test_a_restored_state_serves_those_who_wait(server: ReplicaServer) -> 
     subscriber.send([-1, "follow", read(offset + 1)])
     await until(lambda: waiting_at(server) == 1)
     machine.restore(newer)
-    server.gateway.serve(Happened(restored=True))
+    server.gateway.serve(TurnEvents(restored=True))
     assert await subscriber.receive() == [-1, Code.OK, [offset + 2, 0, [b"\x01"]]]
 
 

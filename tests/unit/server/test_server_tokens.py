@@ -36,11 +36,11 @@ from raftcoord.protocol.permissions import Rights
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import SECRET_BEARER
 from raftcoord.protocol.values import pack_name
-from raftcoord.raft.interface import Happened
+from raftcoord.raft.interface import TurnEvents
 from raftcoord.runtime import Runtime
 from raftcoord.server.api import reads
 from raftcoord.server.api.handshake import HelloHandler
-from raftcoord.server.auth.authorizer import Judge
+from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.leader import session_expiry
 from raftcoord.server.metrics import Metrics
@@ -391,9 +391,9 @@ def test_a_replica_that_knows_no_tokens_yet_sends_clients_elsewhere(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ServerConfig, "is_on_loopback", False)
-    judge = Judge(Machine(KINDS), make_config(tmp_path, secret=SECRET))
+    judge = Authorizer(Machine(KINDS), make_config(tmp_path, secret=SECRET))
     assert [judge.is_ignorant(bearer) for bearer in ("", "worker", SECRET_BEARER)] == [True, True, False]
-    assert not Judge(Machine(KINDS), make_config(tmp_path)).is_ignorant("")  # it was always open
+    assert not Authorizer(Machine(KINDS), make_config(tmp_path)).is_ignorant("")  # it was always open
 
 
 # No token keeps others from what all share: sessions, waiting subscribers, and memory for their requests.
@@ -483,7 +483,7 @@ async def test_a_snapshot_that_closes_the_cluster_ends_the_waits_of_those_withou
     stranger.send([-1, "follow", topic.Read(TOPIC, payload[0], 1)])
     await until(lambda: not server.gateway.subscribers.is_at_rest)
     machine.restore(closed)
-    server.gateway.serve(Happened(restored=True))
+    server.gateway.serve(TurnEvents(restored=True))
     assert await stranger.rest() == []
 
 
@@ -492,7 +492,7 @@ async def test_after_a_snapshot_every_token_must_be_proved_again(server: Replica
     admin = await administrator(server)
     await asked(admin, "token_add", "viewer", KEY, Rights(("*",), ()))
     viewer = await administrator(server, "viewer")
-    server.gateway.serve(Happened(restored=True))
+    server.gateway.serve(TurnEvents(restored=True))
     assert await viewer.rest() == []
     assert len(await asked(admin, "token_list")) == 1  # who has the secret of the replicas goes on
 

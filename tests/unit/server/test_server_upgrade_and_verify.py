@@ -27,7 +27,7 @@ from raftcoord.raft.reports import RawReports
 from raftcoord.runtime import Runtime
 from raftcoord.server.health.quarantine import record_that_it_differs, refuse_if_differed
 from raftcoord.server.health.reports import Report
-from raftcoord.server.leader.bootstrap import Beginning
+from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.space_reserve import Reserve
@@ -105,7 +105,7 @@ async def test_a_founder_that_has_gone_again_is_waited_for_a_moment_only() -> No
         "reports": SimpleNamespace(all=lambda: reports),
     }
     woken = asyncio.Event()
-    beginning = Beginning(**parts, machine=Machine(KINDS), operation=BeginCluster(7, 0), wake=woken.set)
+    beginning = Bootstrapper(**parts, machine=Machine(KINDS), operation=BeginCluster(7, 0), wake=woken.set)
     assert beginning.operations() is None
     began = LoopClock().now()
     await woken.wait()

@@ -13,7 +13,7 @@ import pytest
 from hypothesis_profiles import examples
 from manual_replica import SeededRng
 
-from raftcoord.storage.data_directory import DataFolder, DataFolderError
+from raftcoord.storage.data_directory import DataDirectory, DataFolderError
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.metadata_file import read_fields, write_fields
@@ -24,8 +24,8 @@ FILE = f"{PATH}/identity"
 SEED = 20_240_601
 
 
-def open_folder(disk: FaultyDisk, name: str = "a", *, seed: int = SEED, path: str = PATH) -> DataFolder:
-    return DataFolder.open(disk=disk, rng=SeededRng(str(seed)), path=path, name=name)
+def open_folder(disk: FaultyDisk, name: str = "a", *, seed: int = SEED, path: str = PATH) -> DataDirectory:
+    return DataDirectory.open(disk=disk, rng=SeededRng(str(seed)), path=path, name=name)
 
 
 def test_a_new_folder_gets_an_identity_that_it_keeps() -> None:
@@ -303,7 +303,7 @@ def test_power_failures_at_every_moment() -> None:
 
 def test_a_replica_that_joins_has_an_id_of_its_own() -> None:
     disk = FaultyDisk()
-    folder = DataFolder.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=True)
+    folder = DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=True)
     assert folder.id == f"a~{folder.identity[:8]}"
     folder.record_members({"b": "2" * 32})  # it is not among those with whom the cluster began
     disk.kill()
@@ -314,25 +314,25 @@ def test_a_replica_that_joins_has_an_id_of_its_own() -> None:
 def test_a_replica_without_data_may_begin_in_the_other_way() -> None:
     for joins in (True, False):
         disk, rng = FaultyDisk(), SeededRng("x")
-        first = DataFolder.open(disk=disk, rng=rng, path=PATH, name="a", joins=joins)
+        first = DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=joins)
         disk.kill()
-        second = DataFolder.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins)
+        second = DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins)
         assert second.identity != first.identity  # others may know it as that of the first
         assert (second.id == "a") == joins
         disk.kill()
-        assert DataFolder.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins).id == second.id
+        assert DataDirectory.open(disk=disk, rng=rng, path=PATH, name="a", joins=not joins).id == second.id
 
 
 def test_a_folder_of_which_nobody_knows_how_it_began_is_not_begun_in_two_ways() -> None:
     for joins in (True, False):
         disk = FaultyDisk()
-        DataFolder.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=joins)
+        DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=joins)
         disk.kill()
         fields = read_fields(disk, FILE)
         del fields["fresh"]  # release 0.1.0 does not store it
         write_fields(disk, FILE, fields)
         with pytest.raises(DataFolderError, match="was made"):
-            DataFolder.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=not joins)
+            DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=not joins)
 
 
 def test_who_was_removed_stays_out() -> None:

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from hypothesis_profiles import examples
 from test_journal import FOLDER, new_disk
 
-from raftcoord.storage.errors import Remains
-from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED, Reached
+from raftcoord.storage.errors import IntactPrefix
+from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED, DurableMark
 from raftcoord.storage.journal.journal import Journal, JournalDamaged
 from raftcoord.storage.journal.segment import HEADER_BYTES, create_segment
 from raftcoord.storage.repair import find_reached
@@ -77,8 +77,8 @@ def test_each_flipped_bit_in_the_last_batch_is_damage_and_what_was_reached_is_kn
             left = raised.value.left
             assert left is not None
             assert left[:2] == (1, start), f"byte {offset} bit {bit}"
-            reached = find_reached(damaged, "/data", Remains(1, start, None))
-            assert reached == Reached(3, 3, 4), f"byte {offset} bit {bit}"
+            reached = find_reached(damaged, "/data", IntactPrefix(1, start, None))
+            assert reached == DurableMark(3, 3, 4), f"byte {offset} bit {bit}"
 
 
 @pytest.mark.parametrize("size", [1, 300, 2000])
@@ -125,7 +125,7 @@ def test_a_loss_of_power_is_never_taken_for_damage() -> None:
 
 @given(body=st.binary(max_size=3000), offset=st.integers(HEADER_BYTES // 8, HEADER_BYTES // 4))
 def test_a_batch_is_read_as_it_was_written_wherever_it_stands(body: bytes, offset: int) -> None:
-    layout, at, reached = LAYOUTS[STAMPED], 8 * offset, Reached(1, 2, 3)
+    layout, at, reached = LAYOUTS[STAMPED], 8 * offset, DurableMark(1, 2, 3)
     raw = layout.encode(body, 7, reached, 99, at)
     data = bytes(at) + raw
     batch, head = layout.batch_at(data, 99, at), layout.head_at(data, 99, at)

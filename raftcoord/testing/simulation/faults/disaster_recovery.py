@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raftcoord.backup.offline_reader import Survivor, surviving_folder
+from raftcoord.backup.offline_reader import OfflineReplica, surviving_folder
 from raftcoord.backup.restore import found_cluster
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -142,7 +142,7 @@ def recovered(host: ReplicaHost, rng: random.Random) -> dict[str, bytes]:
     return disk.contents()
 
 
-async def _begin(survivor: Survivor, runtime: Runtime, host: ReplicaHost) -> None:
+async def _begin(survivor: OfflineReplica, runtime: Runtime, host: ReplicaHost) -> None:
     machine = Machine(KINDS)
     if survivor.snapshots.latest is not None:
         machine.restore(survivor.snapshots.read())

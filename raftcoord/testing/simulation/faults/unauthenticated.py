@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcoord.members.peer_hello import NONCE_BYTES, PEER_VERSION, Profile, pack_profile
+from raftcoord.members.peer_hello import NONCE_BYTES, PEER_VERSION, PeerHello, pack_profile
 from raftcoord.protocol.authentication import PROVE
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, encode_frame
 from raftcoord.storage.data_directory import id_of
@@ -29,7 +29,7 @@ def _profile(rng: random.Random) -> bytes:
     """Return the profile of a replica that does not exist, or that claims to be another one."""
     name, joins = rng.choice((("r1", False), ("r2", False), ("r3", False), (SAID, True)))
     return pack_profile(
-        Profile(
+        PeerHello(
             version=PEER_VERSION,
             sender=id_of(name, _IDENTITY, joins=joins),
             name=name,

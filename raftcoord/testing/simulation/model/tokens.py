@@ -18,7 +18,7 @@ from raftcoord.protocol.authorization import (
 )
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation, Operation
-from raftcoord.protocol.permissions import Lack, Rights, needed_by
+from raftcoord.protocol.permissions import MissingPermission, Rights, needed_by
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.tokens import SECRET_BEARER
 from raftcoord.testing.simulation.model.store import Answer
@@ -34,7 +34,7 @@ def _grants_of(rights: Rights) -> set[str]:
     return {f"read {grant}" for grant in rights.reads} | {f"write {grant}" for grant in rights.writes} | admin
 
 
-def _has(held: str, needed: Lack) -> bool:
+def _has(held: str, needed: MissingPermission) -> bool:
     """Whether one grant is enough for something that an operation needs; only changes ask."""
     verb, _, grant = held.partition(" ")
     covers = grant == "*" or grant == needed.grant or (grant.endswith("/") and needed.grant.startswith(grant))
