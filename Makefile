@@ -16,7 +16,7 @@ JEPSEN_ARGS ?=
 MUTATE_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check unit-tests test compatible package pins simulate jepsen mutate coverage docs generate picture lint format bench bench-dask celery-suites clean
+.PHONY: help demo check unit-tests test compatible package pins simulate jepsen mutate coverage docs generate screenshot lint format bench bench-dask celery-suites clean
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -63,7 +63,7 @@ docs: $(VENV)/.installed-docs ## Build the manual as a site, in build/site
 generate: $(VENV)/.installed ## Write all that comes from other code: synchronous objects, public names, pages (CHECK=1 only checks)
 	$(BIN)/python .ci/generate_sync.py $(if $(CHECK),--check)
 
-picture: $(VENV)/.installed ## Take the picture of `raftcoord ui` anew, after a change of its page; it needs chromium
+screenshot: $(VENV)/.installed ## Retake the screenshot of `raftcoord ui` after a change to its page (needs chromium)
 	$(BIN)/python .ci/screenshot.py
 
 lint: $(VENV)/.installed ## Check format, lint rules, types, imports, sizes and generated files

@@ -1,4 +1,4 @@
-"""`make picture`: takes the picture of `raftcoord ui` in the manual, a moment after a leader was killed.
+"""`make screenshot`: takes the picture of `raftcoord ui` in the manual, a moment after a leader was killed.
 
 Workers share a queue and a lock while a real browser looks. The picture has a digest of the page's files, by
 which `make lint` notices that it is old.
@@ -191,7 +191,7 @@ def main() -> int:
     if not parser.parse_args().check:
         PICTURE.write_bytes(take())
     elif digest_in(PICTURE.read_bytes()) != digest():
-        print(f"{PICTURE.relative_to(ROOT)} shows an older page: run `make picture`", file=sys.stderr)
+        print(f"{PICTURE.relative_to(ROOT)} shows an older page: run `make screenshot`", file=sys.stderr)
         return 1
     return 0
 

@@ -18,7 +18,7 @@ from waiting import eventually
 from raftcoord import Admin, Client, LocalCluster, Lock, Queue
 
 ROOT = Path(__file__).resolve().parents[2]
-OTHER_SYSTEMS = ROOT / "tests" / "unit" / "other_systems.py"
+OTHER_SYSTEMS = ROOT / "tests" / "support" / "other_systems.py"
 CLIENT = """
 from raftcoord import Client, Lock, Queue, Variable, aio
 import asyncio, sys

@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 from hypothesis import example, given
 from hypothesis import strategies as st
-from test_protocol_fuzz import BLOBS, VALUES, unhurried
+from value_strategies import BLOBS, VALUES, unhurried
 
 from raftcoord.objects.variable.packed import Comparison
 from raftcoord.protocol.values import pack_value

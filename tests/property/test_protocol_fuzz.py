@@ -8,8 +8,17 @@ from typing import Any
 
 import msgpack
 import msgspec
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
+from value_strategies import (
+    BLOBS,
+    INTS,
+    PLAIN,
+    SCALARS,
+    TEXT,
+    VALUES,
+    unhurried,
+)
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -24,49 +33,8 @@ from raftcoord.protocol.requests import (
 )
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
 
-INTS = st.integers(-(2**63), 2**64 - 1)
-TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
-KEYS = st.none() | st.booleans() | INTS | st.floats(allow_nan=False) | TEXT | st.binary(max_size=20)
-FIXED_OFFSETS = st.builds(
-    datetime.timezone,
-    st.timedeltas(min_value=datetime.timedelta(hours=-23), max_value=datetime.timedelta(hours=23)).filter(
-        lambda offset: not offset or abs(offset) >= datetime.timedelta(seconds=1)
-    ),
-)
-SCALARS = (
-    KEYS
-    | st.datetimes(timezones=st.none() | FIXED_OFFSETS)
-    | st.builds(lambda moment, fold: moment.replace(fold=fold), st.datetimes(), st.sampled_from([0, 1]))
-    | st.timedeltas()
-    | st.uuids()
-    | st.decimals().filter(lambda value: not value.is_snan())
-    | st.dates()
-    | st.times(timezones=st.none() | FIXED_OFFSETS)
-)
-HASHABLE: st.SearchStrategy[Any] = st.recursive(
-    SCALARS,
-    lambda inner: st.lists(inner, max_size=3).map(tuple) | st.frozensets(inner, max_size=3),
-    max_leaves=5,
-)
-VALUES: st.SearchStrategy[Any] = st.recursive(
-    SCALARS,
-    lambda inner: (
-        st.lists(inner, max_size=4)
-        | st.lists(inner, max_size=4).map(tuple)
-        | st.dictionaries(KEYS, inner, max_size=4)
-        | st.sets(HASHABLE, max_size=4)
-        | st.frozensets(HASHABLE, max_size=4)
-    ),
-    max_leaves=20,
-)
-PLAIN = st.recursive(
-    st.none() | st.booleans() | INTS | st.floats() | TEXT | st.binary(max_size=20),
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(TEXT | INTS, inner, max_size=4),
-    max_leaves=20,
-)
 REQUESTS = Machine(KINDS).requests
 TAGS = st.sampled_from(sorted(map(tag_of, REQUESTS)))
-unhurried = settings(deadline=None)  # a busy machine makes an example slow, which is no failure
 NAMES: st.SearchStrategy[Any] = st.recursive(
     INTS | TEXT.filter(bool) | st.binary(min_size=1, max_size=20),
     lambda inner: st.lists(inner, min_size=1, max_size=3).map(tuple),
@@ -85,15 +53,6 @@ def described(value: Any) -> Any:
     if isinstance(value, datetime.datetime | datetime.time):
         return type(value), value.replace(tzinfo=None), value.utcoffset(), value.fold
     return type(value), repr(value)
-
-
-def extended(code: int, data: bytes) -> bytes:
-    return msgpack.packb([msgpack.ExtType(code, data)])
-
-
-BLOBS = st.binary(max_size=200) | st.recursive(
-    PLAIN.map(msgpack.packb), lambda inner: st.builds(extended, st.integers(0, 10), inner), max_leaves=3
-)
 
 
 @unhurried

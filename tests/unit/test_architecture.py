@@ -19,6 +19,7 @@ Rules:
      `getattr(os, "memfd_create", None)`, and says what it does without.
   9. No two files of tests have the same name: pytest imports them by it, and only a run of all tests fails.
  10. In `testing`, the simulated `world` imports nothing else of `testing`: what judges stays outside.
+ 11. No module imports a test file. Code that tests share belongs in `tests/support`.
 
 `make lint` runs this file.
 """
@@ -232,6 +233,13 @@ def world_complaints(path: Path, source: str) -> Iterator[str]:
             yield f"{path}:{item.line}: the world must not import {item.module}"
 
 
+def shared_code_complaints(path: Path, source: str) -> Iterator[str]:
+    """Rule 11: report imports of test files."""
+    for item in imports_of(ast.parse(source)):
+        if any(part.startswith("test_") for part in item.module.split(".")):
+            yield f"{path}:{item.line}: imports {item.module}; move shared code to tests/support"
+
+
 def modules_in_cycles(sources: Mapping[str, str], *, by_type: bool = True) -> set[str]:
     """Rule 7: return the modules in or between cycles; `sources` has their text by dotted name."""
     modules = {
@@ -350,6 +358,18 @@ def test_files_of_tests_have_names_of_their_own() -> None:
     assert [name for name, count in names.items() if count > 1] == []
 
 
+def test_no_test_file_is_imported() -> None:
+    assert not [line for file in sources("tests") for line in shared_code_complaints(file, text_of(file))]
+
+
+@pytest.mark.parametrize(
+    "source", ["import test_a", "from test_a import b", "def f():\n    from tests.unit import test_a"]
+)
+def test_the_shared_code_checker_complains(source: str) -> None:
+    [complaint] = shared_code_complaints(Path("tests/unit/test_b.py"), source)
+    assert "move shared code to tests/support" in complaint
+
+
 def test_documents_are_free_of_machine_paths_and_dead_links() -> None:
     files = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
     assert files
@@ -439,7 +459,7 @@ def test_the_call_checker_complains(file: str, source: str, name: str) -> None:
 
 
 def test_the_world_checker_complains() -> None:
-    source = "from raftcoord.testing.world.x import y\nfrom raftcoord.testing.simulation import oracle"
+    source = "from raftcoord.testing.world.x import y\nfrom raftcoord.testing.simulation.checks import oracle"
     found = list(world_complaints(Path("raftcoord/testing/world/x.py"), source))
     assert found == [
         "raftcoord/testing/world/x.py:2: the world must not import raftcoord.testing.simulation.checks.oracle"

@@ -10,15 +10,15 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from backup_helpers import EMPTY, TAKEN_AT_MS, write_backup
 from machine_harness import Client, Harness, by_leader, entry, restored, snapshot
 
 from raftcoord.backup import recover, restore
-from raftcoord.backup.backup_file import BackupError, BackupInfo, BackupWriter, opened_backup
+from raftcoord.backup.backup_file import BackupError, BackupWriter, opened_backup
 from raftcoord.backup.lineage import Rotation, check_replacement
 from raftcoord.backup.recover import compared
 from raftcoord.machine import Machine
 from raftcoord.members.membership import Former, Membership
-from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.schedule.operations import LAST, Definition, Keep, Run
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.authorization import AddToken, OpenTokenSession
@@ -27,11 +27,8 @@ from raftcoord.protocol.permissions import Rights
 from raftcoord.protocol.tokens import SEAL_BYTES
 from raftcoord.protocol.values import pack_name
 from raftcoord.runtime.disk import RealFile
-from raftcoord.storage.snapshot.file_format import ChunkWriter, SnapshotHeader
 
-TAKEN_AT_MS = 1_790_000_000_000
 SEED = 20_240_601
-EMPTY = Machine(KINDS)
 FOUNDERS = {"r1": "i", "r2": "j"}
 
 
@@ -44,24 +41,6 @@ def some_machine(number: int = 0) -> Machine:
     for name in range(10):
         client.send(Set(b"%d" % name, b"\x01" * 500))
     return harness.machine
-
-
-def write_backup(
-    path: Path, machine: Machine, taken_at_ms: int = TAKEN_AT_MS, members: bytes = b"", **facts: Any
-) -> BackupInfo:
-    chunks, data = ChunkWriter(), snapshot(machine)
-    pieces = [data[at : at + 700] for at in range(0, len(data), 700)]
-    facts = {"replica": "r1", "identity": "i", "index": 70, "term": 3, **facts}
-    header = SnapshotHeader(facts["index"], facts["term"], members)
-    file = header.encode() + chunks.encode(pieces) + chunks.footer()
-    info = BackupInfo(
-        taken_at_ms=taken_at_ms, address="127.0.0.1:7400", release="1", size_bytes=len(file), **facts
-    )
-    with BackupWriter(str(path), info) as writer:
-        for at in range(0, len(file), 1000):
-            writer.add(file[at : at + 1000])
-        writer.finish()
-    return info
 
 
 def test_what_was_written_is_read(tmp_path: Path) -> None:

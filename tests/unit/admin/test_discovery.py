@@ -16,7 +16,7 @@ import pytest
 from autojump_loop import LoopClock, until
 from loopback import free_addresses
 from server_harness import free_address, leader_and_followers, leader_of, make_config, serving, serving_three
-from test_peer_encryption import Relay, listen
+from tcp_relay import Relay, listen
 
 from raftcoord import Admin
 from raftcoord.admin.observer import ObserveError, RequestRefused

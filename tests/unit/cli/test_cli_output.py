@@ -18,9 +18,9 @@ from typing import Any, TextIO
 from unittest import mock
 
 import pytest
+from backup_helpers import EMPTY, write_backup
 from fake_replica import Peer, answer, ok, scripted
 from rich.table import Table
-from test_backup_files import EMPTY, write_backup
 
 from raftcoord import NotConnected
 from raftcoord.cli import backup_commands, cluster_commands

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from lossy_network import QUEUE, SUM, Network
 from machine_harness import by_leader, entry
-from test_client_delivery import QUEUE, SUM, Network
 
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.variable import operations as variables

@@ -11,12 +11,17 @@ from typing import Any
 
 import pytest
 from fake_replica import Peer, Request, answer, ok, scripted, threaded
+from interrupt_helpers import (
+    ITEMS,
+    enter,
+    kept,
+    pytestmark,  # noqa: F401
+    until,
+)
 from interrupting import everywhere
 
 import raftcoord
 from raftcoord.objects.lock import operations as locks
-from raftcoord.objects.queue import operations as queues
-from raftcoord.objects.semaphore import operations as semaphores
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.topic import operations as topics
 from raftcoord.objects.variable import operations as variables
@@ -25,46 +30,9 @@ from raftcoord.protocol.errors import Code
 from raftcoord.sync import client as sync_client
 from raftcoord.sync.loop_thread import call
 
-# Python only reports that a destructor was interrupted, or that a coroutine was made and then not used.
-pytestmark = [
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
-]
-
-GRANTS = (locks.Acquire, semaphores.Acquire, queues.Claim, queues.Get)
-BY_FENCE = (locks.Release, semaphores.Release, queues.Ack, queues.Nack)
-
-
-def kept(peer: Peer) -> set[int]:
-    """Return the sequences of the grants that were not given back."""
-    ended = {operation.fence - 100 for operation in peer.asked(*BY_FENCE)}
-    ended |= {operation.target for operation in peer.asked(sessions.Return, sessions.Cancel)}
-    return {request.sequence for request in peer.of(*GRANTS)} - ended
-
-
-def until(condition: Callable[[], bool], client: raftcoord.Client, what: str) -> None:
-    """Let the client go on until the condition holds."""
-    for _ in range(1000):
-        if condition():
-            return
-        client.run(asyncio.sleep(0.001))
-    pytest.fail(what)
-
-
-def items(request: Request) -> Any:
-    return ok(request, [b"\x01"] * max(1, request.operation.count))
-
-
-ITEMS: dict[Any, Any] = {queues.Get: items}
-
 
 def nested(lock: raftcoord.RLock) -> None:
     with lock, lock:
-        pass
-
-
-def enter(block: Any) -> None:
-    with block:
         pass
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from fake_replica import on_jumping_time
 from server_harness import RawClient, free_address, serving
-from test_peer_encryption import Relay, listen
+from tcp_relay import Relay, listen
 
 from raftcoord import Admin, aio
 from raftcoord.client.token_source import TokenSource

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from autojump_loop import LoopClock, let_pass, until
+from client_calls import CALLS
 from fake_replica import Peer, answer, connected, nothing, refusal, threaded, unconnected, waiting, welcome
 from server_harness import free_address, serving
-from test_client_failover import CALLS
 
 import raftcoord
 from raftcoord import Admin, aio

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 import pytest
 from fake_replica import Answers, Peer, Request, answer, connected, ok, scripted, threaded
+from interrupt_helpers import ITEMS, enter, kept, pytestmark, until
 from interrupting import everywhere
-from test_client_interrupted import ITEMS, enter, kept, pytestmark, until
 
 import raftcoord
 from raftcoord import aio, dask

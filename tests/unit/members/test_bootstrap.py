@@ -14,8 +14,8 @@ from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster, unstarted
 from loopback import free_addresses
 from manual_world import Fate
+from membership_helpers import add, votes
 from msgspec.structs import replace
-from test_member_changes import add, votes
 
 from raftcoord.backup.offline_reader import surviving_folder
 from raftcoord.backup.restore import found_cluster

@@ -12,8 +12,8 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster
 from loopback import free_addresses
-from test_lost_folders import begins_again, lose_folder, settled
-from test_member_changes import add, all_see, votes
+from membership_helpers import add, all_see, votes
+from rejoin_helpers import begins_again, lose_folder, settled
 
 from raftcoord.members.membership import removing
 

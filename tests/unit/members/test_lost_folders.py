@@ -14,40 +14,18 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster
 from manual_replica import SeededRng
-from test_member_changes import SteadyLog, all_see, votes
+from membership_helpers import SteadyLog, all_see, votes
+from rejoin_helpers import begins_again, lose_folder, settled
 
 from raftcoord.members.membership import Contact, Membership, founding, replacing
 from raftcoord.members.membership import Member as MemberOf
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.member_changes import HEALED_MAX, MemberChanges
-from raftcoord.storage.data_directory import DataDirectory, DataFolderError, RestartRequired
+from raftcoord.storage.data_directory import DataDirectory, DataFolderError
 from raftcoord.storage.errors import FolderDamaged
 from raftcoord.storage.rejoin import forget_given_up, give_up, move_given_up
 from raftcoord.testing.simulation.faults.bit_rot import _journal_places
 from raftcoord.testing.world.faulty_disk import FaultyDisk
-
-
-async def lose_folder(member: Member) -> None:
-    """Lose the data, and start again with the same settings."""
-    await member.kill()
-    member.disk = FaultyDisk()
-    member.config = msgspec.structs.replace(member.config, found=False)
-    await member.start()
-
-
-async def begins_again(member: Member) -> None:
-    """Start it once more when it says that it gets its place, as its process does."""
-    await until(lambda: bool(member.user.failures))
-    assert isinstance(member.user.failures[0], RestartRequired), member.user.failures
-    await member.engine.stop()
-    await member.start()
-
-
-async def settled(running: Cluster) -> None:
-    """Wait until the log says where all folders are, and nobody changes."""
-    leader = await running.leader()
-    now = leader.engine._recovered.members
-    await until(lambda: now.current.is_settled and all(each.folder for each in now.current.members))
 
 
 async def test_a_new_member_takes_the_place_of_a_lost_folder(caplog: pytest.LogCaptureFixture) -> None:

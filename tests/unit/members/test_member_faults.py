@@ -10,8 +10,8 @@ from autojump_loop import until
 from engine_cluster import Cluster, Member, cluster, unstarted
 from loopback import free_addresses
 from manual_cluster_fixtures import world
+from membership_helpers import add, join, votes
 from msgspec.structs import replace
-from test_member_changes import add, join, votes
 
 from raftcoord.members.membership import removing, replacing
 from raftcoord.storage.data_directory import DataFolderError

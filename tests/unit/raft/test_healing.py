@@ -11,7 +11,7 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, SlowValues, cluster, unstarted
 from msgspec.structs import replace
-from test_lost_folders import settled
+from rejoin_helpers import settled
 
 from raftcoord.backup.offline_reader import read_folder
 from raftcoord.members import eligibility_actions

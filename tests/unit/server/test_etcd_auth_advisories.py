@@ -20,9 +20,9 @@ from typing import Any, get_args
 
 import pytest
 from msgspec.structs import replace
+from required_permissions import NEEDED
 from server_harness import RawClient, serving, session_options
-from test_permissions import NEEDED
-from test_server_tokens import JOB, KEY, SECRET, _believing, administrator, asked, connected
+from token_helpers import JOB, KEY, SECRET, _believing, administrator, asked, connected
 
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue

@@ -20,6 +20,16 @@ from server_harness import (
     serving_three,
     session_options,
 )
+from token_helpers import (
+    CONFIG,
+    JOB,
+    KEY,
+    SECRET,
+    _believing,  # noqa: F401
+    administrator,
+    asked,
+    connected,
+)
 
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -39,60 +49,21 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import TurnEvents
 from raftcoord.runtime import Runtime
 from raftcoord.server.api import reads
-from raftcoord.server.api.handshake import HelloHandler
 from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.leader import session_expiry
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net import connection
-from raftcoord.server.net.connection import Connection
 from raftcoord.server.net.connection_table import PLACES_OF_TOKEN
 from raftcoord.server.proposals.batcher import Batch, Batcher
 from raftcoord.server.replica import ReplicaServer
 
-SECRET = "a secret of replicas"
-KEY = bytes(range(32))
-JOB, CONFIG = pack_name("jobs/1"), pack_name("config/x")
 TOPIC = pack_name("topic")
-
-
-@pytest.fixture(autouse=True)
-def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client is who it says: proofs have tests of their own."""
-
-    def is_proven(self: HelloHandler, connection: Connection, options: Any) -> bool:
-        connection.bearer = options.get("as", "")
-        return True
-
-    monkeypatch.setattr(HelloHandler, "_is_proven", is_proven)
 
 
 @pytest.fixture
 def server(tmp_path: Path) -> AbstractAsyncContextManager[ReplicaServer]:
     return serving(tmp_path, secret=SECRET)
-
-
-async def connected(server: ReplicaServer, bearer: str, **options: Any) -> tuple[RawClient, list[Any]]:
-    """Return a client with a session, and the answer to its hello."""
-    client = await RawClient.connect(server)
-    nonce = options.pop("nonce", bearer.encode().ljust(16, b"."))
-    answer = await client.hello("session", {**session_options(nonce, **options), "as": bearer})
-    if answer[2] == Code.OK:
-        client.session = answer[3]["session"]
-    return client, answer
-
-
-async def administrator(server: ReplicaServer, bearer: str = SECRET_BEARER) -> RawClient:
-    client = await RawClient.connect(server)
-    assert (await client.hello("observer", {"as": bearer}))[2] == Code.OK
-    return client
-
-
-async def asked(client: RawClient, request: str, *arguments: Any) -> Any:
-    """Return what an administrator gets for a request that must succeed."""
-    _, code, payload = await client.ask([-1, request, *arguments])
-    assert code == Code.OK, (request, payload)
-    return payload
 
 
 async def test_what_a_token_permits(server: ReplicaServer) -> None:

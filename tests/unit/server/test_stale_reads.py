@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 from autojump_loop import let_pass, until
-from server_harness import NAME, VALUE, RawClient, serving, serving_three
-from test_server_subscribers import leader_and_followers
+from server_harness import NAME, VALUE, RawClient, leader_and_followers, serving, serving_three
 
 from raftcoord import aio
 from raftcoord.objects.lock import operations as lock

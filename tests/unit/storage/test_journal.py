@@ -12,25 +12,13 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from journal_helpers import FOLDER, new_disk, open_journal
 
 from raftcoord.storage.journal.journal import COMMAND_BYTES_MAX, Journal, JournalDamaged, JournalFailed
 from raftcoord.storage.journal.segment import create_segment, segment_name, segment_number, written_end
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
 
-FOLDER = "/data/journal"
 STUB = b"\x01"
-
-
-def new_disk() -> FaultyDisk:
-    disk = FaultyDisk()
-    disk.make_directory(FOLDER)
-    return disk
-
-
-def open_journal(
-    disk: FaultyDisk, snapshot: tuple[int, int] | None = None, *, segment_bytes: int = 8192
-) -> Journal:
-    return Journal.open(disk=disk, directory=FOLDER, segment_bytes=segment_bytes, snapshot=snapshot)
 
 
 def reopen(

@@ -13,7 +13,7 @@ import zlib
 
 import pytest
 from hypothesis_profiles import examples
-from test_journal import FOLDER, new_disk, open_journal
+from journal_helpers import FOLDER, new_disk, open_journal
 
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal, JournalDamaged, JournalFailed

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis_profiles import examples
-from test_journal import FOLDER, new_disk
+from journal_helpers import FOLDER, new_disk
 
 from raftcoord.storage.errors import IntactPrefix
 from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED, DurableMark

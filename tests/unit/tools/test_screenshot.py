@@ -1,4 +1,4 @@
-"""`make picture`: `make lint` notices when the page has changed since its picture was taken."""
+"""`make screenshot`: `make lint` notices when the page has changed since its picture was taken."""
 
 from __future__ import annotations
 

@@ -1,0 +1,20 @@
+"""Opens a journal on a simulated disk."""
+
+from __future__ import annotations
+
+from raftcoord.storage.journal.journal import Journal
+from raftcoord.testing.world.faulty_disk import FaultyDisk
+
+FOLDER = "/data/journal"
+
+
+def new_disk() -> FaultyDisk:
+    disk = FaultyDisk()
+    disk.make_directory(FOLDER)
+    return disk
+
+
+def open_journal(
+    disk: FaultyDisk, snapshot: tuple[int, int] | None = None, *, segment_bytes: int = 8192
+) -> Journal:
+    return Journal.open(disk=disk, directory=FOLDER, segment_bytes=segment_bytes, snapshot=snapshot)

@@ -1,0 +1,56 @@
+"""Helpers for authorization tests: clients that connect as a given principal."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from server_harness import (
+    RawClient,
+    session_options,
+)
+
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.tokens import SECRET_BEARER
+from raftcoord.protocol.values import pack_name
+from raftcoord.server.api.handshake import HelloHandler
+from raftcoord.server.net.connection import Connection
+from raftcoord.server.replica import ReplicaServer
+
+SECRET = "a secret of replicas"
+KEY = bytes(range(32))
+JOB, CONFIG = pack_name("jobs/1"), pack_name("config/x")
+
+
+@pytest.fixture(autouse=True)
+def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client is who it says: proofs have tests of their own."""
+
+    def is_proven(self: HelloHandler, connection: Connection, options: Any) -> bool:
+        connection.bearer = options.get("as", "")
+        return True
+
+    monkeypatch.setattr(HelloHandler, "_is_proven", is_proven)
+
+
+async def connected(server: ReplicaServer, bearer: str, **options: Any) -> tuple[RawClient, list[Any]]:
+    """Return a client with a session, and the answer to its hello."""
+    client = await RawClient.connect(server)
+    nonce = options.pop("nonce", bearer.encode().ljust(16, b"."))
+    answer = await client.hello("session", {**session_options(nonce, **options), "as": bearer})
+    if answer[2] == Code.OK:
+        client.session = answer[3]["session"]
+    return client, answer
+
+
+async def administrator(server: ReplicaServer, bearer: str = SECRET_BEARER) -> RawClient:
+    client = await RawClient.connect(server)
+    assert (await client.hello("observer", {"as": bearer}))[2] == Code.OK
+    return client
+
+
+async def asked(client: RawClient, request: str, *arguments: Any) -> Any:
+    """Return what an administrator gets for a request that must succeed."""
+    _, code, payload = await client.ask([-1, request, *arguments])
+    assert code == Code.OK, (request, payload)
+    return payload
