@@ -1,11 +1,11 @@
-"""`python -m benchmarks.page FILE…`: write the figures of these results into `docs/benchmarks.md`.
+"""`python -m benchmarks.page FILE…`: update the manual's benchmark tables and plot from result files.
 
-The page names each table between two marks, and this draws the plot as well. Nothing is measured here.
+Each table sits between two marker comments in one of `PAGES`. Nothing is measured here.
 
 Invariants:
-  1. Of each section, the newest file that has it counts.
-  2. A table is written only if all of its sections are there. All others stay as they are.
-  3. Each table says when and where it was measured, unless it only counts.
+  1. Each section comes from the newest file that contains it.
+  2. A table is rewritten only if all of its sections are present.
+  3. Each table says when and where it was measured, except the round-trip counts.
 """
 
 from __future__ import annotations
@@ -24,22 +24,24 @@ from benchmarks.cases import REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, apart
 from benchmarks.figures import OWN, Figure, Series
 from benchmarks.report import number
 
-PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
-PLOT: Final = "_static/zones.svg"
+DOCS: Final = Path(__file__).resolve().parents[1] / "docs"
+PAGE: Final = DOCS / "reference" / "benchmarks.md"
+PAGES: Final = (PAGE, DOCS / "internals" / "latency-bounds.md")
+PLOT: Final = "../_static/zones.svg"  # relative to the first page
 PART: Final = re.compile(
     r"(?P<begin><!-- `python -m benchmarks.page` writes this: (?P<name>[\w-]+) -->\n)"
     r".*?(?=<!-- until here -->)",
     re.DOTALL,
 )
 HEADINGS: Final = {"zookeeper": "ZooKeeper", "redis": "one Redis"}
-PLOT_TEXT: Final = "Sets a second and their median time, by connections and distance, of raftcoord and etcd"
+PLOT_TEXT: Final = "Write throughput and median latency of raftcoord and etcd, by connections and distance"
 
 About: TypeAlias = dict[str, Any]
 Figures: TypeAlias = Sequence[Figure]
 
 
 def _table(headings: Sequence[str], rows: Iterable[Sequence[str]], texts: int = 1) -> str:
-    """Return a table whose first columns have texts, and the others numbers."""
+    """Return a Markdown table with `texts` left-aligned columns, followed by numeric columns."""
     rule = "|" + "---|" * texts + "---:|" * (len(headings) - texts)
     first, *lines = ("| " + " | ".join(row) + " |" for row in (headings, *rows))
     return "\n".join([first, rule, *lines])
@@ -51,7 +53,7 @@ def _cells(figure: Figure, systems: Iterable[str]) -> list[str]:
 
 
 def _ratio(figure: Figure) -> list[str]:
-    """Return the ratio to the first one of the other systems, if there are any."""
+    """Return the ratio to the first comparison system, if there is one."""
     return [f"{figure.ratio(name):.2f}" if all(figure.others[name].values) else "" for name in figure.others][
         :1
     ]
@@ -62,7 +64,7 @@ def _plain(heading: str, figures: Figures) -> str:
 
 
 def _pairs(heading: str, figures: Figures) -> str:
-    """Return raftcoord next to the one that it is compared with."""
+    """Return a table of raftcoord beside one other system."""
     rows = ((figure.name, *_cells(figure, figure.systems), *_ratio(figure)) for figure in figures)
     return _table((heading, *figures[0].systems, "ratio"), rows)
 
@@ -97,8 +99,8 @@ def _zones(figures: Figures) -> str:
     table = _table(("round trip", "", *(f"{distance} ms" for distance in ROUND_TRIPS_MS)), rows, texts=2)
     sync = number(named[SYNC].value, "ms")
     return (
-        f"![{PLOT_TEXT}]({PLOT})\n\nLines are medians, and bands reach from the worst round to the best one."
-        f"\n\n{table}\n\nIn parentheses: raftcoord divided by etcd. The disk took {sync} for {SYNC}."
+        f"![{PLOT_TEXT}]({PLOT})\n\nLines show medians, and bands span the worst to the best round."
+        f"\n\n{table}\n\nRatios of raftcoord to etcd are in parentheses. The disk took {sync} for {SYNC}."
     )
 
 
@@ -113,7 +115,7 @@ def _trips(figures: Figures) -> str:
     return _table(("call", *round_trips.WAYS), rows)
 
 
-# By the name in the page: the sections that a table needs, and what writes it.
+# Marker name -> the sections that the table needs, and the function that renders it.
 PARTS: Final[dict[str, tuple[tuple[str, ...], Callable[[Figures], str]]]] = {
     "side-by-side": (("latency", "sets", "connections", "reads", "locks"), _side_by_side),
     "zones": (("zones",), _zones),
@@ -141,7 +143,7 @@ def _figure(saved: dict[str, Any]) -> Figure:
 
 
 def read(paths: Iterable[Path]) -> dict[str, tuple[About, list[Figure]]]:
-    """Return the newest figures of each section, with what their file says about the run."""
+    """Return the newest figures of each section, with the metadata of their run."""
     documents = [json.loads(path.read_text("utf-8")) for path in paths]
     sections: dict[str, tuple[About, list[Figure]]] = {}
     for document in sorted(documents, key=lambda each: each["about"]["measured_at"]):
@@ -161,8 +163,8 @@ def _source(about: About, figures: Figures) -> str:
     return f"Measured on {about['measured_at'][:10]} with {', '.join(facts)}{rounds}."
 
 
-def write(paths: Iterable[Path], page: Path = PAGE) -> list[str]:
-    """Write the tables for which these files have figures; return the names of the others."""
+def write(paths: Iterable[Path], pages: Sequence[Path] = PAGES) -> list[str]:
+    """Update the tables that these files have figures for, and return the names of the skipped tables."""
     sections, left = read(paths), []
 
     def written(part: re.Match[str]) -> str:
@@ -174,10 +176,11 @@ def write(paths: Iterable[Path], page: Path = PAGE) -> list[str]:
         source = "" if table is _trips else _source(sections[needed[0]][0], figures) + "\n\n"
         return f"{part['begin']}\n{table(figures)}\n\n{source}"
 
-    text = PART.sub(written, page.read_text("utf-8"))
+    texts = {page: PART.sub(written, page.read_text("utf-8")) for page in pages}
     if "zones" in sections:
-        plot.draw(sections["zones"][1], page.parent / PLOT)
-    page.write_text(text, "utf-8")
+        plot.draw(sections["zones"][1], pages[0].parent / PLOT)
+    for page, text in texts.items():
+        page.write_text(text, "utf-8")
     return left
 
 
@@ -187,8 +190,10 @@ def main() -> None:
     try:
         left = write(parser.parse_args().files)
     except (OSError, ValueError, KeyError) as error:
-        sys.exit(f"the page was not written: {error!r}; name files that these benchmarks have written")
-    print(f"written: {PAGE}" + (f"; without new figures: {', '.join(left)}" if left else ""))
+        sys.exit(f"Cannot update the pages: {error!r}. Pass result files from benchmarks/results/.")
+    print("Updated", " and ".join(map(str, PAGES)))
+    if left:
+        print("No new figures for:", ", ".join(left))
 
 
 if __name__ == "__main__":

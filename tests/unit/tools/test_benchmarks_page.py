@@ -1,7 +1,8 @@
-"""From the figures of a run to the page of the manual, and to what is wanted of them."""
+"""Benchmark results are written into the manual and checked against their targets."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -37,29 +38,42 @@ def saved(path: Path, day: int, *figures: Figure) -> Path:
 
 
 @pytest.fixture
-def copy(tmp_path: Path) -> Path:
-    (tmp_path / "_static").mkdir()
-    (tmp_path / "page.md").write_bytes(page.PAGE.read_bytes())
-    return tmp_path / "page.md"
+def copies(tmp_path: Path) -> list[Path]:
+    for original in page.PAGES:
+        (tmp_path / original.name).write_bytes(original.read_bytes())
+    return [tmp_path / original.name for original in page.PAGES]
 
 
-def test_the_page_has_a_place_for_each_table() -> None:
-    assert sorted(part["name"] for part in page.PART.finditer(page.PAGE.read_text("utf-8"))) == sorted(
-        page.PARTS
-    )
+def text_of(pages: Sequence[Path]) -> str:
+    return "".join(each.read_text("utf-8") for each in pages)
 
 
-def test_the_newest_figures_are_written_and_all_else_stays(tmp_path: Path, copy: Path) -> None:
+def test_each_table_has_exactly_one_marker() -> None:
+    assert sorted(part["name"] for part in page.PART.finditer(text_of(page.PAGES))) == sorted(page.PARTS)
+
+
+def test_the_plot_link_resolves() -> None:
+    assert f"]({page.PLOT})" in page.PAGE.read_text("utf-8")
+    assert (page.PAGE.parent / page.PLOT).is_file()
+
+
+def test_a_table_on_the_second_page_is_updated(tmp_path: Path, copies: list[Path]) -> None:
+    step = Figure(name="a step", unit="ms", section="steps", values=(3,))
+    page.write([saved(tmp_path / "a", 1, step)], copies)
+    assert ["| a step | 3 ms |" in each.read_text("utf-8") for each in copies] == [False, True]
+
+
+def test_the_newest_figures_are_written_and_all_else_stays(tmp_path: Path, copies: list[Path]) -> None:
     def restart(seconds: float) -> Figure:
         return Figure(name="a restart", unit="s", section="restart", values=(seconds,))
 
     half = Figure(name="a pause, median of 1", unit="ms", section="failover", values=(1,))
-    before = copy.read_text("utf-8")
+    before = text_of(copies)
     left = page.write(
-        [saved(tmp_path / "a", 2, restart(7.5)), saved(tmp_path / "b", 1, restart(9), half)], copy
+        [saved(tmp_path / "a", 2, restart(7.5)), saved(tmp_path / "b", 1, restart(9), half)], copies
     )
     assert set(page.PARTS) - set(left) == {"restart"}
-    after = copy.read_text("utf-8")
+    after = text_of(copies)
     assert "| a restart | 7.5 s |\n\nMeasured on 2030-01-02 with 2 cores, ext4, Python 3.11.\n" in after
     assert sum(one != two for one, two in zip(*map(page.PART.split, (before, after)), strict=True)) == 0
     changed = zip(*map(page.PART.finditer, (before, after)), strict=True)
@@ -67,13 +81,13 @@ def test_the_newest_figures_are_written_and_all_else_stays(tmp_path: Path, copy:
 
 
 def test_zones_have_a_column_for_each_distance(
-    tmp_path: Path, copy: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, copies: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drawn = []
     monkeypatch.setattr(plot, "draw", lambda figures, path: drawn.append((figures, path)))  # needs the extra
     figures = zones(times_etcd=4, median_ms=7)
-    page.write([saved(tmp_path / "a", 1, *figures)], copy)
-    text = copy.read_text("utf-8")
+    page.write([saved(tmp_path / "a", 1, *figures)], copies)
+    text = text_of(copies)
     assert "| raftcoord | 4,000/s | 4,000/s | 4,000/s |\n|  | etcd | 1,000/s (4.0) |" in text
     assert f"| {REAL_ROUND_TRIP} |  | 0 ms | 1 ms | 5 ms |" in text
     assert "Python 3.11, etcd 3.5; medians" in text
