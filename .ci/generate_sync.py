@@ -100,6 +100,7 @@ class Folder:
 
         self.path, self.name = folder, ".".join(folder.relative_to(root).parts)
         self.names: Names = {module.path.stem: self.name for module in handles}
+        self.names["public"] = "raftcoord.protocol.public"
         for module in (*asynchronous, *by_hand):
             self.names |= module.names
         types = {TYPES[name]: home for name, home in self.names.items() if name in TYPES}
@@ -153,7 +154,9 @@ class Folder:
         parameters = next(
             (text[text.index("[") :] for text in map(ast.unparse, node.bases) if "[" in text), ""
         )
+        decorator = "" if name.startswith("_") else '@public("raftcoord")'
         text = f"""
+{decorator}
 class {name}({base}{parameters and f", Generic{parameters}"}):
     {home.docstring(node)}
     _aio: {home.path.stem}.{name}{parameters}

@@ -18,7 +18,7 @@ import raftcoord
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns):\n((?: .*\n?|\n)+)", re.MULTILINE)
 ENTRY_BEGINS = re.compile(r"^(?= {4}\S)", re.MULTILINE)
 ENTRY_NAMES = re.compile(r" {4}[\w*, .]+")
-OWN = "raftcoord."  # members of other packages, such as `tuple`, are described there
+OWN = "raftcoord"  # members of other packages, such as `tuple`, are described there
 
 
 def classes(module: str) -> str:
@@ -56,7 +56,7 @@ def _public_classes(module: str) -> dict[str, type]:
     }
 
     def place(name: str) -> tuple[bool, bool, str]:
-        is_object = found[name].__module__.startswith("raftcoord.objects.")
+        is_object = module != "raftcoord.dask" and raftcoord._HOMES[name].startswith("raftcoord.objects.")
         return name != "Client", not is_object, name.lower()
 
     return {name: found[name] for name in sorted(found, key=place)}

@@ -29,6 +29,7 @@ from raftcoord.protocol.errors import (
     RequestImpossible,
 )
 from raftcoord.protocol.permissions import Rights, check_grant
+from raftcoord.protocol.public import public
 from raftcoord.protocol.tokens import SECRET_BYTES, Token
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ class LastRefusal(NamedTuple):
     times: int
 
 
+@public("raftcoord")
 class Admin:
     """Operates a cluster.
 

@@ -19,6 +19,7 @@ from raftcoord.protocol.addresses import join_address, parse_address
 from raftcoord.protocol.authentication import NONCE_BYTES, ClientSide, Credential, NotProven
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, FrameError, encode_frame
+from raftcoord.protocol.public import public
 from raftcoord.protocol.sanitize import text_of_error
 from raftcoord.runtime.tls import NO_TLS, client_context, seen_by
 
@@ -31,6 +32,7 @@ _RECEIVE_BYTES = 256 * 1024
 _SLOW_LOOKUP: Final = TimeoutError(f"the name service has not answered within {LOOKUP_S:g} s")
 
 
+@public("raftcoord")
 class ObserveError(OSError):
     """A replica gave no valid answer to an operator.
 

@@ -22,6 +22,7 @@ import msgspec
 from raftcoord.machine.snapshot import Contents, examine
 from raftcoord.members.membership import Membership
 from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.public import public
 from raftcoord.runtime import File, ReadOnlyDisk, RealDisk
 from raftcoord.storage.snapshot.file_format import read_chunks, read_header
 
@@ -33,6 +34,7 @@ _TIME_MS_MAX: Final = 253_402_300_799_999  # the end of the year 9999
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
+@public("raftcoord")
 class BackupError(RaftcoordError):
     """A backup cannot be written, read or restored.
 

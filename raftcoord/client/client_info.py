@@ -9,9 +9,11 @@ from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
 from raftcoord.protocol.errors import exception_for
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
+from raftcoord.protocol.public import public
 from raftcoord.protocol.sessions import ClientNames
 
 
+@public("raftcoord")
 class ClientInfo(NamedTuple):
     """A client as others see it; its name is "" if its session has just ended."""
 

@@ -19,11 +19,6 @@ from raftcoord.protocol.values import Name, pack_name
 _T = TypeVar("_T")
 _MADE_UP: Final = re.compile(r"[a-z]+-[0-9a-f]{32}")
 
-_PUBLIC_NAMES: Final = {
-    "raftcoord.objects.store.client_handle.Client": "raftcoord.aio.Client",
-    "raftcoord.objects.store.sync_client.Client": "raftcoord.Client",
-}
-
 Errors: TypeAlias = Mapping[int, tuple[type[RaftcoordError], str]]
 LateTexts: TypeAlias = Mapping[type[Operation[Any]], str]
 
@@ -205,8 +200,7 @@ def full_name(client: object) -> str:
     """Return the type of what was passed as a client: two types of clients have the same short name."""
     if isinstance(client, type):  # most likely that of the values
         return f"the class {client.__qualname__}, which may be a type="
-    name = f"{type(client).__module__}.{type(client).__qualname__}"
-    return _PUBLIC_NAMES.get(name, name)
+    return f"{type(client).__module__}.{type(client).__qualname__}"
 
 
 def checked_count(count: Any, count_max: int, what: str, kind: str = "") -> int:

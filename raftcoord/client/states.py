@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from enum import Enum
 
+from raftcoord.protocol.public import public
 
+
+@public("raftcoord")
 class ClientState(Enum):
     """Whether a client has a session and a connection.
 

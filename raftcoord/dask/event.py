@@ -10,9 +10,11 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import seconds
 from raftcoord.protocol.errors import NotConnected
+from raftcoord.protocol.public import public
 from raftcoord.sync.client import Client as StoreClient
 
 
+@public("raftcoord.dask")
 class Event(DaskHandle[aio.Event]):
     """A flag that is clear until a client sets it, and that any number of clients wait for.
 

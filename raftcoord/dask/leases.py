@@ -20,6 +20,7 @@ from raftcoord.dask.names import TAG, seconds, store_name
 from raftcoord.objects.lock.handle import check_num_locks
 from raftcoord.objects.semaphore.handle import InconsistentMaxLeases, check_max_leases
 from raftcoord.protocol.errors import CallTimeout, LockLost, NotConnected, NotHolder, OutcomeUnknown
+from raftcoord.protocol.public import public
 from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import Client as StoreClient
 from raftcoord.sync.lease_handle import more_held
@@ -28,6 +29,7 @@ _H = TypeVar("_H", bound=LeaseBlock)
 _B = TypeVar("_B", bound="DaskLease[Any]")
 
 
+@public("raftcoord.dask")
 class NotAcquired(NotHolder, ValueError):
     """This handle does not hold it. Dask raises a RuntimeError or a ValueError for that."""
 
@@ -119,6 +121,7 @@ def blocking_seconds(blocking: bool, timeout: Timeout) -> float | None:
     return timeout_s if blocking else 0.0
 
 
+@public("raftcoord.dask")
 class Lock(DaskLease[aio.Lock]):
     """A lock that one handle at a time holds. Waiting calls are served in their order.
 
@@ -183,6 +186,7 @@ class Lock(DaskLease[aio.Lock]):
         return self._run(asyncio.sleep(0))
 
 
+@public("raftcoord.dask")
 class MultiLock(DaskLease[aio.MultiLock]):
     """Locks that are acquired together: all of them, or any `num_locks` of them, or none.
 
@@ -243,6 +247,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
         return self._store is not None and self._store[1].locked()
 
 
+@public("raftcoord.dask")
 class Semaphore(DaskLease[aio.Semaphore]):
     """Limits how many processes do something at a time: they share `max_leases` leases.
 

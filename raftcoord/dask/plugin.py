@@ -15,12 +15,14 @@ from raftcoord.dask import bridge
 from raftcoord.dask.outbox import FLUSH_AT_EXIT_S, outboxes
 from raftcoord.dask.shared_clients import close, configured, shared_clients
 from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.public import public
 
 logger = logging.getLogger(__name__)
 
 CONNECT_LIMIT_S: Final = 5.0  # after that, a worker starts without a connection
 
 
+@public("raftcoord.dask")
 class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
     """Gives each worker process the addresses of the replicas, and one connection.
 

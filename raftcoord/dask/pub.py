@@ -20,9 +20,11 @@ from raftcoord.dask.outbox import Outbox, StoredPub, outboxes
 from raftcoord.dask.shared_clients import Carried
 from raftcoord.objects.topic.handle import check_from_offset
 from raftcoord.protocol.errors import CallTimeout, RaftcoordError
+from raftcoord.protocol.public import public
 from raftcoord.sync.client import Client as StoreClient
 
 
+@public("raftcoord.dask")
 class Pub(DaskHandle[StoredPub]):
     """Publishes messages on a topic. Every subscription gets all of them, in the same order.
 
@@ -135,6 +137,7 @@ class StoredSub(aio.Sub):
         return None if self._offset is None else self._offset - len(self.ready)
 
 
+@public("raftcoord.dask")
 class Sub(DaskHandle[StoredSub]):
     """Reads the messages that are put on a topic after this object was made.
 

@@ -20,6 +20,7 @@ from raftcoord.dask.names import Record, decode, encode, record_in, seconds, sho
 from raftcoord.objects.queue.handle import is_part, item_count
 from raftcoord.objects.queue.operations import ALL, Get
 from raftcoord.objects.queue.options_handle import ItemOptions, check_maxsize, putting
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client as StoreClient
 
@@ -67,6 +68,7 @@ class StoredQueue(aio.Queue):
         return await self.qsize(timeout_s)
 
 
+@public("raftcoord.dask")
 class Queue(DaskHandle[StoredQueue]):
     """A queue of plain data and Futures among all processes.
 

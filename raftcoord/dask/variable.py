@@ -18,6 +18,7 @@ from raftcoord.dask.handle import DaskHandle
 from raftcoord.dask.names import Record, decode, encode, seconds, shorter
 from raftcoord.objects.variable.operations import CompareAndSet, Delete, Get
 from raftcoord.protocol.errors import CallTimeout, Code
+from raftcoord.protocol.public import public
 from raftcoord.sync.client import Client as StoreClient
 
 
@@ -120,6 +121,7 @@ def _seen_in(payload: Any) -> _Seen:
     return _Seen(revision, value if isinstance(value, Record) else None)
 
 
+@public("raftcoord.dask")
 class Variable(DaskHandle[StoredVariable]):
     """A global value: plain data, or a Future whose result stays on the Dask cluster while it is set.
 

@@ -30,6 +30,7 @@ from raftcoord.local.replica_process import STOP_WAIT_S, ProcessState, ReplicaPr
 from raftcoord.local.toml_text import toml_text
 from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.public import public
 from raftcoord.protocol.tokens import SECRET_BEARER
 
 logger = logging.getLogger(__name__)
@@ -47,6 +48,7 @@ _OWN_SETTINGS: Final = frozenset(
 _clusters: set[LocalCluster] = set()
 
 
+@public("raftcoord")
 class LocalClusterError(RuntimeError):
     """A replica did not start or ended by itself, or the cluster cannot be used in this way.
 
@@ -56,6 +58,7 @@ class LocalClusterError(RuntimeError):
     """
 
 
+@public("raftcoord")
 class LocalCluster:
     """Replica processes on 127.0.0.1 that form one cluster; the constructor returns when it serves.
 

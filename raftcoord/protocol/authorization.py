@@ -40,6 +40,7 @@ class OpenTokenSession(LeaderOperation[int], tag=192):
     UNAUTHENTICATED if the token was removed meanwhile.
     """
 
+    label: ClassVar[str] = "authorization_open_token_session"
     since: ClassVar[int] = 2
     nonce: Nonce
     ttl_ms: Annotated[int, Meta(ge=SESSION_TTL_MS_MIN, le=SESSION_TTL_MS_MAX)]
@@ -50,6 +51,7 @@ class OpenTokenSession(LeaderOperation[int], tag=192):
 class AddToken(LeaderOperation[None], tag=193):
     """Add a token. CONFLICT if there is another one of this name."""
 
+    label: ClassVar[str] = "authorization_add_token"
     since: ClassVar[int] = 2
     name: TokenName
     rights: Rights
@@ -59,6 +61,7 @@ class AddToken(LeaderOperation[None], tag=193):
 class GrantRights(LeaderOperation[None], tag=194):
     """Let a token permit more. UNSET if there is none of this name."""
 
+    label: ClassVar[str] = "authorization_grant_rights"
     since: ClassVar[int] = 2
     name: TokenName
     rights: Rights
@@ -67,6 +70,7 @@ class GrantRights(LeaderOperation[None], tag=194):
 class RevokeRights(LeaderOperation[bool], tag=195):
     """Take grants away from a token. If it had one of them, all its sessions end. UNSET."""
 
+    label: ClassVar[str] = "authorization_revoke_rights"
     since: ClassVar[int] = 2
     name: TokenName
     rights: Rights
@@ -75,6 +79,7 @@ class RevokeRights(LeaderOperation[bool], tag=195):
 class RotateToken(LeaderOperation[None], tag=196):
     """Give a token another secret. The ones before it count for `keep_ms` more. Its sessions stay. UNSET."""
 
+    label: ClassVar[str] = "authorization_rotate_token"
     since: ClassVar[int] = 2
     name: TokenName
     seals: Seals
@@ -84,6 +89,7 @@ class RotateToken(LeaderOperation[None], tag=196):
 class SealToken(LeaderOperation[None], tag=197):
     """The `secret` of the replicas changes: replace the seals of a secret, which begin with `before`."""
 
+    label: ClassVar[str] = "authorization_seal_token"
     since: ClassVar[int] = 2
     name: TokenName
     before: Seal
@@ -93,6 +99,7 @@ class SealToken(LeaderOperation[None], tag=197):
 class RemoveToken(LeaderOperation[bool], tag=198):
     """Remove a token, and end its sessions. Answers whether it existed."""
 
+    label: ClassVar[str] = "authorization_remove_token"
     since: ClassVar[int] = 2
     name: TokenName
 
@@ -100,6 +107,7 @@ class RemoveToken(LeaderOperation[bool], tag=198):
 class SetAccess(LeaderOperation[None], tag=199):
     """State who needs a token from now on. If everybody does, the sessions of those without one end."""
 
+    label: ClassVar[str] = "authorization_set_access"
     since: ClassVar[int] = 2
     access: Annotated[int, Meta(ge=0, le=3)]
 
@@ -107,5 +115,6 @@ class SetAccess(LeaderOperation[None], tag=199):
 class ObserveAccess(LeaderOperation[None], tag=200):
     """Let everybody in, and note who would be refused. A cluster that was closed closes again in `for_ms`."""
 
+    label: ClassVar[str] = "authorization_observe_access"
     since: ClassVar[int] = 3
     for_ms: Duration

@@ -19,6 +19,7 @@ class RaiseVersion(LeaderOperation[int], tag=9):
     what they lack.
     """
 
+    label: ClassVar[str] = "cluster_raise_version"
     version: Annotated[int, Meta(ge=1, le=SEQUENCE_MAX)]
     release: Annotated[str, Meta(max_length=64)]
 
@@ -29,12 +30,14 @@ class BeginComparison(LeaderOperation[int], tag=11):
     `runs` names the processes that take part. So a replica that replays its log later does not compare again.
     """
 
+    label: ClassVar[str] = "cluster_begin_comparison"
     runs: Annotated[list[Counter], Meta(max_length=REPLICAS_MAX)]
 
 
 class EndComparison(LeaderOperation[None], tag=12):
     """State the hash of a majority, and how many have another one. Each of these must stop."""
 
+    label: ClassVar[str] = "cluster_end_comparison"
     number: Counter
     digest: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
     different: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
@@ -48,6 +51,7 @@ class BeginCluster(LeaderOperation[None], tag=13):
     the one before it: so all numbers are above `number`.
     """
 
+    label: ClassVar[str] = "cluster_begin_cluster"
     identity: Counter
     number: Counter = 0
 
@@ -55,5 +59,6 @@ class BeginCluster(LeaderOperation[None], tag=13):
 class NoteBackup(LeaderOperation[None], tag=15):
     """Note that a backup was taken so long ago, and is good."""
 
+    label: ClassVar[str] = "cluster_note_backup"
     since: ClassVar[int] = 2
     ago_ms: Duration

@@ -14,6 +14,7 @@ import builtins
 from enum import IntEnum
 from typing import Any, TypeAlias
 
+from raftcoord.protocol.public import public
 from raftcoord.protocol.sanitize import text_of_error
 
 
@@ -59,6 +60,7 @@ class Code(IntEnum):
     DENIED = 49  # the token does not permit it; payload: the missing grant, and the command that gives it
 
 
+@public("raftcoord")
 class RaftcoordError(Exception):
     """Root of every exception that raftcoord raises on purpose."""
 
@@ -66,18 +68,22 @@ class RaftcoordError(Exception):
         return text_of_error(super().__str__())
 
 
+@public("raftcoord")
 class NotApplied(RaftcoordError):
     """Nothing was changed; repeating the call is safe."""
 
 
+@public("raftcoord")
 class Indeterminate(RaftcoordError):
     """The call may or may not have taken effect."""
 
 
+@public("raftcoord")
 class Rejected(RaftcoordError):
     """The store refused the call; nothing was changed."""
 
 
+@public("raftcoord")
 class CallTimeout(NotApplied, TimeoutError):
     """The call timed out, and had no effect.
 
@@ -89,6 +95,7 @@ class CallTimeout(NotApplied, TimeoutError):
     """
 
 
+@public("raftcoord")
 class OutcomeUnknown(Indeterminate, TimeoutError):
     """The call timed out after it was sent. It may still take effect.
 
@@ -99,6 +106,7 @@ class OutcomeUnknown(Indeterminate, TimeoutError):
     """
 
 
+@public("raftcoord")
 class NotConnected(NotApplied, ConnectionError, TimeoutError):
     """No leader could be reached, and the call was never sent.
 
@@ -108,6 +116,7 @@ class NotConnected(NotApplied, ConnectionError, TimeoutError):
     """
 
 
+@public("raftcoord")
 class NoAnswer(CallTimeout, NotConnected):
     """No leader answered the call in time. It had no effect.
 
@@ -119,6 +128,7 @@ class NoAnswer(CallTimeout, NotConnected):
     """
 
 
+@public("raftcoord")
 class Overloaded(NotApplied):
     """The client or the replica has too much work.
 
@@ -128,6 +138,7 @@ class Overloaded(NotApplied):
     """
 
 
+@public("raftcoord")
 class ClientClosed(NotApplied):
     """The client was closed before the call was sent.
 
@@ -137,6 +148,7 @@ class ClientClosed(NotApplied):
     """
 
 
+@public("raftcoord")
 class SessionLost(Indeterminate):
     """The session has ended: its locks are released. Unanswered calls may have taken effect.
 
@@ -148,6 +160,7 @@ class SessionLost(Indeterminate):
     """
 
 
+@public("raftcoord")
 class LockLost(Indeterminate):
     """The session that held this lock has ended: another client may hold it now.
 
@@ -158,6 +171,7 @@ class LockLost(Indeterminate):
     """
 
 
+@public("raftcoord")
 class NotHolder(Rejected, RuntimeError):
     """The caller does not hold the lock.
 
@@ -167,6 +181,7 @@ class NotHolder(Rejected, RuntimeError):
     """
 
 
+@public("raftcoord")
 class Conflict(Rejected):
     """The present state does not allow the call.
 
@@ -176,6 +191,7 @@ class Conflict(Rejected):
     """
 
 
+@public("raftcoord")
 class QueueClosed(Rejected):
     """The queue was closed.
 
@@ -185,6 +201,7 @@ class QueueClosed(Rejected):
     """
 
 
+@public("raftcoord")
 class WrongType(Rejected, TypeError):
     """The stored value does not support the operation, or does not have the `type` of the object.
 
@@ -199,6 +216,7 @@ class WrongType(Rejected, TypeError):
     value: Any = None
 
 
+@public("raftcoord")
 class OverflowError(Rejected, builtins.OverflowError):  # noqa: A001  # so a program sees what Python raises, too
     """The result of `add` does not fit into 64 bits.
 
@@ -209,8 +227,10 @@ class OverflowError(Rejected, builtins.OverflowError):  # noqa: A001  # so a pro
 
 
 NumberOverflow: TypeAlias = OverflowError  # `from raftcoord import *` must not hide Python's
+OverflowError.__qualname__ = "NumberOverflow"  # the name under which pickle and Celery find it in `raftcoord`
 
 
+@public("raftcoord")
 class ValueTooLarge(Rejected, ValueError):
     """A value, name or batch is over its size limit.
 
@@ -220,6 +240,7 @@ class ValueTooLarge(Rejected, ValueError):
     """
 
 
+@public("raftcoord")
 class BadRequest(Rejected, ValueError):
     """The replica cannot handle the request.
 
@@ -229,6 +250,7 @@ class BadRequest(Rejected, ValueError):
     """
 
 
+@public("raftcoord")
 class LimitReached(Rejected):
     """There are too many sessions, objects or waiting calls, or one client holds too much.
 
@@ -239,6 +261,7 @@ class LimitReached(Rejected):
     """
 
 
+@public("raftcoord")
 class StoreFull(Rejected):
     """The store is full, and refuses to store more. Reads, deletes and releases go on.
 
@@ -248,6 +271,7 @@ class StoreFull(Rejected):
     """
 
 
+@public("raftcoord")
 class AuthenticationFailed(Rejected, PermissionError):
     """The replica does not accept these credentials.
 
@@ -257,6 +281,7 @@ class AuthenticationFailed(Rejected, PermissionError):
     """
 
 
+@public("raftcoord")
 class AccessDenied(Rejected, PermissionError):
     """The token of the client does not permit the call.
 
@@ -266,6 +291,7 @@ class AccessDenied(Rejected, PermissionError):
     """
 
 
+@public("raftcoord")
 class RequestImpossible(Rejected):
     """The cluster cannot do at present what an operator asked for.
 
@@ -275,6 +301,7 @@ class RequestImpossible(Rejected):
     """
 
 
+@public("raftcoord")
 class UnsupportedVersion(Rejected):
     """The cluster does not know this call, or this client.
 

@@ -34,6 +34,7 @@ class Fullness(IntEnum):
 class SetFullness(LeaderOperation[None], tag=10):
     """State how full the store is from now on."""
 
+    label: ClassVar[str] = "fullness_set_fullness"
     fullness: Annotated[int, Meta(ge=0, le=2)]
 
 
@@ -44,6 +45,7 @@ class SetStoreLimit(LeaderOperation[None], tag=14):
     with release 0.1.0. It went by the leader's machine, and a store may have outgrown the others.
     """
 
+    label: ClassVar[str] = "fullness_set_store_limit"
     since: ClassVar[int] = 2
 
     bytes_max: Counter

@@ -16,7 +16,6 @@ Invariants:
 
 from __future__ import annotations
 
-import functools
 from enum import IntEnum
 from typing import Annotated, Any, ClassVar, Final, Generic, TypeAlias, TypeVar
 
@@ -68,6 +67,7 @@ class Operation(Struct, Generic[Answer], array_like=True, forbid_unknown_fields=
     """A request to the store, which is answered with an `Answer`. The subclasses say whether it is logged.
 
     Attributes:
+        label: the name in metrics, the audit log and errors, as KIND_ACTION. It is public and never changes.
         needs: what the token of the caller must permit. There is no default: a class without it is refused.
         is_read: the leader first tries to answer it from its state, behind a read barrier.
         is_logged: it always goes through the log.
@@ -82,6 +82,7 @@ class Operation(Struct, Generic[Answer], array_like=True, forbid_unknown_fields=
         stores: decides whether a full store refuses it (see `fullness.py`).
     """
 
+    label: ClassVar[str] = "operation"
     needs: ClassVar[Needs]
     is_read: ClassVar[bool] = False
     is_logged: ClassVar[bool] = False
@@ -169,10 +170,6 @@ def without_waiting(operation: Operation[Answer]) -> Operation[Answer]:
     return msgspec.structs.replace(operation, wait=False) if operation.waits else operation
 
 
-@functools.cache
 def name_of(operation: type[Operation[Any]]) -> str:
-    """Return the name of an operation for people, such as "variable_compare_and_set"."""
-    *_, package, module = f".{operation.__module__}".split(".")
-    kind = module.removesuffix("s") if package in ("", "protocol") else package
-    words = "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in operation.__name__)
-    return f"{kind}{words}"
+    """Return the public name of an operation, such as "variable_compare_and_set"."""
+    return operation.label

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-_OWN_PACKAGE: Final = __name__.partition(".")[0] + "."
+_OWN_PACKAGE: Final = __name__.partition(".")[0]
 
 
 def causes_of(error: BaseException | None) -> Iterator[BaseException]:
@@ -30,7 +30,7 @@ def is_out_of_memory(error: BaseException | None) -> bool:
 
 def describe(error: BaseException) -> str:
     """Return the text of an exception of this package or of the system; of others the type and the place."""
-    if isinstance(error, OSError) or type(error).__module__.startswith(_OWN_PACKAGE):
+    if isinstance(error, OSError) or type(error).__module__.partition(".")[0] == _OWN_PACKAGE:
         return str(error) or type(error).__name__
     frames = traceback.extract_tb(error.__traceback__, -1) if error.__traceback__ else ()
     places = [f" in {Path(frame.filename).name}, line {frame.lineno}" for frame in frames]

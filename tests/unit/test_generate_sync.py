@@ -112,10 +112,12 @@ from raftcoord.client.typed_values import T
 from raftcoord.objects.bell import handle
 from raftcoord.objects.bell.handle import LOUD, BellStatus
 from raftcoord.protocol.values import Name
+from raftcoord.protocol.public import public
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
 
 
+@public("raftcoord")
 class Bell(SyncHandle):
     """Rings for the thread that waits."""
 
@@ -152,6 +154,7 @@ class Bell(SyncHandle):
             return Listener(self._client, self._aio.listen(timeout))
 
 
+@public("raftcoord")
 class Listener(SyncHandle, Generic[T]):
     """Hears a bell."""
 
@@ -187,6 +190,7 @@ WATCH_BY_HAND = """
 from raftcoord.sync.handle import SyncHandle
 
 
+@public("raftcoord")
 class SyncBell(SyncHandle):
     def _watch(self, timeout): ...
 """

@@ -5,10 +5,12 @@ from __future__ import annotations
 import builtins
 import importlib
 import inspect
+import pickle
 import re
 import subprocess
 import sys
 import threading
+import typing
 from collections.abc import Iterator
 
 import pytest
@@ -20,6 +22,28 @@ import raftcoord
 def test_every_public_name_can_be_had(name: str) -> None:
     assert getattr(raftcoord, name) is not None
     assert name in dir(raftcoord)
+
+
+PUBLIC_MODULES = ["raftcoord", "raftcoord.aio", "raftcoord.dask"]
+
+
+def classes_of(module: str) -> list[type]:
+    home = importlib.import_module(module)
+    return [value for name in home.__all__ if isinstance(value := getattr(home, name), type)]
+
+
+@pytest.mark.parametrize("module", PUBLIC_MODULES)
+def test_public_classes_are_pickled_by_a_public_path(module: str) -> None:
+    for cls in classes_of(module):
+        assert cls.__module__ in (module, "raftcoord"), cls
+        assert pickle.loads(pickle.dumps(cls)) is cls  # noqa: S301
+
+
+@pytest.mark.parametrize("module", PUBLIC_MODULES)
+def test_the_annotations_of_public_records_resolve(module: str) -> None:
+    for cls in classes_of(module):
+        if issubclass(cls, tuple):
+            assert typing.get_type_hints(cls).keys() == cls.__annotations__.keys()
 
 
 def texts_of(module: str) -> Iterator[tuple[str, str]]:
@@ -40,7 +64,7 @@ def errors_in(text: str) -> set[str]:
     return {each for name in names for each in name.split(", ")}
 
 
-@pytest.mark.parametrize("module", ["raftcoord", "raftcoord.aio", "raftcoord.dask"])
+@pytest.mark.parametrize("module", PUBLIC_MODULES)
 def test_every_error_that_a_docstring_names_can_be_caught(module: str) -> None:
     named = {error for _, text in texts_of(module) for error in errors_in(text)}
     assert "TimeoutError" in named

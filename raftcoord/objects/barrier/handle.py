@@ -11,9 +11,11 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier.operations import Arrive, Break, Reset, Status
 from raftcoord.protocol.errors import Code, Conflict, Rejected
 from raftcoord.protocol.operation import HOLDERS_MAX
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
 
+@public("raftcoord")
 class BarrierBroken(Rejected, BrokenBarrierError):
     """A party left the barrier before all had arrived, or it was reset while the call waited.
 
@@ -23,6 +25,7 @@ class BarrierBroken(Rejected, BrokenBarrierError):
     """
 
 
+@public("raftcoord")
 class InconsistentParties(Conflict, ValueError):
     """The barrier has another number of parties.
 
@@ -32,6 +35,7 @@ class InconsistentParties(Conflict, ValueError):
     """
 
 
+@public("raftcoord")
 class BarrierStatus(NamedTuple):
     """How many parties wait, and whether the barrier is broken."""
 
@@ -39,6 +43,7 @@ class BarrierStatus(NamedTuple):
     is_broken: bool
 
 
+@public("raftcoord.aio")
 class Barrier(Handle):
     """A point that a number of parties reach together: each waits there until all have arrived.
 

@@ -26,6 +26,7 @@ class Arrive(WaitOperation[int], tag=160):
     CONFLICT with [parties] if other parties wait there, for another number of parties.
     """
 
+    label: ClassVar[str] = "barrier_arrive"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name
     parties: Parties
@@ -37,6 +38,7 @@ class Arrive(WaitOperation[int], tag=160):
 class Break(WriteOperation[bool], tag=161):
     """Break the barrier. Answers whether it was not broken before."""
 
+    label: ClassVar[str] = "barrier_break"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name
 
@@ -44,6 +46,7 @@ class Break(WriteOperation[bool], tag=161):
 class Reset(WriteOperation[bool], tag=162):
     """Repair and empty the barrier; waits end with CLOSED. Answers whether anything changed."""
 
+    label: ClassVar[str] = "barrier_reset"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name
 
@@ -51,6 +54,7 @@ class Reset(WriteOperation[bool], tag=162):
 class Status(ReadOperation[tuple[int, bool]], tag=163):
     """Return [parties that wait, whether it is broken]."""
 
+    label: ClassVar[str] = "barrier_status"
     needs: ClassVar[Needs] = Needs.READ
     name: Name
 
@@ -61,6 +65,7 @@ class Leave(WriteOperation[list[Any]], tag=164):
     Unless the `Arrive` was answered before, that breaks the barrier, even if the log never had it.
     """
 
+    label: ClassVar[str] = "barrier_leave"
     needs: ClassVar[Needs] = Needs.WRITE  # it breaks the barrier, even if the caller never arrived
     gives_back: ClassVar[bool] = True
     name: Name

@@ -7,11 +7,13 @@ from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.barrier import handle
 from raftcoord.objects.barrier.handle import BarrierStatus
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
+@public("raftcoord")
 class Barrier(SyncHandle):
     """A point that a number of parties reach together: each waits there until all have arrived.
 

@@ -8,8 +8,10 @@ from raftcoord.client.handle import Handle
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.objects.event.operations import Clear, IsSet, Set, Wait
 from raftcoord.protocol.errors import CallTimeout
+from raftcoord.protocol.public import public
 
 
+@public("raftcoord.aio")
 class Event(Handle):
     """A flag that is clear until a client sets it, and that any number of clients wait for.
 

@@ -17,6 +17,7 @@ from raftcoord.protocol.operation import (
 class Set(WriteOperation[bool], tag=64):
     """Set the event. Answers whether it was clear."""
 
+    label: ClassVar[str] = "event_set"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.LITTLE
     name: Name
@@ -25,6 +26,7 @@ class Set(WriteOperation[bool], tag=64):
 class Clear(WriteOperation[bool], tag=65):
     """Clear the event. Answers whether it was set."""
 
+    label: ClassVar[str] = "event_clear"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name
 
@@ -32,6 +34,7 @@ class Clear(WriteOperation[bool], tag=65):
 class Wait(ReadOrWaitOperation[None], tag=66):
     """Answer once the event is set, even if a `Clear` follows at once. UNSET if it does not wait."""
 
+    label: ClassVar[str] = "event_wait"
     needs: ClassVar[Needs] = Needs.READ
     name: Name
 
@@ -39,5 +42,6 @@ class Wait(ReadOrWaitOperation[None], tag=66):
 class IsSet(ReadOperation[bool], tag=67):
     """Return whether the event is set."""
 
+    label: ClassVar[str] = "event_is_set"
     needs: ClassVar[Needs] = Needs.READ
     name: Name

@@ -5,11 +5,13 @@ from __future__ import annotations
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.event import handle
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
+@public("raftcoord")
 class Event(SyncHandle):
     """A flag that is clear until a client sets it, and that any number of clients wait for.
 

@@ -9,9 +9,11 @@ from raftcoord.client.handle import Errors, Handle, checked_count
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.objects.latch.operations import COUNT_MAX, CountDown, Delete, Left, Wait
 from raftcoord.protocol.errors import CallTimeout, Code, Conflict, Rejected
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
 
+@public("raftcoord")
 class InconsistentCount(Conflict, ValueError):
     """The latch began with another count.
 
@@ -21,6 +23,7 @@ class InconsistentCount(Conflict, ValueError):
     """
 
 
+@public("raftcoord")
 class LatchDeleted(Rejected, RuntimeError):
     """The latch was deleted while the call waited.
 
@@ -30,6 +33,7 @@ class LatchDeleted(Rejected, RuntimeError):
     """
 
 
+@public("raftcoord.aio")
 class Latch(Handle):
     """A count that some clients reduce to 0, while any number of clients wait for that.
 

@@ -26,6 +26,7 @@ Count: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 class CountDown(WriteOperation[int], tag=144):
     """Subtract from the count, which ends at 0. Answers with the new count."""
 
+    label: ClassVar[str] = "latch_count_down"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.LITTLE
     name: Name
@@ -36,6 +37,7 @@ class CountDown(WriteOperation[int], tag=144):
 class Wait(ReadOrWaitOperation[None], tag=145):
     """Answer once the count is 0. UNSET if it is not and the call does not wait."""
 
+    label: ClassVar[str] = "latch_wait"
     needs: ClassVar[Needs] = Needs.WRITE  # it may set the count at which the latch begins
     name: Name
     begins_at: Count
@@ -44,6 +46,7 @@ class Wait(ReadOrWaitOperation[None], tag=145):
 class Left(ReadOperation[int], tag=146):
     """Return the count."""
 
+    label: ClassVar[str] = "latch_left"
     needs: ClassVar[Needs] = Needs.READ
     name: Name
     begins_at: Count
@@ -52,5 +55,6 @@ class Left(ReadOperation[int], tag=146):
 class Delete(WriteOperation[bool], tag=147):
     """Remove the latch; waits end with CLOSED. Answers whether it existed."""
 
+    label: ClassVar[str] = "latch_delete"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name

@@ -5,11 +5,13 @@ from __future__ import annotations
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.latch import handle
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
+@public("raftcoord")
 class Latch(SyncHandle):
     """A count that some clients reduce to 0, while any number of clients wait for that.
 

@@ -13,6 +13,7 @@ from raftcoord.objects.limit.operations import Take, Until
 from raftcoord.objects.variable.operations import LIMIT_MAX
 from raftcoord.protocol.errors import CallTimeout, Code, NoAnswer
 from raftcoord.protocol.operation import TTL_MS_MAX
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
 # The replicas promised a turn in time, and its answer may take a moment: so much of the timeout, and so long.
@@ -20,6 +21,7 @@ _LATE_SHARE: Final = 0.2
 _LATE_S_MAX: Final = 1.0
 
 
+@public("raftcoord.aio")
 class RateLimit(Handle):
     """Lets all clients together do something `limit` times in each `per`, such as 100 calls a minute.
 

@@ -37,6 +37,7 @@ class Take(WaitOperation[int], tag=208):
     off. A call that ends without its turn takes nothing.
     """
 
+    label: ClassVar[str] = "limit_take"
     needs: ClassVar[Needs] = Needs.WRITE
     grants: ClassVar[bool] = True
     since: ClassVar[int] = 3
@@ -57,6 +58,7 @@ class Take(WaitOperation[int], tag=208):
 class GiveBack(WriteOperation[None], tag=209):
     """Give back turns that were taken and not used, as far as they have not flowed off yet."""
 
+    label: ClassVar[str] = "limit_give_back"
     needs: ClassVar[Needs] = Needs.WRITE
     gives_back: ClassVar[bool] = True
     since: ClassVar[int] = 3
@@ -68,6 +70,7 @@ class GiveBack(WriteOperation[None], tag=209):
 class Until(ReadOperation[int], tag=210):
     """Return in how many milliseconds a call would have its turn, if it came now."""
 
+    label: ClassVar[str] = "limit_until"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 3
     name: Name

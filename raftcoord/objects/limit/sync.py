@@ -5,11 +5,13 @@ from __future__ import annotations
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.limit import handle
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
+@public("raftcoord")
 class RateLimit(SyncHandle):
     """Lets all clients together do something `limit` times in each `per`, such as 100 calls a minute.
 

@@ -26,9 +26,11 @@ from raftcoord.protocol.errors import (
     UnsupportedVersion,
 )
 from raftcoord.protocol.operation import Operation, without_waiting
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_value, unpack_value
 
 
+@public("raftcoord.aio")
 class Election(Lock):
     """Elects one client as the leader, and tells all others who it is.
 

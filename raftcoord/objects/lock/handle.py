@@ -18,9 +18,11 @@ from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.objects.lock.operations import NAMES_MAX, Acquire, Release, Status, Waiters
 from raftcoord.objects.store.operations import Entry, Find
 from raftcoord.protocol.errors import AccessDenied, NotHolder
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name
 
 
+@public("raftcoord.aio")
 class Lock(LeaseBlock):
     """A lock that one client at a time holds. Waiters are served in the order of their calls.
 
@@ -126,6 +128,7 @@ async def clients_of(
     return [ClientInfo(session, known.get(session, "")) for session in sessions]
 
 
+@public("raftcoord.aio")
 class RLock(Lock):
     """A lock that its holder may acquire again. It is free after as many calls of `release`.
 
@@ -222,6 +225,7 @@ class RLock(Lock):
         return NotHolder(f"{self._what} is not held by this task or thread")
 
 
+@public("raftcoord.aio")
 class MultiLock(LeaseBlock):
     """Locks that are acquired together: all of them, or any `num_locks` of them, or none.
 
@@ -333,6 +337,7 @@ def check_num_locks(num_locks: int | None, names_count: int) -> int:
     return names_count if num_locks is None else checked_count(num_locks, names_count, "num_locks")
 
 
+@public("raftcoord")
 class RWLockStatus(NamedTuple):
     """How many clients hold and wait for an RWLock. At most one of the first two numbers is not 0."""
 
@@ -341,6 +346,7 @@ class RWLockStatus(NamedTuple):
     waiting: int
 
 
+@public("raftcoord.aio")
 class RWLock(LeaseHandle):
     """A lock that any number of readers hold together, or one writer alone.
 

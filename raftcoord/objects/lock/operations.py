@@ -23,6 +23,7 @@ class Acquire(WaitOperation[Grant], tag=48):
     It gets the first ones in the list that no holder excludes, and for which no earlier request waits.
     """
 
+    label: ClassVar[str] = "lock_acquire"
     needs: ClassVar[Needs] = Needs.WRITE
     grants: ClassVar[bool] = True
     names: Annotated[list[Name], Meta(min_length=1, max_length=NAMES_MAX)]
@@ -43,6 +44,7 @@ class Acquire(WaitOperation[Grant], tag=48):
 class Release(WriteOperation[None], tag=49):
     """Release all locks that were granted under a fence. NOT_HOLDER."""
 
+    label: ClassVar[str] = "lock_release"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
     gives_back: ClassVar[bool] = True
     fence: Counter
@@ -51,6 +53,7 @@ class Release(WriteOperation[None], tag=49):
 class Status(ReadOperation[tuple[bool, list[tuple[int, int]], int] | None], tag=50):
     """Return [shared, [[session, fence] of each holder], requests that wait], or None if nobody holds it."""
 
+    label: ClassVar[str] = "lock_status"
     needs: ClassVar[Needs] = Needs.READ
     name: Name
 
@@ -58,5 +61,6 @@ class Status(ReadOperation[tuple[bool, list[tuple[int, int]], int] | None], tag=
 class Waiters(ReadOperation[list[int]], tag=51):
     """Return the sessions whose requests wait for a lock, in line."""
 
+    label: ClassVar[str] = "lock_waiters"
     needs: ClassVar[Needs] = Needs.READ
     name: Name

@@ -11,12 +11,14 @@ from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.lock import election_handle, handle
 from raftcoord.objects.lock.handle import RWLockStatus
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
 from raftcoord.sync.lease_handle import SyncBlock, SyncLeaseBlock, SyncLeaseHandle
 
 
+@public("raftcoord")
 class RWLock(SyncLeaseHandle):
     """A lock that any number of readers hold together, or one writer alone.
 
@@ -82,6 +84,7 @@ class RWLock(SyncLeaseHandle):
         return self._client.run(self._aio.status(timeout))
 
 
+@public("raftcoord")
 class Lock(SyncLeaseBlock):
     """A lock that one client at a time holds. Waiters are served in the order of their calls.
 
@@ -147,6 +150,7 @@ class Lock(SyncLeaseBlock):
         return self._client.run(self._aio.waiters(timeout))
 
 
+@public("raftcoord")
 class MultiLock(SyncLeaseBlock):
     """Locks that are acquired together: all of them, or any `num_locks` of them, or none.
 
@@ -216,6 +220,7 @@ class MultiLock(SyncLeaseBlock):
         return self._client.run(self._aio.holders(timeout))
 
 
+@public("raftcoord")
 class Election(Lock):
     """Elects one client as the leader, and tells all others who it is.
 
@@ -264,6 +269,7 @@ class Election(Lock):
         return self._client.run(self._aio.leader(timeout))
 
 
+@public("raftcoord")
 class RLock(Lock):
     """A lock that its holder may acquire again. It is free after as many calls of `release`.
 

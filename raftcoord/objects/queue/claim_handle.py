@@ -42,6 +42,7 @@ from raftcoord.protocol.errors import (
     UnsupportedVersion,
 )
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
 
 logger = get_logger(__name__)
@@ -99,6 +100,7 @@ async def claim_many(
     return claims
 
 
+@public("raftcoord.aio")
 class Claim(LeaseHandle, Generic[T]):
     """The first item of a queue, held until it is acknowledged or put back; see `Queue.claim`.
 

@@ -12,9 +12,11 @@ from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop, claim_many, judge, what_of
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX, ClaimMany
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
 
+@public("raftcoord.aio")
 class QueueGroup(Handle, Generic[T]):
     """Claims from several queues with one call, which waits in the line of each.
 

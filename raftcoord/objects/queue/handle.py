@@ -52,6 +52,7 @@ from raftcoord.protocol.errors import (
 )
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import ANSWER_BYTES_MAX, BATCH_ITEMS_MAX
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import VALUE_BYTES_MAX, Name, pack_value
 
 logger = get_logger(__name__)
@@ -64,6 +65,7 @@ _ENVELOPE_BYTES: Final = 64 * 1024  # sequence, acked, name and the lengths of t
 _ITEM_HEADER_BYTES: Final = 5
 
 
+@public("raftcoord.aio")
 class Queue(TypedHandle[T]):
     """A first-in-first-out queue. Each item goes to one `get`, and waiting calls are served in their order.
 

@@ -7,11 +7,13 @@ from typing import Any, Final, Generic, NamedTuple
 
 from raftcoord.client.typed_values import T, plain_or_packed
 from raftcoord.objects.queue.operations import ListedItem, Place
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
 
 NOT_LISTED: Final = "cannot be listed: the cluster needs version 3: run `raftcoord upgrade`"
 
 
+@public("raftcoord")
 class QueueItem(Generic[T]):
     """An item that waits in a queue; see `Queue.items`.
 

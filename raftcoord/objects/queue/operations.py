@@ -169,6 +169,7 @@ class Put(WaitOperation[int], tag=32):
     If an item with this key waits in the queue, it puts nothing, and answers with 0.
     """
 
+    label: ClassVar[str] = "queue_put"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.DATA
     name: Name
@@ -189,6 +190,7 @@ class PutLabelled(Put, tag=41):
     too many such keys.
     """
 
+    label: ClassVar[str] = "queue_put_labelled"
     since: ClassVar[int] = 2
     priority: Annotated[int, Meta(ge=0, le=PRIORITY_MAX)] = 0
     once_for_ms: Duration = 0
@@ -203,6 +205,7 @@ class PutLabelled(Put, tag=41):
 class PutTimed(PutLabelled, tag=44):
     """Append items as `queue_put_labelled` does. They may expire, and so may the queue."""
 
+    label: ClassVar[str] = "queue_put_timed"
     since: ClassVar[int] = 3
     options: TimedOptions | None = None
     ttl_ms: Duration = 0
@@ -215,6 +218,7 @@ class Get(WaitOperation[list[bytes]], tag=33):
     4 MiB.
     """
 
+    label: ClassVar[str] = "queue_get"
     needs: ClassVar[Needs] = Needs.WRITE
     grants: ClassVar[bool] = True
     stores: ClassVar[Stores] = Stores.NOTHING
@@ -234,6 +238,7 @@ class Get(WaitOperation[list[bytes]], tag=33):
 class GetTimed(Get, tag=45):
     """Remove items as `queue_get` does, from a queue that may expire."""
 
+    label: ClassVar[str] = "queue_get_timed"
     since: ClassVar[int] = 3
     options: TimedOptions | None = None
 
@@ -241,6 +246,7 @@ class GetTimed(Get, tag=45):
 class Clear(WriteOperation[int], tag=46):
     """Drop up to `count_max` items that wait, and then delayed ones. Answers with their number."""
 
+    label: ClassVar[str] = "queue_clear"
     needs: ClassVar[Needs] = Needs.WRITE
     since: ClassVar[int] = 3
     name: Name
@@ -250,6 +256,7 @@ class Clear(WriteOperation[int], tag=46):
 class Size(ReadOperation[int], tag=34):
     """Return how many items wait in the queue, those that wait for their time included."""
 
+    label: ClassVar[str] = "queue_size"
     needs: ClassVar[Needs] = Needs.READ
     name: Name
 
@@ -260,6 +267,7 @@ class Close(WriteOperation[bool], tag=35):
     Claims of its items are void. Items on loan stay with their clients.
     """
 
+    label: ClassVar[str] = "queue_close"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name
 
@@ -267,6 +275,7 @@ class Close(WriteOperation[bool], tag=35):
 class Claim(WaitOperation[tuple[int, bytes, int]], tag=36):
     """Reserve the first item for this session. Answers with [fence, value, deliveries]. EMPTY."""
 
+    label: ClassVar[str] = "queue_claim"
     needs: ClassVar[Needs] = Needs.WRITE
     grants: ClassVar[bool] = True
     stores: ClassVar[Stores] = Stores.NOTHING
@@ -283,6 +292,7 @@ class ClaimLabelled(Claim, tag=42):
     Headers are those of `queue_put_labelled`, or None.
     """
 
+    label: ClassVar[str] = "queue_claim_labelled"
     since: ClassVar[int] = 2
 
 
@@ -299,6 +309,7 @@ class ClaimMany(WaitOperation[list[Claimed]], tag=47):
     `options` are by the place among the names, and may be fewer. A CONFLICT has that place as its third part.
     """
 
+    label: ClassVar[str] = "queue_claim_many"
     needs: ClassVar[Needs] = Needs.WRITE
     grants: ClassVar[bool] = True
     stores: ClassVar[Stores] = Stores.NOTHING
@@ -318,6 +329,7 @@ class ClaimMany(WaitOperation[list[Claimed]], tag=47):
 class Ack(WriteOperation[None], tag=37):
     """Remove the item of a claim for good. NOT_HOLDER."""
 
+    label: ClassVar[str] = "queue_ack"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
     gives_back: ClassVar[bool] = True
     name: Name
@@ -327,6 +339,7 @@ class Ack(WriteOperation[None], tag=37):
 class Nack(WriteOperation[None], tag=38):
     """Put the item of a claim back at the head of the queue, after a delay. NOT_HOLDER."""
 
+    label: ClassVar[str] = "queue_nack"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
     gives_back: ClassVar[bool] = True
     name: Name
@@ -340,6 +353,7 @@ class Configure(WriteOperation[None], tag=39):
     Waits for more items than the new `maxsize` allows end with TOO_LARGE.
     """
 
+    label: ClassVar[str] = "queue_configure"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.DATA
     name: Name
@@ -349,6 +363,7 @@ class Configure(WriteOperation[None], tag=39):
 class ConfigureTimed(Configure, tag=240):
     """Change options as `queue_configure` does, also `unused_ttl_ms`."""
 
+    label: ClassVar[str] = "queue_configure_timed"
     since: ClassVar[int] = 3
     options: TimedOptions
 
@@ -356,6 +371,7 @@ class ConfigureTimed(Configure, tag=240):
 class Unfinished(ReadOperation[int], tag=40):
     """Return how many items wait in the queue or are worked on. Those of one answer on loan count as one."""
 
+    label: ClassVar[str] = "queue_unfinished"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 2
     name: Name
@@ -398,6 +414,7 @@ class Items(ReadOperation["tuple[Place | None, list[ListedItem]]"], tag=43):
     begins `after` it. A page has at most `count_max` items, and ends with the one that makes it over 1 MiB.
     """
 
+    label: ClassVar[str] = "queue_items"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 3
     name: Name

@@ -35,6 +35,7 @@ from raftcoord.objects.queue.operations import (
     timed,
 )
 from raftcoord.protocol.errors import Code, Conflict, ValueTooLarge
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, pack_value, unpack_value
 
 _ARGUMENTS: Final = dict(
@@ -47,6 +48,7 @@ _Accepted: TypeAlias = OrderedDict[tuple[bytes, tuple[Any, ...]], None]  # key o
 _accepted_by: Final[WeakKeyDictionary[Client, _Accepted]] = WeakKeyDictionary()
 
 
+@public("raftcoord")
 class InconsistentOptions(Conflict, ValueError):
     """The queue has another value of this option, or lacks the `deliveries_max` for a `dead_letter`.
 

@@ -14,6 +14,7 @@ from raftcoord.client.typed_values import T
 from raftcoord.objects.queue import claim_handle, group_handle, handle
 from raftcoord.objects.queue.listed_handle import QueueItem
 from raftcoord.objects.queue.sync_base import SyncQueue, SyncQueueGroup
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import Client
@@ -21,6 +22,7 @@ from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current,
 from raftcoord.sync.lease_handle import SyncLeaseHandle
 
 
+@public("raftcoord")
 class QueueGroup(SyncQueueGroup, Generic[T]):
     """Claims from several queues with one call, which waits in the line of each.
 
@@ -70,6 +72,7 @@ class QueueGroup(SyncQueueGroup, Generic[T]):
         return self._claims(Claim, timeout, on_lost=on_callback_thread(on_lost), ack_with_next=ack_with_next)
 
 
+@public("raftcoord")
 class Claim(SyncLeaseHandle, Generic[T]):
     """The first item of a queue, held until it is acknowledged or put back; see `Queue.claim`.
 
@@ -139,6 +142,7 @@ class Claim(SyncLeaseHandle, Generic[T]):
         self._client.run(self._aio.__aexit__(kind, error, trace))
 
 
+@public("raftcoord")
 class Queue(SyncQueue, Generic[T]):
     """A first-in-first-out queue. Each item goes to one `get`, and waiting calls are served in their order.
 

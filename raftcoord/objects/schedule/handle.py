@@ -34,6 +34,7 @@ from raftcoord.objects.store.names_handle import name_within
 from raftcoord.protocol import cron as due_times
 from raftcoord.protocol.errors import Code, Indeterminate, UnsupportedVersion
 from raftcoord.protocol.permissions import path_of
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import NAME_BYTES_MAX, Name, pack_name, pack_value
 
 _NO_PLAN: Final = (
@@ -52,6 +53,7 @@ _OBSTACLES: Final = {
 }
 
 
+@public("raftcoord")
 class ScheduleStatus(NamedTuple):
     """What a schedule does, and what has become of it.
 
@@ -85,6 +87,7 @@ class _Plan(NamedTuple):
     definition: Definition
 
 
+@public("raftcoord.aio")
 class Schedule(Handle):
     """Puts an item into a queue at each due time, once for all programs that name the schedule.
 

@@ -114,6 +114,7 @@ class Keep(WriteOperation[bool], tag=224):
     It does what the token of this session permits at each due time.
     """
 
+    label: ClassVar[str] = "schedule_keep"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.DATA
     since: ClassVar[int] = 3
@@ -128,6 +129,7 @@ class Keep(WriteOperation[bool], tag=224):
 class Run(WaitOperation[None], tag=225):
     """Run a schedule for as long as this call waits."""
 
+    label: ClassVar[str] = "schedule_run"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.DATA
     since: ClassVar[int] = 3
@@ -141,6 +143,7 @@ class Remove(WriteOperation[bool], tag=226):
     If programs run it, it goes on as they say. Otherwise it is forgotten.
     """
 
+    label: ClassVar[str] = "schedule_remove"
     needs: ClassVar[Needs] = Needs.WRITE
     since: ClassVar[int] = 3
     name: Name
@@ -154,6 +157,7 @@ class Look(ReadOperation["tuple[Definition, bool, int, int, int, int, int] | Non
     item; how many calls run it; the code of what prevents its items now, or 0.
     """
 
+    label: ClassVar[str] = "schedule_look"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 3
     name: Name
@@ -181,6 +185,7 @@ class TakeTurns(LeaderOperation[list[int]], tag=228):
     compares its clock.
     """
 
+    label: ClassVar[str] = "schedule_take_turns"
     since: ClassVar[int] = 3
     turns: Annotated[list[Turn], Meta(max_length=TURNS_MAX)]
     now_ms: Time

@@ -11,11 +11,13 @@ from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.schedule import handle
 from raftcoord.objects.schedule.handle import ScheduleStatus
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current
 
 
+@public("raftcoord")
 class Schedule(SyncHandle):
     """Puts an item into a queue at each due time, once for all programs that name the schedule.
 

@@ -16,9 +16,11 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
 from raftcoord.protocol.errors import Code, Conflict, LockLost, NotHolder, OutcomeUnknown, Rejected
 from raftcoord.protocol.operation import HOLDERS_MAX
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
 
+@public("raftcoord")
 class SemaphoreClosed(Rejected, RuntimeError):
     """The semaphore was closed.
 
@@ -28,6 +30,7 @@ class SemaphoreClosed(Rejected, RuntimeError):
     """
 
 
+@public("raftcoord")
 class InconsistentMaxLeases(Conflict, ValueError):
     """The semaphore exists with another `max_leases`.
 
@@ -37,6 +40,7 @@ class InconsistentMaxLeases(Conflict, ValueError):
     """
 
 
+@public("raftcoord")
 class SemaphoreStatus(NamedTuple):
     """How many leases there are, how many of them are held, and how many calls wait for one."""
 
@@ -45,6 +49,7 @@ class SemaphoreStatus(NamedTuple):
     waiting: int
 
 
+@public("raftcoord.aio")
 class Semaphore(LeaseBlock):
     """Limits how many clients do something at a time: they share `max_leases` leases.
 

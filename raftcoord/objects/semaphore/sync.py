@@ -9,12 +9,14 @@ from raftcoord.client.ownership import on_behalf_of_this_thread
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore import handle
 from raftcoord.objects.semaphore.handle import SemaphoreStatus
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
 from raftcoord.sync.lease_handle import SyncLeaseBlock
 
 
+@public("raftcoord")
 class Semaphore(SyncLeaseBlock):
     """Limits how many clients do something at a time: they share `max_leases` leases.
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 from raftcoord.client import client as base
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
+from raftcoord.protocol.public import public
 
 if TYPE_CHECKING:
     from raftcoord.objects.store.names_handle import ObjectInfo
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 _R = TypeVar("_R")
 
 
+@public("raftcoord.aio")
 class Client(base.Client):
     """A session with a raftcoord cluster, for asyncio.
 

@@ -15,6 +15,7 @@ from raftcoord.client.stale_reads import look
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, List, Page
 from raftcoord.protocol.errors import Code, exception_for
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, unpack_value
 
 KINDS: Final = {  # as the replicas name them, and as programs do
@@ -32,6 +33,7 @@ KINDS: Final = {  # as the replicas name them, and as programs do
 _TAGS: Final = {kind: tag for tag, kind in KINDS.items()}
 
 
+@public("raftcoord")
 class ObjectInfo(NamedTuple):
     """An object in a list of names.
 

@@ -54,6 +54,7 @@ class List(ReadOperation[Page], tag=176):
     `count_max` of them, and may hold fewer.
     """
 
+    label: ClassVar[str] = "store_list"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 2
     namespace: Key | None  # only the names (namespace, name); None for all
@@ -73,6 +74,7 @@ class List(ReadOperation[Page], tag=176):
 class Find(ReadOperation[list[Entry]], tag=179):
     """Return the objects of all kinds that have one of these names, with their values."""
 
+    label: ClassVar[str] = "store_find"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 2
     names: Annotated[list[Name], Meta(min_length=1, max_length=PAGE_NAMES_MAX)]
@@ -81,6 +83,7 @@ class Find(ReadOperation[list[Entry]], tag=179):
 class TimeOfDay(ReadOperation[int], tag=180):
     """Return the time of day at the leader, in milliseconds since 1970."""
 
+    label: ClassVar[str] = "store_time_of_day"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
     since: ClassVar[int] = 2
 
@@ -93,6 +96,7 @@ class Changes(ReadOperation["tuple[int, list[tuple[bytes, bytes | None, int]] | 
     A replica that is asked as in "follow" answers when there is a change.
     """
 
+    label: ClassVar[str] = "store_changes"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 2
     namespace: Key | None
@@ -119,6 +123,7 @@ class ReadTogether(ReadOperation["tuple[int, bytes | None, int | None]"], tag=18
     from its revision up to `number`. Value and revision are None if the variable is unset.
     """
 
+    label: ClassVar[str] = "store_read_together"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 3
     variable: Name
@@ -157,6 +162,7 @@ class Commit(WriteOperation[list[Any]], tag=177):
     Since version 3 of the cluster, calls that wait for a queue or topic are served when all changes are made.
     """
 
+    label: ClassVar[str] = "store_commit"
     needs: ClassVar[Needs] = Needs.OWN_SESSION  # each part needs what it needs alone
     since: ClassVar[int] = 2
     repeated: ClassVar[tuple[type[Any], ...]] = ()  # changes of which an object may have several
@@ -186,6 +192,7 @@ class CommitInOrder(Commit, tag=182):
     Each has the result that it would have after those before it. A `queue_put_timed` may be among them.
     """
 
+    label: ClassVar[str] = "store_commit_in_order"
     since: ClassVar[int] = 3
     repeated: ClassVar[tuple[type[Any], ...]] = (
         *(queue.Put, queue.Ack, topic.Publish, event.Set, event.Clear),

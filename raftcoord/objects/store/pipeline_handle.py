@@ -18,8 +18,10 @@ from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.handle import Variable, checked_number, setting, ttl_ms_of
 from raftcoord.objects.variable.operations import Add, Delete
 from raftcoord.protocol.errors import RaftcoordError
+from raftcoord.protocol.public import public
 
 
+@public("raftcoord.aio")
 class Pipeline:
     """Writes that do not wait for their answers; see `Client.pipeline`.
 

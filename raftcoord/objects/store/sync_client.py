@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.store import client_handle
+from raftcoord.protocol.public import public
 from raftcoord.sync import client as base
 
 if TYPE_CHECKING:
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 _R = TypeVar("_R")
 
 
+@public("raftcoord")
 class Client(base.Client):
     """A session with a raftcoord cluster.
 

@@ -14,6 +14,7 @@ from raftcoord.objects.store.pipeline_sender_handle import Backlog, Write
 from raftcoord.objects.store.sync_transaction import aio_of
 from raftcoord.objects.variable.handle import checked_number, setting
 from raftcoord.objects.variable.operations import Delete
+from raftcoord.protocol.public import public
 from raftcoord.sync.loop_thread import loop_thread
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from raftcoord.sync.client import Client
 
 
+@public("raftcoord")
 class Pipeline:
     """Writes that do not wait for their answers; see `Client.pipeline`. Threads may share it.
 

@@ -15,6 +15,7 @@ from raftcoord.client.typed_values import D, T
 from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions
 from raftcoord.objects.store import transaction_handle
 from raftcoord.objects.variable.handle import NOT_GIVEN, Unset
+from raftcoord.protocol.public import public
 
 if TYPE_CHECKING:
     from raftcoord.objects.event.sync import Event
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 _R = TypeVar("_R")
 
 
+@public("raftcoord")
 class Transaction:
     """What one call of a transaction's function reads and changes; see `Client.transact`.
 

@@ -50,6 +50,7 @@ from raftcoord.objects.variable import operations as variable_operations
 from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, ttl_ms_of
 from raftcoord.protocol.errors import Code, Conflict, SessionLost, UnsupportedVersion, exception_for
 from raftcoord.protocol.operation import SEQUENCE_MAX
+from raftcoord.protocol.public import public
 
 _R = TypeVar("_R")
 _NOT_READ: Final = object()
@@ -85,6 +86,7 @@ class _Part(NamedTuple):
     was_read: bool = False
 
 
+@public("raftcoord.aio")
 class Transaction:
     """What one call of a transaction's function reads and changes; see `Client.transact`.
 
@@ -364,9 +366,8 @@ def check_part(
 
 def _shown(given: object) -> str:
     kind = type(given)
-    if not kind.__module__.startswith("raftcoord."):
-        return kind.__qualname__
-    return f"raftcoord.{'aio.' if isinstance(given, Handle) else ''}{kind.__qualname__}"
+    is_ours = kind.__module__.partition(".")[0] == "raftcoord"
+    return f"{kind.__module__}.{kind.__qualname__}" if is_ours else kind.__qualname__
 
 
 def _joined(changes: Iterable[_Part]) -> list[_Part]:

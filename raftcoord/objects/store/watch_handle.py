@@ -32,11 +32,13 @@ from raftcoord.protocol.errors import (
     SessionLost,
     exception_for,
 )
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, unpack_value
 
 _PAUSE_S: Final = 0.2  # before the next attempt, if no replica can be asked
 
 
+@public("raftcoord")
 class Change(NamedTuple):
     """A change of a variable; its value is `UNSET` if it was deleted."""
 

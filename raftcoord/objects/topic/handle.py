@@ -28,6 +28,7 @@ from raftcoord.objects.queue.handle import pack_items
 from raftcoord.objects.topic.operations import BYTES_MAX, MESSAGES_MAX, Delete, Publish, Read, Status
 from raftcoord.protocol.errors import CallTimeout, Code, Rejected, SessionLost
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
 logger = get_logger(__name__)
@@ -39,6 +40,7 @@ PREFETCH: Final = 100
 START: Final = "start"
 
 
+@public("raftcoord")
 class TopicDeleted(Rejected):
     """The topic was deleted.
 
@@ -55,6 +57,7 @@ _TOPIC_ERRORS: Final[Errors] = {
 }
 
 
+@public("raftcoord")
 class TopicStatus(NamedTuple):
     """What a topic retains: the messages with the offsets from `first_offset` to `next_offset - 1`."""
 
@@ -63,6 +66,7 @@ class TopicStatus(NamedTuple):
     bytes: int
 
 
+@public("raftcoord.aio")
 class Pub(TypedHandle[T]):
     """Publishes messages on a topic, which retains them for subscribers within these bounds.
 
@@ -147,6 +151,7 @@ class _Following(NamedTuple):
     task: asyncio.Task[tuple[int, Any] | None]
 
 
+@public("raftcoord.aio")
 class Sub(TypedHandle[T]):
     """Reads the messages of a topic in order, independently of other subscriptions.
 

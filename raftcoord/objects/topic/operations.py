@@ -32,6 +32,7 @@ class Publish(WriteOperation[tuple[int, int]], tag=128):
     The newest message is kept however large it is. An age of 0 is no limit.
     """
 
+    label: ClassVar[str] = "topic_publish"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.DATA
     name: Name
@@ -50,6 +51,7 @@ class Read(ReadOrWaitOperation[tuple[int, int, list[bytes]]], tag=129):
     name.
     """
 
+    label: ClassVar[str] = "topic_read"
     needs: ClassVar[Needs] = Needs.READ
     name: Name
     offset: Counter
@@ -59,6 +61,7 @@ class Read(ReadOrWaitOperation[tuple[int, int, list[bytes]]], tag=129):
 class Status(ReadOperation[tuple[int, int, int]], tag=130):
     """Return [first offset, next offset, bytes] of what is retained; zeros if there is no topic."""
 
+    label: ClassVar[str] = "topic_status"
     needs: ClassVar[Needs] = Needs.READ
     name: Name
 
@@ -66,5 +69,6 @@ class Status(ReadOperation[tuple[int, int, int]], tag=130):
 class Delete(WriteOperation[bool], tag=131):
     """Remove the topic with its messages; waits end with CLOSED. Answers whether it existed."""
 
+    label: ClassVar[str] = "topic_delete"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name

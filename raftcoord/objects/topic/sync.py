@@ -13,11 +13,13 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.topic import handle
 from raftcoord.objects.topic.handle import PREFETCH, RETENTION_BYTES, RETENTION_COUNT, TopicStatus
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncTypedHandle, given_or_current, on_callback_thread
 
 
+@public("raftcoord")
 class Pub(SyncTypedHandle, Generic[T]):
     """Publishes messages on a topic, which retains them for subscribers within these bounds.
 
@@ -89,6 +91,7 @@ class Pub(SyncTypedHandle, Generic[T]):
         return self._client.run(self._aio.delete(timeout))
 
 
+@public("raftcoord")
 class Sub(SyncTypedHandle, Generic[T]):
     """Reads the messages of a topic in order, independently of other subscriptions.
 

@@ -26,9 +26,11 @@ from raftcoord.objects.variable.operations import (
 )
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import pack_value
 
 
+@public("raftcoord")
 class Unset(Enum):
     """Stands for "has no value": in `compare_and_set`, and for a deleted variable in `watch`."""
 
@@ -50,6 +52,7 @@ NOT_GIVEN: Final[Any] = _NotGiven.NOT_GIVEN
 _STAYED_UNSET: Final = frozenset({Code.UNSET, Code.CANCELLED})
 
 
+@public("raftcoord")
 class Versioned(NamedTuple, Generic[T]):
     """A value and its revision. Revisions are unique in the store and only grow; 0 means unset."""
 
@@ -73,6 +76,7 @@ def condition_of(expected: Any, revision: int | None, pack: Callable[[Any], byte
     return None if expected is UNSET else pack(expected)
 
 
+@public("raftcoord.aio")
 class Variable(TypedHandle[T]):
     """A value that all clients share. Reads are linearizable: they see every write acknowledged before.
 

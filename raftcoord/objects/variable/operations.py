@@ -34,6 +34,7 @@ Condition: TypeAlias = Counter | Blob | None  # at this revision, with an equal 
 class Set(WriteOperation[int], tag=16):
     """Set the value. Answers with its revision."""
 
+    label: ClassVar[str] = "variable_set"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.DATA
     name: Name
@@ -45,6 +46,7 @@ class Set(WriteOperation[int], tag=16):
 class Get(ReadOrWaitOperation[Versioned], tag=17):
     """Return the value once the variable is set. UNSET if it is not and the call does not wait."""
 
+    label: ClassVar[str] = "variable_get"
     needs: ClassVar[Needs] = Needs.READ
     hint: ClassVar[str] = "it is not set yet; with default= or timeout= the call would not wait for ever"
     name: Name
@@ -53,6 +55,7 @@ class Get(ReadOrWaitOperation[Versioned], tag=17):
 class CompareAndSet(WriteOperation[int], tag=18):
     """Set the value if the condition holds. Answers with its revision, or CONFLICT with the present value."""
 
+    label: ClassVar[str] = "variable_compare_and_set"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.DATA
     name: Name
@@ -71,6 +74,7 @@ class Add(WriteOperation[Versioned], tag=19):
     If the variable is set, it keeps the time that it has left.
     """
 
+    label: ClassVar[str] = "variable_add"
     needs: ClassVar[Needs] = Needs.WRITE
     stores: ClassVar[Stores] = Stores.DATA
     name: Name
@@ -81,6 +85,7 @@ class Add(WriteOperation[Versioned], tag=19):
 class Delete(WriteOperation[bool], tag=20):
     """Make the variable unset. Answers whether it was set, or CONFLICT with the present value."""
 
+    label: ClassVar[str] = "variable_delete"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name
     revision: Counter = 0  # the revision that it must have; 0 for any
@@ -89,6 +94,7 @@ class Delete(WriteOperation[bool], tag=20):
 class Watch(ReadOrWaitOperation[tuple[bytes | None, int]], tag=21):
     """Return value and revision once the revision is not the seen one. EMPTY if the call does not wait."""
 
+    label: ClassVar[str] = "variable_watch"
     needs: ClassVar[Needs] = Needs.READ
     name: Name
     seen_revision: Counter
@@ -97,6 +103,7 @@ class Watch(ReadOrWaitOperation[tuple[bytes | None, int]], tag=21):
 class Ttl(ReadOperation[int], tag=22):
     """Return how many milliseconds the variable still lives; 0 if it has no time to live. UNSET."""
 
+    label: ClassVar[str] = "variable_ttl"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 2
     name: Name
@@ -105,6 +112,7 @@ class Ttl(ReadOperation[int], tag=22):
 class Touch(WriteOperation[bool], tag=23):
     """Give the variable another time to live; 0 for none. All else stays. Answers whether it is set."""
 
+    label: ClassVar[str] = "variable_touch"
     needs: ClassVar[Needs] = Needs.WRITE
     since: ClassVar[int] = 2
     name: Name
@@ -120,6 +128,7 @@ class Reserve(WriteOperation[tuple[int, int]], tag=24):
     then it is unset.
     """
 
+    label: ClassVar[str] = "variable_reserve"
     needs: ClassVar[Needs] = Needs.WRITE
     since: ClassVar[int] = 2
     stores: ClassVar[Stores] = Stores.LITTLE

@@ -28,6 +28,7 @@ from raftcoord.objects.store.names_handle import Names, name_within
 from raftcoord.objects.store.operations import Changes
 from raftcoord.objects.variable.handle import Variable
 from raftcoord.protocol.errors import Indeterminate, RaftcoordError
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, unpack_value
 
 logger = get_logger(__name__)
@@ -51,6 +52,7 @@ class _Copy(NamedTuple):
     addresses: dict[Name, Any]  # by the names of their variables
 
 
+@public("raftcoord.aio")
 class Service(Handle):
     """The addresses of all programs that offer a service. Each is an ephemeral variable below `name/`.
 

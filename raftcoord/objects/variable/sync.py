@@ -12,12 +12,14 @@ from raftcoord.client.typed_values import D, T
 from raftcoord.objects.variable import handle, service_handle
 from raftcoord.objects.variable.handle import NOT_GIVEN, Unset, Versioned
 from raftcoord.objects.variable.sync_base import SyncService, SyncVariable
+from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, SyncTypedHandle, given_or_current
 
 
+@public("raftcoord")
 class Service(SyncService):
     """The addresses of all programs that offer a service. Each is an ephemeral variable below `name/`.
 
@@ -69,6 +71,7 @@ class Service(SyncService):
         return self._client.run(self._aio.pick(timeout))
 
 
+@public("raftcoord")
 class Variable(SyncVariable, Generic[T]):
     """A value that all clients share. Reads are linearizable: they see every write acknowledged before.
 

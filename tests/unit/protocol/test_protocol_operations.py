@@ -101,6 +101,11 @@ def test_every_tag_has_one_meaning_for_ever() -> None:
     assert {tag: shapes.get(tag) for tag in TAGS} == TAGS
 
 
+def test_every_operation_states_a_label_of_its_own() -> None:
+    labels = [vars(operation)["label"] for operation in defined()]
+    assert len(set(labels)) == len(labels)
+
+
 def test_clients_may_ask_for_every_operation_but_those_of_the_leader() -> None:
     assert {operation for operation in defined() if not issubclass(operation, LeaderOperation)} == REQUESTS
 
