@@ -111,8 +111,8 @@ from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.bell import handle
 from raftcoord.objects.bell.handle import LOUD, BellStatus
-from raftcoord.protocol.values import Name
 from raftcoord.protocol.public import public
+from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client
 from raftcoord.sync.handle import SyncHandle, given_or_current, on_callback_thread
 
