@@ -1,16 +1,23 @@
-"""The examples in docs/client.md and docs/objects run, and their values are those that the comments say."""
+"""Runs the examples in docs/primitives, and checks the results that the pages show.
+
+The blocks of a page run in order and share their variables:
+  1. A top-level expression whose comment starts with a literal or an exception class must have that result.
+  2. A `text` block is the output of the preceding Python block, with `…` as a wildcard.
+  3. The commands of a `console` block must succeed.
+  4. A block after `<!-- not run: REASON -->` is skipped.
+"""
 
 from __future__ import annotations
 
 import ast
 import asyncio
+import builtins
 import contextlib
 import io
+import os
 import re
-import signal
 import subprocess
 import sys
-import threading
 from pathlib import Path
 from typing import Any
 
@@ -18,43 +25,31 @@ import pytest
 
 import raftcoord
 from raftcoord import aio
+from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.local.local_cluster import LocalCluster
 
 pytest_plugins = ["cluster_fixtures"]
 
 DOCS = Path(__file__).parents[2] / "docs"
-MANUAL = "\n".join(
-    page.read_text("utf-8") for page in (DOCS / "client.md", *sorted(DOCS.glob("objects/*.md")))
-)
-ADDRESS = "host1:7400,host2:7400,host3:7400"
-STOPPED = "A worker that is stopped"
-SHOWN_BY_PRINT = (
-    "Names by prefix",
-    "Schedules",
-    "Leaders",
-    "Services",
-    "What waits",
-    "Several queues, several items",
-    "Asyncio",
-    "Claims",
-    "Priorities and headers",
-    "When a lock is lost",
-    "RLock",
-    "RWLock",
-    "Options",
-    STOPPED,
-)
-SECTIONS = re.findall(r"^#+ (.+)\n\n(?:(?!#).*\n)*?```python", MANUAL, flags=re.MULTILINE)
+PAGES = sorted(page.name for page in DOCS.glob("primitives/*.md") if page.name != "index.md")
+BLOCK = re.compile(r"^(<!-- not run: [^\n]+ -->\n)?```(\w+)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+LITERAL = re.compile(r"(?:True|False|None|\d+(?:\.\d+)?)\b|\{.*?\}|\[.*?\]|'[^']*'")
 
 
-def example(section: str) -> str:
-    """Return the first Python block of a section."""
-    text = re.split(rf"^#+ {re.escape(section)}\n", MANUAL, flags=re.MULTILINE)[1]
-    return text.split("```python\n")[1].split("```")[0]
+def blocks_of(page: str) -> list[tuple[str, str]]:
+    """Return the language and source of each block that is not skipped."""
+    text = (DOCS / page).read_text("utf-8")
+    return [(language, source) for skipped, language, source in BLOCK.findall(text) if not skipped]
+
+
+def block_with(page: str, text: str) -> str:
+    """Return the only block of a page that contains `text`."""
+    [source] = [source for _, source in blocks_of(page) if text in source]
+    return source
 
 
 def run(source: str, names: dict[str, Any]) -> list[tuple[str, Any]]:
-    """Run an example statement by statement; return each plain expression's comment with its value."""
+    """Run a block statement by statement. Return the comment and result of each top-level expression."""
     lines = source.splitlines()
     shown: list[tuple[str, Any]] = []
     for statement in ast.parse(source).body:
@@ -70,37 +65,48 @@ def run(source: str, names: dict[str, Any]) -> list[tuple[str, Any]]:
     return shown
 
 
-@pytest.mark.parametrize("section", SECTIONS)
-def test_an_example_runs(section: str, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(signal, "signal", lambda *handler: None)  # a test of its own has a process for that
+def check_result(comment: str, value: Any) -> bool:
+    """Assert that a result matches its comment. Return whether the comment states a result."""
+    word = re.split(r"\W", comment)[0]
+    error = getattr(raftcoord, word, None) or getattr(builtins, word, None)
+    if isinstance(error, type) and issubclass(error, Exception):
+        assert isinstance(value, error), (comment, value)
+        return True
+    assert not isinstance(value, Exception), (comment, value)
+    literal = LITERAL.match(comment)
+    if literal is not None:
+        assert value == ast.literal_eval(literal[0]), (comment, value)
+    return literal is not None
+
+
+def run_commands(source: str, address: str, directory: Path) -> None:
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, ADDRESS_ENVIRONMENT: address}
+    for command in re.findall(r"^\$ (.+)$", source, re.MULTILINE):
+        subprocess.run(["sh", "-c", command], cwd=directory, env=environment, check=True)
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_page_examples_give_the_results_shown(page: str, cluster: LocalCluster, tmp_path: Path) -> None:
+    names: dict[str, Any] = {"raftcoord": raftcoord, "asyncio": asyncio}
+    printed, checked = "", 0
     with raftcoord.Client(cluster.address):
-        names: dict[str, Any] = {
-            "raftcoord": raftcoord,
-            "aio": aio,
-            "asyncio": asyncio,
-            "threading": threading,
-        }
-        with contextlib.redirect_stdout(io.StringIO()):
-            shown = run(example(section).replace(ADDRESS, cluster.address), names)
-    compared = 0
-    for comment, value in shown:
-        expected = re.match(r"(True|False|None|\d+(?= )|\{.*?\}|\[.*?\]|'[^']*')", comment)
-        if expected is not None:
-            compared += 1
-            assert value == ast.literal_eval(expected[0]), comment
-        elif comment.startswith("CallTimeout"):
-            continue  # says when
-        elif comment.startswith("TypeError: "):
-            compared += 1
-            assert f"{type(value).__name__}: {value}" == comment
-        else:
-            assert not isinstance(value, Exception), (comment, value)
-    assert compared or section in SHOWN_BY_PRINT
+        for language, source in blocks_of(f"primitives/{page}"):
+            if language == "python":
+                with contextlib.redirect_stdout(io.StringIO()) as output:
+                    checked += sum(check_result(*result) for result in run(source, names))
+                printed = output.getvalue()
+            elif language == "text":
+                assert re.fullmatch(re.escape(source).replace("…", ".*"), printed), printed
+                checked += 1
+            elif language == "console":
+                run_commands(source, cluster.address, tmp_path)
+    assert checked
 
 
-def test_the_guarded_report_runs(cluster: LocalCluster) -> None:
-    names: dict[str, Any] = {"aio": aio, "asyncio": asyncio}
-    run(example("When a lock is lost"), names)
+def test_the_guard_example_runs(cluster: LocalCluster) -> None:
+    names: dict[str, Any] = {"raftcoord": raftcoord, "asyncio": asyncio}
+    run(block_with("primitives/locks.md", "lock.guard("), names)
 
     async def report() -> None:
         async with aio.Client(cluster.address, set_as_default=False) as client:
@@ -109,9 +115,9 @@ def test_the_guarded_report_runs(cluster: LocalCluster) -> None:
     asyncio.run(report())
 
 
-def test_a_worker_that_is_stopped_gives_back_its_lock_at_once(cluster: LocalCluster) -> None:
+def test_the_sigterm_handler_releases_locks_immediately(cluster: LocalCluster) -> None:
     source = f"""
-{example(STOPPED)}
+{block_with("concepts/sessions.md", "signal.SIGTERM")}
 import threading, raftcoord
 with raftcoord.Client({cluster.address!r}, session_ttl="1h"), raftcoord.Lock("stopped"):
     print("in", flush=True)
@@ -125,9 +131,22 @@ with raftcoord.Client({cluster.address!r}, session_ttl="1h"), raftcoord.Lock("st
             assert worker.wait(60) == 143
 
 
-def test_every_object_has_its_section() -> None:
-    assert {"Variable", "Queue", "Lock", "Event", "Latch", "Pub and Sub"} <= set(SECTIONS)
+def test_every_primitive_has_an_example() -> None:
+    sources = "".join(source for page in PAGES for _, source in blocks_of(f"primitives/{page}"))
+    assert set(re.findall(r"raftcoord\.(\w+)\(", sources)) >= {
+        *("Variable", "Queue", "QueueGroup", "Lock", "RLock", "RWLock", "MultiLock", "Semaphore", "Pub"),
+        *("Sub", "Election", "Service", "RateLimit", "Schedule", "Event", "Latch", "Barrier"),
+    }
 
 
-def test_what_a_comment_says_is_compared() -> None:
+def test_comments_are_paired_with_results() -> None:
     assert run("x = 1\nx + 1  # 2 of them\nx  # nothing", {}) == [("2 of them", 2), ("nothing", 1)]
+
+
+@pytest.mark.parametrize(
+    ("comment", "value"),
+    [("2", 3), ("True: it was set", False), ("CallTimeout", None), ("blocks", TypeError())],
+)
+def test_a_wrong_result_is_rejected(comment: str, value: Any) -> None:
+    with pytest.raises(AssertionError):
+        check_result(comment, value)
