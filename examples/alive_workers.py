@@ -1,4 +1,4 @@
-"""Which workers are alive? Each one has a variable that lasts as long as its session.
+"""Worker liveness: each worker sets an ephemeral variable, which is deleted when its session ends.
 
 Prints:
     ['ada', 'bob']
@@ -11,7 +11,7 @@ WORKERS = ("ada", "bob", "cleo")
 
 
 def report_for_work(name: str) -> Client:
-    """Start a worker, which would be a program of its own."""
+    """Start a worker. In production, each worker is a separate process."""
     worker = Client(name=name, set_as_default=False)
     Variable(("alive", name), worker).set(True, ephemeral=True)
     return worker
@@ -21,8 +21,8 @@ def is_alive(name: str) -> bool:
     return bool(Variable(("alive", name)).get(default=False))
 
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 ada, bob = report_for_work("ada"), report_for_work("bob")
 print([name for name in WORKERS if is_alive(name)])
-ada.close()  # if it crashed instead, its variable would be gone ten seconds later
+ada.close()  # after a crash, the variable would last until the session expires (10 s)
 print([name for name in WORKERS if is_alive(name)])

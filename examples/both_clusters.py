@@ -1,7 +1,7 @@
-"""What all examples share: a Dask cluster, a raftcoord cluster, and the leader to kill.
+"""Shared setup for the Dask examples: a Dask cluster, a raftcoord cluster and the --kill-leader option.
 
-Without addresses each example starts both on this machine: worker processes of Dask, and three replicas of
-raftcoord. It ends them when it is done.
+Unless it is given addresses, each example starts local Dask workers and three raftcoord replicas, and stops
+them on exit.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ Halfway = Callable[[], object]
 
 
 def nothing() -> None:
-    """What happens halfway when nobody wants a leader killed."""
+    """Do nothing: the halfway hook when --kill-leader is not given."""
 
 
 @contextlib.contextmanager
 def connected(dask_address: object, raftcoord_address: str) -> Iterator[Client]:
-    """Connect to Dask, and tell this process and all workers where raftcoord is."""
+    """Connect to Dask, and configure the raftcoord address in this process and on all workers."""
     with dask.config.set({"raftcoord.addresses": raftcoord_address}), Client(dask_address) as client:
         client.register_plugin(RaftcoordPlugin(raftcoord_address))
         yield client
@@ -46,19 +46,19 @@ def main(show: Callable[[Client, Halfway], None], description: str | None) -> No
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--scheduler", metavar="ADDRESS", help="a Dask scheduler (default: a new one here)")
+    parser.add_argument("--scheduler", metavar="ADDRESS", help="Dask scheduler (default: start locally)")
     parser.add_argument(
-        "--raftcoord", metavar="HOST:PORT,…", help="the replicas (default: three new ones here)"
+        "--raftcoord", metavar="HOST:PORT,…", help="replica addresses (default: start three local replicas)"
     )
     parser.add_argument(
         "--workers", type=int, default=2, help="Dask worker processes to start (default %(default)s)"
     )
     parser.add_argument(
-        "--kill-leader", action="store_true", help="kill the leader of the new replicas halfway (SIGKILL)"
+        "--kill-leader", action="store_true", help="kill the local Raft leader halfway through (SIGKILL)"
     )
     options = parser.parse_args()
     if options.kill_leader and options.raftcoord:
-        parser.error("--kill-leader kills a replica that this program started, not one of --raftcoord")
+        parser.error("--kill-leader only kills replicas that this example started; omit --raftcoord")
     with contextlib.ExitStack() as stack:
         replicas = None if options.raftcoord else stack.enter_context(LocalCluster())
         scheduler = options.scheduler or stack.enter_context(workers(options.workers))

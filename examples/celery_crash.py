@@ -1,12 +1,12 @@
-"""Celery on raftcoord: a worker and the leader are killed, and each task gets done all the same.
+"""Celery on raftcoord: every task completes although a worker and the Raft leader are killed.
 
-It needs `pip install ".[celery]"`. It starts three replicas and two workers of its own.
+Requires `pip install ".[celery]"`. Starts its own three replicas and two workers.
 
 Prints:
-    two workers make 40 thumbnails
-    a worker is killed, with the tasks that it had
-    the leader is killed
-    all 40 thumbnails are there
+    two workers are rendering 40 thumbnails
+    killed a worker with unfinished tasks
+    killed the leader
+    all 40 thumbnails are done
 """
 
 import os
@@ -21,7 +21,7 @@ import raftcoord.celery
 
 app = Celery("celery_crash", broker="raftcoord://", backend="raftcoord://")  # at RAFTCOORD_ADDRESS
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
-if __name__ != "__main__":  # in the workers: so you need not wait for 10 s after a crash
+if __name__ != "__main__":  # in the workers: detect a crash in 3 s instead of the default 10 s
     app.conf.broker_transport_options = {"session_ttl": "3s"}
 
 
@@ -45,14 +45,14 @@ def main() -> None:
         try:
             while len(app.control.ping(timeout=0.5, limit=2)) < 2:
                 pass
-            print("two workers make 40 thumbnails", flush=True)
+            print("two workers are rendering 40 thumbnails", flush=True)
             results = group(thumbnail.s(number) for number in range(40)).delay()
             results[5].get()
             workers[0].kill()
-            print("a worker is killed, with the tasks that it had", flush=True)
+            print("killed a worker with unfinished tasks", flush=True)
             cluster.kill(cluster.leader())
-            print("the leader is killed", flush=True)
-            print(f"all {len(set(results.get()))} thumbnails are there")
+            print("killed the leader", flush=True)
+            print(f"all {len(set(results.get()))} thumbnails are done")
         finally:
             for worker in workers:
                 worker.kill()

@@ -1,4 +1,6 @@
-"""A shop crashes while it orders payments, and orders them all again: each is made once.
+"""Deduplication: a shop crashes and resubmits all its payments, but each payment is enqueued once.
+
+`once_for` deduplicates puts. A worker that claims the payments must still be idempotent.
 
 Prints:
     the shop crashed
@@ -13,7 +15,7 @@ from raftcoord import Client, Queue
 
 
 def order_payments(*, crashes: bool) -> None:
-    """Put a payment for each order, unless that was done within a day."""
+    """Enqueue a payment for each order, with a 24-hour deduplication window."""
     for order in (1, 2, 3):
         if crashes and order == 3:
             print("the shop crashed", flush=True)
@@ -22,9 +24,9 @@ def order_payments(*, crashes: bool) -> None:
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
+    client = Client()  # connects to your cluster, or starts a private one
     payments = Queue("payments")
-    payments.close()  # so that you can run this program again
+    payments.close()  # reset state from an earlier run
     shop = get_context("spawn").Process(target=order_payments, kwargs={"crashes": True})
     shop.start()
     shop.join()

@@ -1,4 +1,4 @@
-"""Delete all variables of an old project. A crash leaves some of them; the next run deletes the others.
+"""Delete variables by prefix. The deletion is not atomic, but rerunning it after a crash finishes the job.
 
 Prints:
     a crash left 2 of 3
@@ -12,7 +12,7 @@ from raftcoord import Client, Variable, get_client
 
 
 def clean_up(*, crashes: bool) -> None:
-    """Delete what has a name that begins so; `raftcoord rm --prefix old-project/` does the same."""
+    """Delete the variables under the prefix. From a shell: `raftcoord rm --prefix old-project/`."""
     for info in get_client().names("old-project/", kind="variable"):
         Variable(info.name).delete()
         if crashes:
@@ -20,7 +20,7 @@ def clean_up(*, crashes: bool) -> None:
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
+    client = Client()  # connects to your cluster, or starts a private one
     for number in range(3):
         Variable(f"old-project/{number}").set(number)
     crashing = get_context("spawn").Process(target=clean_up, kwargs={"crashes": True})

@@ -1,4 +1,4 @@
-"""An expensive result that is computed once, and shared until it is an hour old.
+"""Prevent a cache stampede: one client computes an expensive result, and all share it for an hour.
 
 Prints:
     computing
@@ -8,16 +8,16 @@ Prints:
 
 from raftcoord import Client, Lock, Variable
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 shared = Variable("answer")
 
 
 def answer() -> int:
-    """Return the shared result. Only one program computes it; the others wait for that."""
+    """Return the cached result. On a miss, one client computes it while the others wait."""
     result = shared.get(default=None)
     if result is None:
         with Lock("answer"):
-            result = shared.get(default=None)  # another program may have been faster
+            result = shared.get(default=None)  # another client may have computed it meanwhile
             if result is None:
                 print("computing")
                 result = 42
@@ -25,6 +25,6 @@ def answer() -> int:
     return int(result)
 
 
-shared.delete()  # so that you can run this program again
+shared.delete()  # reset state from an earlier run
 print(answer())
 print(answer())

@@ -1,6 +1,6 @@
-"""Count to a hundred while the leader crashes: every step counts once.
+"""Count to 100 through a leader failover: no increment is lost or applied twice.
 
-This program starts three replicas of its own, because it kills one of them.
+Starts its own three replicas, because it kills one of them.
 
 Prints:
     the leader has crashed

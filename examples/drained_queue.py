@@ -1,10 +1,9 @@
-"""A queue of a hundred numbers, emptied by four tasks, without a lock and with one.
+"""Four tasks drain a queue of 100 numbers, first without a lock and then with one.
 
     python examples/drained_queue.py --kill-leader
 
-Without a lock each task takes what is next and stops at an end mark: `get` hands out every item once. A task
-that first asks whether something is left, and then takes it, does two steps, and needs a lock around them:
-another task could take the last item in between.
+`get` is atomic, so tasks that read until a sentinel need no lock. Checking `qsize` before `get` does need a
+lock, because another task could take the last item between the two calls.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ END = "end"
 
 
 def take_until_end(_: int) -> list[int]:
-    """Take items until an end mark comes."""
+    """Take items until the sentinel arrives."""
     queue = Queue("numbers")
     taken: list[int] = []
     while (item := queue.get()) != END:
@@ -40,7 +39,7 @@ def take_while_there_are_some(_: int) -> list[int]:
 
 
 def drained_without_lock(client: Client, halfway: Halfway = nothing) -> list[list[int]]:
-    """Return what each task took; the second half of the items comes while they wait."""
+    """Return each task's items. The tasks are already running while the items are enqueued."""
     queue = Queue("numbers")
     tasks = client.map(take_until_end, range(TASKS), pure=False)
     for number in range(ITEMS // 2):
@@ -55,7 +54,7 @@ def drained_without_lock(client: Client, halfway: Halfway = nothing) -> list[lis
 
 
 def drained_under_lock(client: Client, halfway: Halfway = nothing) -> list[list[int]]:
-    """The same under a lock, which the program holds until all tasks are on their way."""
+    """Return each task's items, using a lock that is held here until all tasks are submitted."""
     queue = Queue("numbers")
     for number in range(ITEMS):
         queue.put(number)
@@ -73,7 +72,7 @@ def show(client: Client, halfway: Halfway) -> None:
     ):
         every_one = sorted(item for share in shares for item in share) == list(range(ITEMS))
         sizes = " + ".join(str(len(share)) for share in shares)
-        print(f"{title}: {sizes} items, {'each one once' if every_one else 'NOT each one once'}")
+        print(f"{title}: {sizes} items, {'each item once' if every_one else 'NOT each item once'}")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Error messages through a queue: tasks go on after a failure, and the program reads what went wrong.
+"""Collect errors through a queue: tasks report failures instead of raising them.
 
     python examples/error_messages.py --kill-leader
 
-Every other task gets a text instead of a number.
+Every other task gets a string instead of a number.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def power(x: int, y: int | str) -> int | None:
 
 
 def failures(client: Client, halfway: Halfway = nothing) -> tuple[list[int | None], list[str]]:
-    """Return the results of ten tasks, and the messages of those that failed."""
+    """Return the results of ten tasks, and the error messages of the failed tasks."""
     exponents: list[int | str] = [3, "3"] * 5
     results: list[int | None] = client.gather(client.map(power, range(1, 6), exponents[:5], pure=False))
     halfway()

@@ -1,7 +1,7 @@
-"""Three workers run a schedule, and one of them crashes: each second still has one job, and only one.
+"""Three workers run the same schedule and one crashes: each scheduled run is still enqueued once.
 
 Prints:
-    6 jobs, no second twice
+    6 jobs, no duplicates
 """
 
 from multiprocessing import get_context
@@ -10,12 +10,12 @@ from raftcoord import Client, Queue, Schedule
 
 
 def work() -> None:
-    """Would be a program of its own."""
+    """Keep the schedule active while this worker is alive."""
     Schedule("every second", into="every second", every="1s").run()
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
+    client = Client()  # connects to your cluster, or starts a private one
     workers = [get_context("spawn").Process(target=work) for _ in range(3)]
     for worker in workers:
         worker.start()
@@ -23,7 +23,7 @@ if __name__ == "__main__":
     due = [jobs.get()["due"] for _ in range(3)]
     workers[0].kill()
     due += [jobs.get()["due"] for _ in range(3)]
-    print(len(set(due)), "jobs, no second twice")
+    print(len(set(due)), "jobs, no duplicates")
     for worker in workers:
         worker.kill()
         worker.join()

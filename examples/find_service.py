@@ -1,4 +1,4 @@
-"""Two servers offer a service; one of them crashes, and programs stop using it.
+"""Service discovery: two servers register, one crashes, and clients stop picking it.
 
 Prints:
     2 servers
@@ -13,13 +13,13 @@ from raftcoord import Client, Service
 
 
 def serve(address: str) -> None:
-    """Offer the service until the process is killed."""
+    """Stay registered until the process is killed."""
     with Service("web", client=Client(session_ttl="1s", set_as_default=False)).register(address):
         time.sleep(60)
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
+    client = Client()  # connects to your cluster, or starts a private one
     server = get_context("spawn").Process(target=serve, args=("host1:8000",))
     server.start()
     web = Service("web")

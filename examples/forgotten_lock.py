@@ -1,4 +1,4 @@
-"""A program crashed with a lock that would last for an hour: an operator ends its session.
+"""Force-release a lock: its holder crashed with a one-hour session TTL, so an operator ends the session.
 
 Prints:
     night shift crashed with the lock
@@ -19,7 +19,7 @@ def crash() -> None:
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
+    client = Client()  # connects to your cluster, or starts a private one
     program = get_context("spawn").Process(target=crash)
     program.start()
     program.join()

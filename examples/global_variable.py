@@ -1,8 +1,8 @@
-"""A global variable: ten tasks raise their number to the y that the program has set.
+"""A global variable: ten tasks raise their number to a shared exponent y.
 
     python examples/global_variable.py --kill-leader
 
-The tasks are started first and wait for y, all at once, while the leader may be killed.
+The tasks start first and block until y is set. With --kill-leader, the leader dies while they wait.
 """
 
 from __future__ import annotations

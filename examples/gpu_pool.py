@@ -1,22 +1,22 @@
-"""Four graphics cards for all programs: take any two that are free.
+"""A resource pool: lock any two of four shared GPUs.
 
 Prints:
     training on ('gpu-0', 'gpu-1')
     testing on ('gpu-2', 'gpu-3')
-    nothing is free for a third program
+    no GPUs left for a third job
 """
 
 from raftcoord import Client, MultiLock
 
 GPUS = [f"gpu-{number}" for number in range(4)]
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 training, testing, third = MultiLock(GPUS), MultiLock(GPUS), MultiLock(GPUS)
 training.acquire(num_locks=2)
 print("training on", training.names_held)
 testing.acquire(num_locks=2)
 print("testing on", testing.names_held)
 if not third.acquire(blocking=False, num_locks=2):
-    print("nothing is free for a third program")
+    print("no GPUs left for a third job")
 testing.release()
 training.release()

@@ -1,7 +1,7 @@
-"""Invoice numbers that are never given twice, by whichever server.
+"""Generate unique invoice numbers across servers.
 
-`add` is atomic. If the answer is lost because a replica crashed, the client repeats the call, and it counts
-once.
+`add` is atomic. If a replica crashes and the response is lost, the client retries, and the increment takes
+effect only once.
 
 Prints:
     1001 1002 1003
@@ -10,10 +10,10 @@ Prints:
 
 from raftcoord import Client, Variable
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 numbers = Variable("invoices")
 numbers.set(1000)
 print(numbers.add(), numbers.add(), numbers.add())
 
-last = numbers.add(10)  # ten at a time, for a server that needs many
+last = numbers.add(10)  # reserve a block of ten in one call
 print(last - 9, "to", last)

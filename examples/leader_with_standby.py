@@ -1,4 +1,4 @@
-"""Two copies of a program: one leads and crashes, the other one takes over.
+"""Leader election: the leader crashes and a standby takes over.
 
 Prints:
     anna leads
@@ -13,8 +13,8 @@ from raftcoord import Client, Election
 
 
 def program(name: str, *, crashes: bool) -> None:
-    """Would run on a machine of its own."""
-    client = Client(session_ttl="1s", set_as_default=False)  # so long after a crash, the next one leads
+    """In production, this runs on a separate machine."""
+    client = Client(session_ttl="1s", set_as_default=False)  # a standby takes over 1 s after a crash
     with Election("writer", value=name, client=client) as election:
         print(election.leader(), "leads", flush=True)
         if crashes:
@@ -23,7 +23,7 @@ def program(name: str, *, crashes: bool) -> None:
 
 
 if __name__ == "__main__":
-    Client()  # finds your cluster, or starts one
+    Client()  # connects to your cluster, or starts a private one
     anna = get_context("spawn").Process(target=program, args=("anna",), kwargs={"crashes": True})
     anna.start()
     anna.join()

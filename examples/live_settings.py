@@ -1,4 +1,4 @@
-"""A program that follows its settings while it runs.
+"""Live configuration: watch a variable and apply changes without a restart.
 
 Prints:
     {'color': 'red'}
@@ -9,13 +9,13 @@ import threading
 
 from raftcoord import UNSET, Client, Latch, Variable
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 settings = Variable("settings of the lamp")
 seen = Latch(1, "the lamp is red")
 
 
 def lamp() -> None:
-    """Would run on another machine."""
+    """Watch the settings. In production, this runs on a separate machine."""
     for change in settings.watch():
         if change.value is not UNSET:
             print(change.value)

@@ -1,6 +1,6 @@
-"""A fault that shows once a year in production, found in seconds: `get` in place of `claim`.
+"""Fault injection finds a rare bug in seconds: the worker uses `get` instead of `claim`, and loses orders.
 
-The fixture `raftcoord_accidents` kills workers, lets replicas crash, and says what happened.
+The `raftcoord_accidents` fixture kills workers, crashes replicas, and reports what led to the failure.
 
 Prints:
     …
@@ -24,7 +24,7 @@ ORDERS = range(5)
 
 
 def worker() -> None:
-    """Would run on a machine of its own."""
+    """In production, this runs on a separate machine."""
     with Client(session_ttl="2s"):
         while True:
             order = Queue("orders").get()  # `with Queue("orders").claim() as claim:` would lose nothing

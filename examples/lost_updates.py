@@ -1,9 +1,9 @@
-"""A shared counter: ten tasks add one, first without a lock, then with one.
+"""Lost updates: ten tasks increment a shared counter, first without a lock and then with one.
 
     python examples/lost_updates.py --kill-leader
 
-Reading, adding and writing back are three steps. Without a lock, tasks that do them at the same time
-overwrite each other. Under the lock the ten tasks write the ten values 2…11.
+A read-modify-write is not atomic, so without a lock concurrent tasks overwrite each other's updates. With the
+lock, the ten tasks write the values 2 to 11.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Work = Callable[[int], object]
 
 
 def work(_: int) -> None:
-    """What a task does between reading the counter and writing it back."""
+    """Simulate work between reading the counter and writing it back."""
     time.sleep(0.05)
 
 
@@ -34,13 +34,13 @@ def add_without_lock(number: int, work: Work = work) -> int:
 
 
 def add_under_lock(number: int, work: Work = work) -> int:
-    """The same, one task at a time."""
+    """Add one to the counter while holding the lock."""
     with Lock("counter"):
         return add_without_lock(number, work)
 
 
 def values_without_lock(client: Client, halfway: Halfway = nothing, work: Work = work) -> list[int]:
-    """Return what ten tasks wrote, and then what the counter is."""
+    """Return the values that ten tasks wrote, followed by the final counter."""
     counter = Variable("counter")
     counter.set(1)
     values: list[int] = client.gather(client.map(add_without_lock, range(5), work=work, pure=False))
@@ -50,7 +50,7 @@ def values_without_lock(client: Client, halfway: Halfway = nothing, work: Work =
 
 
 def values_under_lock(client: Client, halfway: Halfway = nothing, work: Work = work) -> list[int]:
-    """The same under the lock; the program itself holds it for a moment, and five tasks wait for it."""
+    """Like `values_without_lock`, but with the lock. Five tasks are submitted while it is held here."""
     counter = Variable("counter")
     counter.set(1)
     values: list[int] = client.gather(client.map(add_under_lock, range(5), work=work, pure=False))

@@ -1,7 +1,7 @@
-"""A worker that tries again what fails, and does the other jobs meanwhile.
+"""Retries with backoff: a failed job is redelivered later, and other jobs proceed meanwhile.
 
 Prints:
-    the server of zoe is down
+    zoe's mail server is down
     sent to anna
     sent to ben
     sent to zoe, attempt 2
@@ -9,15 +9,15 @@ Prints:
 
 from raftcoord import Client, Queue
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 mails = Queue("mails", retry_delay="500ms", deliveries_max=5, dead_letter="undelivered mails")
 mails.put_many(["zoe", "anna", "ben"])
 
 
 def send(name: str, attempt: int) -> None:
-    """Send a mail; the first one to zoe fails."""
+    """Send a mail; the first attempt for zoe fails."""
     if name == "zoe" and attempt == 1:
-        raise ConnectionError(f"the server of {name} is down")
+        raise ConnectionError(f"{name}'s mail server is down")
     print(f"sent to {name}" + (f", attempt {attempt}" if attempt > 1 else ""))
 
 

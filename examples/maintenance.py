@@ -1,4 +1,4 @@
-"""A switch that lets all workers pause during maintenance.
+"""A maintenance switch: clear an event to pause all workers.
 
 Prints:
     working
@@ -8,15 +8,15 @@ Prints:
 
 from raftcoord import Client, Event
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 running = Event("workers may run")
 
 
 def step() -> None:
-    """What a worker does again and again."""
+    """Run one iteration of a worker's loop."""
     if not running.wait(timeout=0):
         print("pausing")
-        running.set()  # in real life, the person who did the maintenance does this
+        running.set()  # in production, the operator does this after the maintenance
         running.wait()
     print("working")
 

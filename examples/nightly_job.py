@@ -1,6 +1,6 @@
-"""A job that is due each night. The cluster keeps the time, and any worker does the job.
+"""A distributed cron job: the cluster enqueues it every night, and any worker runs it.
 
-No machine needs a crontab. If the worker crashes, the next one gets the item again.
+No machine needs a crontab. If the worker crashes, the job is redelivered to another worker.
 
 Prints:
     due at 02:00
@@ -9,14 +9,14 @@ Prints:
 
 from raftcoord import Client, Queue, Schedule
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 nightly = Schedule("report", into="nightly jobs", cron="0 2 * * *", tz="Europe/Zurich", item="report")
-nightly.start()  # once, for example when you deploy: it goes on without this program
+nightly.start()  # call once, for example at deployment; the schedule outlives this process
 print("due at", nightly.next_due().strftime("%H:%M"))
 
 jobs = Queue("nightly jobs")
-jobs.put("report")  # as if it were two already; `raftcoord schedule run report` does the same
-with jobs.claim() as claim:  # what each worker does
+jobs.put("report")  # simulate the 02:00 run, like `raftcoord schedule run report`
+with jobs.claim() as claim:  # the worker's side
     print("writing the", claim.value)
 
-nightly.stop()  # so that nothing of this example stays
+nightly.stop()  # clean up

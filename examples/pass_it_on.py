@@ -1,4 +1,4 @@
-"""A worker crashes between two stages; no picture is lost, and none comes twice.
+"""Move items between queues in a transaction: a worker crashes, but no item is lost or duplicated.
 
 Prints:
     a worker crashed with cat
@@ -12,7 +12,7 @@ from raftcoord import Claim, Client, Queue, Transaction
 
 
 def pass_on(client: Client, claim: Claim, picture: str) -> None:
-    """Finish an item and put the next one, or neither."""
+    """Atomically acknowledge the item and enqueue its result."""
 
     def change(transaction: Transaction) -> None:
         transaction.ack(claim)
@@ -22,8 +22,8 @@ def pass_on(client: Client, claim: Claim, picture: str) -> None:
 
 
 def work(*, crashes: bool) -> None:
-    """Make a picture of each name, and pass it on."""
-    client = Client(session_ttl="1s")  # so long after a crash, the item returns to its queue
+    """Turn each name into a picture for the next stage."""
+    client = Client(session_ttl="1s")  # a claimed item is requeued 1 s after a crash
     for claim in Queue("names").claims(timeout=5):
         with claim:
             picture = claim.value.upper()
@@ -34,7 +34,7 @@ def work(*, crashes: bool) -> None:
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
+    client = Client()  # connects to your cluster, or starts a private one
     Queue("names").put_many(["cat", "dog", "eel"])
     crashing = get_context("spawn").Process(target=work, kwargs={"crashes": True})
     crashing.start()

@@ -1,4 +1,4 @@
-"""An asyncio crawler: many tasks, and never more than two requests at a time from all machines together.
+"""An asyncio crawler that uses a semaphore to allow two concurrent requests across all machines.
 
 Prints:
     6 pages, at most 2 at a time
@@ -12,7 +12,7 @@ PAGES = [f"https://example.org/{number}" for number in range(6)]
 
 
 async def fetch(page: str) -> int:
-    """Return how many requests are under way, this one included."""
+    """Fetch a page, and return the number of requests in flight, including this request."""
     async with aio.Semaphore(2, "example.org") as requests:
         await asyncio.sleep(0.01)  # the request
         return await requests.get_value()

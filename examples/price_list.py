@@ -1,4 +1,4 @@
-"""A price list that many programs read at the same time, and one changes alone.
+"""A read-write lock on a price list: many concurrent readers, or one writer.
 
 Prints:
     two readers at once: 2
@@ -7,9 +7,9 @@ Prints:
 
 from raftcoord import Client, RWLock
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 first, second, writer = RWLock("prices"), RWLock("prices"), RWLock("prices")
 with first.read(), second.read():
     print("two readers at once:", first.status().readers)
-with writer.write():  # waits until no reader is inside
+with writer.write():  # waits for all readers to release the lock
     print("new price:", 5)

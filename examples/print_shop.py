@@ -1,4 +1,4 @@
-"""Jobs that are objects, not dicts: editors and mypy know what comes out of the queue.
+"""A typed queue: jobs are dataclasses, checked by mypy and validated at run time.
 
 Prints:
     200 × flyer for 2024-05-01, 24.00
@@ -20,7 +20,7 @@ class Paper(Enum):
 
 @dataclass
 class Job:
-    """What the print shop has to do."""
+    """A print order."""
 
     title: str
     copies: int
@@ -30,7 +30,7 @@ class Job:
 
 PRICES = {Paper.PLAIN: Decimal("0.05"), Paper.GLOSSY: Decimal("0.12")}
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 jobs = Queue("print shop", type=Job)
 jobs.put(Job("flyer", 200, date(2024, 5, 1), Paper.GLOSSY))
 
@@ -39,6 +39,6 @@ with jobs.claim() as claim:
     print(f"{job.copies} × {job.title} for {job.due}, {job.copies * PRICES[job.paper]}")
 
 try:
-    jobs.put(Job("poster", "two", date(2024, 5, 2)))  # type: ignore[arg-type]  # mypy notices it, too
+    jobs.put(Job("poster", "two", date(2024, 5, 2)))  # type: ignore[arg-type]  # mypy catches it too
 except TypeError as error:
     print("cannot put:", error)

@@ -1,9 +1,9 @@
-"""Publish and subscribe: ten messages, two tasks that listen, and both get all ten in order.
+"""Pub/sub: two subscriber tasks each receive all ten messages in order.
 
     python examples/publish_subscribe.py --kill-leader
 
-Dask removed `Pub` and `Sub` in release 2025.4. Here a topic is replicated: no subscriber misses a message or
-gets one twice if a replica crashes.
+Dask removed `Pub` and `Sub` in release 2025.4. raftcoord's topics are replicated, so a replica crash
+neither drops nor duplicates messages.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ SUBSCRIBERS = 2
 
 
 def listen(number: int) -> list[str]:
-    """Subscribe, say so, and return the ten messages that come."""
+    """Subscribe, signal readiness, and return the next ten messages."""
     subscription = Sub("news")
     Queue("subscribed").put(number)
     return [subscription.get() for _ in range(MESSAGES)]

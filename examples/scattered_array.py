@@ -1,9 +1,9 @@
-"""A large array in a variable: the variable holds a Future, the array itself stays on the workers.
+"""Share a large array: the variable holds a Future, and the data stays on the Dask workers.
 
     python examples/scattered_array.py --kill-leader
 
-Nothing but the key of the Future goes through raftcoord. As long as the variable holds it, Dask keeps the
-array, also when the program that scattered it is gone.
+Only the Future's key is stored in raftcoord. Dask keeps the array as long as the variable holds the Future,
+even after the client that scattered it has exited.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftcoord.dask import Variable
 
 
 def doubled(index: int) -> int:
-    """Read one number of the array, twice its size."""
+    """Return one element of the array, doubled."""
     array = Variable("array").get().result()
     return int(2 * array[index])
 

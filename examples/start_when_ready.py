@@ -1,4 +1,4 @@
-"""Open the shop when all three services are ready.
+"""A countdown latch: open the shop when all three services are ready.
 
 Prints:
     still waiting for 2
@@ -9,13 +9,13 @@ from raftcoord import Client, Latch
 
 SERVICES = ("database", "search", "mail")
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 ready = Latch(len(SERVICES), "services")
 ready.count_down()  # the database is ready
 if not ready.wait(timeout=0):
     print("still waiting for", ready.count())
-ready.count_down()  # the search
-ready.count_down()  # the mail
+ready.count_down()  # search is ready
+ready.count_down()  # mail is ready
 ready.wait()
 print("open")
 ready.delete()

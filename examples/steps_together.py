@@ -1,4 +1,4 @@
-"""A simulation whose parts go on to the next step together.
+"""A barrier keeps the parts of a simulation in lockstep.
 
 Prints:
     step 0 is complete: 3 parts
@@ -14,7 +14,7 @@ STEPS = 2
 
 
 def part() -> None:
-    """Would run on a machine of its own."""
+    """In production, this runs on a separate machine."""
     for step in range(STEPS):
         done = Variable(("parts done", step)).add()  # the work
         Barrier(PARTS, "step").wait()
@@ -23,7 +23,7 @@ def part() -> None:
         Barrier(PARTS, "report").wait()
 
 
-client = Client()  # finds your cluster, or starts one
+client = Client()  # connects to your cluster, or starts a private one
 for step in range(STEPS):
     Variable(("parts done", step)).delete()
 threads = [threading.Thread(target=part) for _ in range(PARTS)]

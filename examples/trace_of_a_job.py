@@ -1,4 +1,4 @@
-"""A job carries the trace of the program that put it, also to the worker that gets it after a crash.
+"""Propagate a trace context in queue headers, which survive redelivery after a worker crash.
 
 With OpenTelemetry, `propagate.inject(headers)` fills the headers, and `propagate.extract(claim.headers)`
 reads them.
@@ -15,14 +15,14 @@ from raftcoord import Client, Queue
 
 
 def crash() -> None:
-    """Take the job, and crash."""
+    """Claim the job, and crash."""
     with Queue("photos", client=Client(session_ttl="1s", set_as_default=False)).claim():
         print("a worker crashed", flush=True)
         os._exit(1)
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
+    client = Client()  # connects to your cluster, or starts a private one
     headers = {"traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"}
     Queue("photos").put("photo", headers=headers)
     worker = get_context("spawn").Process(target=crash)

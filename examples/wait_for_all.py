@@ -1,4 +1,4 @@
-"""Wait until all jobs are done, also the one of a worker that crashed.
+"""Wait with `Queue.join` until all jobs are done, including a job whose worker crashed.
 
 Prints:
     a worker crashed
@@ -12,7 +12,7 @@ from raftcoord import Client, Queue, Variable
 
 
 def work(*, crashes: bool) -> None:
-    """Do one job after the other, until the process is killed."""
+    """Process jobs until the process is killed."""
     client = Client(session_ttl="1s", set_as_default=False)
     for claim in Queue("jobs to wait for", client=client).claims():
         with claim:
@@ -23,8 +23,8 @@ def work(*, crashes: bool) -> None:
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
-    Variable("jobs done").delete()  # so that you can run this program again
+    client = Client()  # connects to your cluster, or starts a private one
+    Variable("jobs done").delete()  # reset state from an earlier run
     jobs = Queue("jobs to wait for")
     jobs.put_many(["a", "b", "c"])
     crashing, worker = (

@@ -1,4 +1,4 @@
-"""Processes that count words together: each text goes to one of them, and no count is lost.
+"""Parallel word count: processes take texts from a queue and merge their counts atomically.
 
 Prints:
     {'a': 3, 'is': 2, 'red': 1, 'rose': 3}
@@ -13,26 +13,26 @@ TEXTS = ["a rose is red", "a rose", "is a rose"]
 
 
 def count_words(_: int) -> None:
-    """Take texts until there are none."""
-    with Client():  # finds the cluster of the main program
+    """Process texts until the None sentinel arrives."""
+    with Client():  # connects to the parent process's cluster
         for text in iter(lambda: Queue("texts").get(), None):
             Variable("words").update(partial(add_words, text), default={})
             Latch(len(TEXTS), "texts to count").count_down()
 
 
 def add_words(text: str, words: dict[str, int]) -> dict[str, int]:
-    """Return new counts, and leave the old ones alone."""
+    """Return the updated counts without modifying `words`."""
     return words | {word: words.get(word, 0) + text.split().count(word) for word in text.split()}
 
 
 if __name__ == "__main__":
-    client = Client()  # finds your cluster, or starts one
+    client = Client()  # connects to your cluster, or starts a private one
     Variable("words").delete()
     with multiprocessing.get_context("spawn").Pool(2) as pool:
         workers = pool.map_async(count_words, range(2))
         Queue("texts").put_many(TEXTS)
         Latch(len(TEXTS), "texts to count").wait()
-        Queue("texts").put_many([None, None])  # one for each worker
+        Queue("texts").put_many([None, None])  # one sentinel per worker
         workers.get()
     Latch(len(TEXTS), "texts to count").delete()
     print(dict(sorted(Variable("words").get().items())))

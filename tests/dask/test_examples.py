@@ -1,4 +1,4 @@
-"""The examples for Dask: each starts what it needs, kills the leader, shows its results, and ends."""
+"""The Dask examples: each starts its own clusters, survives a leader failover, and prints its results."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_an_example_kills_only_what_it_started(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_here("lost_updates.py", monkeypatch, "--kill-leader", "--raftcoord", "127.0.0.1:1") == 2
-    assert "kills a replica that this program started" in capsys.readouterr().err
+    assert "only kills replicas that this example started" in capsys.readouterr().err
 
 
 def test_an_example_runs_as_a_program() -> None:

@@ -1,4 +1,4 @@
-"""Every program in `examples/` prints what its docstring says; those for Dask have tests in `tests/dask`."""
+"""Each script in `examples/` prints the output in its docstring. `tests/dask` covers the Dask examples."""
 
 from __future__ import annotations
 
