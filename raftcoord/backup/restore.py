@@ -9,7 +9,7 @@ Invariants:
      fast. So this is above every number that the old one gave out, also if that was restored itself.
   3. It has one member with a new identity: two clusters from one backup never take each other for the same.
      No replica of the old one can take part in it, and none with an empty folder can outvote it.
-     It knows who belonged to the old one, and sends them away if they come back (`Members.is_older`).
+     It knows who belonged to the old one, and sends them away if they come back (`Admission.is_older`).
   4. Until its folder is complete, no replica starts with it. The journal comes first and the identity last:
      between them, a replica refuses the folder.
 """

@@ -5,6 +5,7 @@ Invariants:
      cuts it off, the one before it counts again.
   2. Without such an entry behind the newest snapshot, the members in the snapshot count. Without a snapshot,
      the members count with which the cluster began.
+  3. A replica is told of its removal only once the removal is committed: until then it may be needed.
 """
 
 from __future__ import annotations
@@ -35,6 +36,10 @@ class MembershipLog:
     Attributes:
         newest: the members that count now; `refresh` keeps it up to date.
         index: that of the entry which put them in force; 0 if that is not in the log.
+        latest: the configuration that the replica acts on: `newest` as of the last `publish_latest`.
+        committed: the configuration at the commit index, as of the last `publish_committed`. A membership
+            request in it may admit a replica with an empty data directory.
+        removed: the identities whose removal is in `committed` (invariant 3).
     """
 
     def __init__(self, journal: Journal, founders: Membership, snapshot: tuple[int, bytes] | None) -> None:
@@ -45,10 +50,22 @@ class MembershipLog:
         self._seen: tuple[int, int] | None = None
         self.index = 0
         self.newest = self._base
+        self.latest = founders
+        self.committed = Membership()
+        self.removed: frozenset[str] = frozenset()
         self.refresh()
 
     def __repr__(self) -> str:
         return f"<MembersInForce index={self.index} voters={self.newest.voters}>"
+
+    def publish_latest(self) -> None:
+        """Update `latest`. The caller must reconfigure elections and replication in the same step."""
+        self.latest = self.newest
+
+    def publish_committed(self) -> None:
+        """Update `committed` and `removed`. The caller must notify connected replicas that were removed."""
+        self.committed = self.at(self._journal.commit_index)
+        self.removed = frozenset(former.identity for former in self.committed.removed)
 
     def at(self, index: int) -> Membership:
         """Return the members as of an index, which must not be below the newest snapshot's."""

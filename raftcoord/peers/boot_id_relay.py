@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from raftcoord.members.address_book import AddressBook
-from raftcoord.members.admission import Members
+from raftcoord.members.membership_log import MembershipLog
 from raftcoord.peers import messages as m
 from raftcoord.runtime import Clock
 from raftcoord.storage.boot_history import BootHistory
@@ -40,12 +40,15 @@ class BootIdRelay:
         self,
         own_id: str,
         lives: BootHistory,
-        members: Members,
+        membership_log: MembershipLog,
         contacts: AddressBook,
         queue: Callable[[str, m.Body], int],
         clock: Clock,
     ) -> None:
-        self._own_id, self._lives, self._members, self._contacts = own_id, lives, members, contacts
+        self._own_id = own_id
+        self._lives = lives
+        self._membership_log = membership_log
+        self._contacts = contacts
         self._queue, self._clock = queue, clock
         self._ask_at = 0.0
 
@@ -88,7 +91,7 @@ class BootIdRelay:
 
     def _stores(self, subject: str, identity: str, starts: list[str]) -> bool:
         """Store the newest start of a member, if its folder is no older copy."""
-        member = self._members.current.find(subject)
+        member = self._membership_log.latest.find(subject)
         remembered = self._lives.remembered_of(subject)
         if subject == self._own_id or member is None or member.identity != identity:
             return False

@@ -22,7 +22,7 @@ Invariants:
      plain text (`dialling.py`).
   5. Before the dialer's proof leaves, it has stored the acceptor's start; before the welcome leaves, the
      acceptor has stored the dialer's.
-  6. A guarded replica (`Members.is_guarded`) tells nothing of itself, its cluster or others before a proof.
+  6. A guarded replica (`Admission.is_guarded`) tells nothing of itself, its cluster or others before a proof.
 """
 
 from __future__ import annotations
@@ -32,8 +32,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftcoord.members.address_book import AddressBook
-from raftcoord.members.admission import Members
+from raftcoord.members.admission import Admission
+from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.membership import name_of
+from raftcoord.members.membership_log import MembershipLog
 from raftcoord.members.peer_hello import (
     NONCE_BYTES,
     PEER_VERSION,
@@ -99,14 +101,16 @@ class Handshake:
         identity: str,
         client_address: str,
         secret: str,
-        members: Members,
+        bootstrap: Bootstrap,
+        admission: Admission,
+        membership_log: MembershipLog,
         lives: BootHistory,
         rng: Rng,
         contacts: AddressBook,
         certificate: Certificate,
         secret_old: str | None = None,
     ) -> None:
-        self.id = id_of(name, identity, joins=members.joins)
+        self.id = id_of(name, identity, joins=bootstrap.joins)
         self._name = name
         self._identity = identity
         self._client_address = client_address
@@ -114,7 +118,9 @@ class Handshake:
         secrets = (secret,) if secret_old is None else (secret_old, secret)
         self._secrets = [each.encode() for each in secrets]
         self.certificate = certificate
-        self._members = members
+        self._bootstrap = bootstrap
+        self._admission = admission
+        self._membership_log = membership_log
         self.lives = lives
         self._rng = rng
         self.contacts = contacts
@@ -126,7 +132,7 @@ class Handshake:
     @property
     def is_guarded(self) -> bool:
         """Whether others must prove the secret before they are told anything."""
-        return self._members.is_guarded
+        return self._admission.is_guarded
 
     def make_blank(self, *, certificate: bytes = b"", wants_tls: bool = False) -> bytes:
         """Return a packed profile that says nothing about this replica; see `make_profile`."""
@@ -153,21 +159,21 @@ class Handshake:
             identity=self._identity,
             start=self.lives.start,
             epoch=self._epoch,
-            names=self._members.names,
-            members=dict(self._members.recorded),
-            is_member=self._members.current.find(self.id) is not None,
-            removed=to is not None and to.identity in self._members.removed,
+            names=self._bootstrap.names,
+            members=dict(self._bootstrap.recorded),
+            is_member=self._membership_log.latest.find(self.id) is not None,
+            removed=to is not None and to.identity in self._membership_log.removed,
             remembers=self.lives.remembered_of(receiver),
             holds=to is None or self.lives.holds(to.remembers),
             peer_address=self.contacts.own_address,
             client_address=self._client_address,
-            addresses=self.contacts.known(self._members.current),
-            voters=[*self._members.current.voters],
+            addresses=self.contacts.known(self._membership_log.latest),
+            voters=[*self._membership_log.latest.voters],
             nonce=self._rng.token(NONCE_BYTES),
             certificate=certificate,
             wants_tls=wants_tls,
             folder=self.contacts.folder,
-            awaits=self._members.awaits(receiver, to),
+            awaits=self._admission.awaits(receiver, to),
             proves_first=True,
         )
         return pack_profile(profile), self._epoch
@@ -187,7 +193,7 @@ class Handshake:
                 it was told.
         """
         self._epoch += 1
-        known = None if to is None else self._members.identity_known_to(to)
+        known = None if to is None else self._admission.identity_known_to(to)
         profile = PeerHello(
             version=PEER_VERSION,
             sender=id_of(self._name, self._identity, joins=True) if to is None else to.receiver,
@@ -208,7 +214,7 @@ class Handshake:
             voters=[],
             nonce=self._rng.token(NONCE_BYTES),
             certificate=certificate,
-            folder=self.contacts.folder if self._members.asks_for_place else "",
+            folder=self.contacts.folder if self._admission.asks_for_place else "",
             proves_first=True,
         )
         if to is not None and self.is_guarded and not is_proven:
@@ -218,7 +224,7 @@ class Handshake:
         return pack_profile(profile)
 
     def make_farewell(self, to: PeerHello, *, certificate: bytes = b"") -> bytes:
-        """Return a profile that tells a member of an older cluster (`Members.is_older`) that it was removed.
+        """Return a hello that tells a member of an older cluster (`Admission.is_older`) that it was removed.
 
         It says nothing that the other side has not said itself: so it may leave before a proof. Members of
         all releases believe whoever answers with the proof, and as the replica that they seek.
@@ -241,11 +247,11 @@ class Handshake:
 
     def sends_away(self, profile: PeerHello) -> bool:
         """Whether the sender belongs to an older cluster, and must hear that. Only a secret proves it."""
-        return any(self._secrets) and not self._members.is_copy and self._members.is_older(profile)
+        return any(self._secrets) and not self._admission.is_copy and self._admission.is_older(profile)
 
     def is_known_otherwise(self, profile: PeerHello) -> bool:
         """Whether a member of another cluster seeks this replica, and knows it by another identity."""
-        return self._members.identity_known_to(profile) is not None
+        return self._admission.identity_known_to(profile) is not None
 
     def heed_expectation(self, profile: PeerHello) -> None:
         """A member has answered such a question with its proof.
@@ -256,9 +262,9 @@ class Handshake:
         """
         if not self.is_known_otherwise(profile):
             raise Refused("this replica belongs to another cluster")
-        if self._members.may_begin_again:  # those of whom it was told first may have gone meanwhile
+        if self._bootstrap.can_rejoin:  # those of whom it was told first may have gone meanwhile
             self.contacts.hear_of_others({profile.sender: profile.peer_address, **profile.addresses})
-        self._members.follow_expectation(profile, self.contacts.own_address)
+        self._admission.follow_expectation(profile, self.contacts.own_address)
 
     def proof(
         self, role: bytes, dialer_profile: bytes, acceptor_profile: bytes, secret: bytes | None = None
@@ -313,11 +319,11 @@ class Handshake:
 
         One that was removed may seek only replicas that have gone, too: whoever it finds instead tells it so.
         """
-        if profile.receiver not in ("", self.id) and profile.identity not in self._members.removed:
+        if profile.receiver not in ("", self.id) and profile.identity not in self._membership_log.removed:
             raise Refused(f"this is replica {self.id!r}, not {profile.receiver!r}: check the peer addresses")
         if profile.sender == self.id:
             raise Refused(f"replica {profile.sender!r} has connected to itself: check the peer addresses")
-        objection = self._members.objection(profile)
+        objection = self._admission.rejection_reason(profile)
         if objection is not None:
             raise Refused(objection)
 
@@ -327,20 +333,20 @@ class Handshake:
         Raises:
             Refused: an operator must add it first.
         """
-        if not self._members.is_newcomer(profile):
+        if not self._admission.is_newcomer(profile):
             return False
-        if not self._members.awaits(profile.sender, profile):
-            raise Refused(self._members.order_for(profile))
+        if not self._admission.awaits(profile.sender, profile):
+            raise Refused(self._admission.order_for(profile))
         return True
 
     def follow_invitation(self, profile: PeerHello) -> None:
         """Raise the error with which this replica begins again if the sender, a member, awaits it."""
-        if profile.awaits and self._members.may_begin_again and not self._members.joins:
-            self._members.follow_expectation(profile, self.contacts.own_address)
+        if profile.awaits and self._bootstrap.can_rejoin and not self._bootstrap.joins:
+            self._admission.follow_expectation(profile, self.contacts.own_address)
 
     def refuse_removed(self, profile: PeerHello) -> None:
         """Raise Refused if the sender was removed; our profile has told it so."""
-        if profile.identity in self._members.removed:
+        if profile.identity in self._membership_log.removed:
             raise Refused(f"replica {profile.sender!r} was removed from the cluster")
 
     def heed(self, profile: PeerHello) -> None:
@@ -350,9 +356,9 @@ class Handshake:
             FatalError: this replica was removed, or its folder is an older copy.
         """
         if profile.removed:
-            self._members.follow(Condition.REMOVED)
+            self._admission.apply_policy(Condition.REMOVED)
         if not self.lives.holds(profile.remembers):
-            self._members.follow(Condition.OLDER, self.contacts.own_address)
+            self._admission.apply_policy(Condition.OLDER, self.contacts.own_address)
         if not (profile.holds or profile.members):  # such a question, from the place of a member
             self.contacts.find_lost(profile)
 
@@ -371,5 +377,5 @@ class Handshake:
 
     def accept(self, profile: PeerHello) -> None:
         """The sender has proved that it knows the secret: store its identity."""
-        self._members.learn(profile.sender, profile.identity, profile.members)
+        self._bootstrap.learn(profile.sender, profile.identity, profile.members)
         self.contacts.hear(profile)

@@ -11,18 +11,25 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Collection, Sequence
 from typing import Any
 
 from raftcoord.members.address_book import AddressBook
-from raftcoord.members.admission import Members
+from raftcoord.members.admission import Admission
+from raftcoord.members.bootstrap import Bootstrap
+from raftcoord.members.membership import is_same_host
+from raftcoord.members.membership_log import MembershipLog
 from raftcoord.members.peer_hello import PeerHello, Refused, parse_profile
 from raftcoord.peers.dialling import dial
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol.frames import FrameDecoder, FrameError, encode_frame
 from raftcoord.runtime import Network, Runtime
 from raftcoord.runtime.tls import certificate_of
+from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.eligibility import Condition
+
+logger = logging.getLogger(__name__)
 
 ANSWER_S = 2.0
 ASK_EVERY_S = 0.5
@@ -31,7 +38,14 @@ _PROFILE_BYTES_MAX = 64 * 1024
 
 
 async def refuse_own_cluster(
-    join: Sequence[str], members: Members, contacts: AddressBook, handshake: Handshake, network: Network
+    join: Sequence[str],
+    *,
+    bootstrap: Bootstrap,
+    admission: Admission,
+    membership_log: MembershipLog,
+    contacts: AddressBook,
+    handshake: Handshake,
+    network: Network,
 ) -> None:
     """Raise DataFolderError if `join` names another cluster than the one that this replica has begun.
 
@@ -40,27 +54,30 @@ async def refuse_own_cluster(
     answers, the replica goes on.
     """
     others = [address for address in join if address != contacts.own_address]
-    if not others or members.joins or not members.is_formed or contacts.knows_any(others, members.current):
+    if (
+        not others
+        or bootstrap.joins
+        or not bootstrap.is_formed
+        or contacts.knows_any(others, membership_log.latest)
+    ):
         return
-    if not members.is_alone:
+    if not admission.is_alone:
         profiles = await asyncio.gather(*(_ask(address, handshake, network) for address in others))
         clusters = [profile.members for profile in profiles if profile is not None]
-        if not clusters or members.recorded in clusters:
+        if not clusters or bootstrap.recorded in clusters:
             return
-    members.follow(Condition.ASTRAY)
+    admission.apply_policy(Condition.ASTRAY)
 
 
 async def refuse_beside_older(
-    members: Members, voters: Collection[str], own_address: str, handshake: Handshake, runtime: Runtime
+    folder: DataDirectory, admission: Admission, own_address: str, handshake: Handshake, runtime: Runtime
 ) -> None:
     """Raise FatalError if the cluster from which this one was restored still runs.
 
     It is asked only before this one first serves: from then on, members of the older one are sent away. If
     some of them run, others may just restart: so they are asked for a while.
-
-    Args:
-        voters: where they were; those who answer may know others.
     """
+    voters = folder.owner.older  # their last known addresses; the replicas that respond may know more
     until = runtime.clock.now() + OTHERS_RETURN_S
     while True:
         asked, answers = {own_address, ""}, list[PeerHello]()
@@ -68,11 +85,32 @@ async def refuse_beside_older(
             asked |= to_ask
             questions = (_ask(address, handshake, runtime.network) for address in sorted(to_ask))
             answers += [profile for profile in await asyncio.gather(*questions) if profile is not None]
-        living = members.older_among(answers)
+        living = [*{hello.identity: hello for hello in answers if admission.is_older(hello)}.values()]
         if not living or 2 * len(living) > len(voters) or runtime.clock.now() > until:
             break
         await asyncio.sleep(ASK_EVERY_S)
-    members.begin_beside(living, own_address)
+    check_predecessor(folder, admission, living, own_address)
+
+
+def check_predecessor(
+    folder: DataDirectory, admission: Admission, living: Collection[PeerHello], own_address: str
+) -> None:
+    """Decide whether a restored replica may serve, given the running members of the predecessor cluster.
+
+    If those members are a quorum, there would be two clusters. On another host this cluster is a copy, for
+    example for a test, and the predecessor's clients do not find it. On the same host it never serves, even
+    if that quorum is later unreachable for a moment.
+
+    Raises:
+        FatalError: this replica must not serve.
+    """
+    is_copy = 2 * len(living) > len(folder.owner.older)
+    if is_copy:
+        found = ", ".join(sorted(f"{each.name} ({each.peer_address})" for each in living))
+        is_same = any(is_same_host(own_address, address) for address in folder.owner.older)
+        admission.apply_policy(Condition.COPIED | Condition.SAME_HOST.when(is_same), own_address, found)
+        logger.warning("copy_of_a_cluster_that_runs members=%r", found)
+    folder.record_begin(is_copy=is_copy)
 
 
 async def _ask(address: str, handshake: Handshake, network: Network) -> PeerHello | None:

@@ -5,7 +5,7 @@ Invariants:
      whom to be connected.
   2. A replica votes, acknowledges and campaigns only once its cluster has formed, and a majority knows this
      start of it (`storage/boot_history.py`).
-  3. Whoever was removed is told so, but only once that is committed (`Members`, invariant 3).
+  3. Whoever was removed is told so, but only once that is committed (`membership_log.py`, invariant 3).
 """
 
 from __future__ import annotations
@@ -47,14 +47,17 @@ class Configuration:
         clock: Clock,
     ) -> None:
         self._id, self._journal = recovered.folder.id, recovered.journal
-        self._members, self._lives, self._in_force = recovered.members, recovered.lives, recovered.in_force
+        self._bootstrap = recovered.bootstrap
+        self._admission = recovered.admission
+        self._lives = recovered.lives
+        self._in_force = recovered.in_force
         self.contacts, self._transport, self._outbox = contacts, transport, outbox
         self._elections, self._replication = elections, replication
         self._told_index = -1  # the newest membership whose removals were told
-        self.witnesses = BootIdRelay(self._id, self._lives, self._members, contacts, outbox.put, clock)
+        self.witnesses = BootIdRelay(self._id, self._lives, self._in_force, contacts, outbox.put, clock)
         self.handlers: dict[str, m.Handler] = {
             m.ADDRESSES: lambda peer, envelope, body: contacts.hear_of_others(body["addresses"]),
-            m.FORMED: lambda peer, envelope, body: self._members.hear_formed(peer, body["members"]),
+            m.FORMED: lambda peer, envelope, body: self._bootstrap.hear_formed(peer, body["members"]),
             m.STARTS: self._on_start,
             m.START_STORED: self._on_start,
             m.REMOVED: self._on_removed,
@@ -89,7 +92,8 @@ class Configuration:
 
     def follow_members(self) -> None:
         """Have every part go by the members that are in force now."""
-        membership = self._members.current = self._in_force.newest
+        self._in_force.publish_latest()
+        membership = self._in_force.latest
         voters = [voter for voter in membership.voters if voter != self._id]
         others = [member.id for member in membership.members if member.id != self._id]
         learners = [other for other in others if other not in voters]
@@ -110,11 +114,8 @@ class Configuration:
 
     def tell_removed(self) -> None:
         """Tell replicas that they were removed (invariant 3)."""
-        committed = self._in_force.at(self._journal.commit_index)
-        removed = committed.removed
-        self._members.committed = committed
-        self._members.removed = frozenset(former.identity for former in removed)
-        for former in removed:
+        self._in_force.publish_committed()
+        for former in self._in_force.committed.removed:
             if former.id in self._replication.connected:
                 self._outbox.put(former.id, {"type": m.REMOVED})
 
@@ -126,7 +127,7 @@ class Configuration:
         """
         others = [
             member.id
-            for member in self._members.current.members
+            for member in self._in_force.latest.members
             if name in (None, member.name, member.id) and member.id in self._elections.others
         ]
         if name is not None and not others:
@@ -138,7 +139,7 @@ class Configuration:
     def seek_peers(self) -> None:
         """Be connected with all other members, at the addresses that are known now."""
         self.contacts.has_news = False
-        self._transport.seek(self.contacts.to_seek(self._id, self._members.current))
+        self._transport.seek(self.contacts.to_seek(self._id, self._in_force.latest))
 
     def greet(self, peer: str) -> None:
         """A replica has connected: it may be the last one that was missing, or have moved.
@@ -147,7 +148,7 @@ class Configuration:
         """
         contact = self.contacts.introduced.get(peer)
         if contact is not None:
-            self._members.learn(peer, contact.identity, {})  # again: an older link may have ended since
+            self._bootstrap.learn(peer, contact.identity, {})  # again: an older link may have ended since
         self.seek_peers()
         self._tell_address(peer)
         self.tell_removed()
@@ -155,7 +156,7 @@ class Configuration:
 
     def _tell_address(self, peer: str) -> None:
         """Tell others where a member is that has moved: they may have no leader to tell them."""
-        member, contact = self._members.current.find(peer), self.contacts.introduced.get(peer)
+        member, contact = self._in_force.latest.find(peer), self.contacts.introduced.get(peer)
         if member is None or contact is None or member.peer_address in ("", contact.peer_address):
             return
         for other in sorted(self._replication.connected - {peer}):
@@ -167,7 +168,7 @@ class Configuration:
             own
             if member.id == self._id
             else self.contacts.client_address_of(member.id, member.client_address)
-            for member in self._members.current.members
+            for member in self._in_force.latest.members
         }
         return tuple(sorted(addresses - {""}))
 
@@ -175,12 +176,12 @@ class Configuration:
 
     def take_part(self) -> None:
         """Take part from now on if this replica may (invariant 2)."""
-        self._members.form_when_complete()
-        if self._elections.takes_part or not self._members.is_formed:
+        self._bootstrap.form_when_complete()
+        if self._elections.takes_part or not self._bootstrap.is_formed:
             return
-        if not self._members.is_announced:
+        if not self._bootstrap.is_announced:
             self._announce()
-        membership = self._members.current
+        membership = self._in_force.latest
         is_member = membership.find(self._id) is not None
         voters = membership.voters if is_member else [*self.contacts.to_seek(self._id, membership)]
         # This log may be old, and most of its voters replaced: then those count of whom a member tells.
@@ -194,21 +195,21 @@ class Configuration:
 
     def _announce(self) -> None:
         """The cluster has formed, or was found: tell all who are connected."""
-        self._members.is_announced = True
-        self._in_force.found(self._members.founders)
+        self._bootstrap.is_announced = True
+        self._in_force.found(self._bootstrap.founders)
         self.follow_members()
         for peer in sorted(self._replication.connected):
-            self._outbox.put(peer, {"type": m.FORMED, "members": dict(self._members.recorded)})
+            self._outbox.put(peer, {"type": m.FORMED, "members": dict(self._bootstrap.recorded)})
 
     def _on_start(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         self.witnesses.receive(peer, body, self._replication.connected)
 
     def _on_removed(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        self._members.follow(Condition.REMOVED)
+        self._admission.apply_policy(Condition.REMOVED)
 
     def _on_older(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         damaged = Condition.CATCHES_UP.when(self._elections.was_damaged)
-        self._members.follow(Condition.OLDER | damaged, self.contacts.own_address)
+        self._admission.apply_policy(Condition.OLDER | damaged, self.contacts.own_address)
         self._outbox.put(peer, {"type": m.DAMAGED})
 
     # For people.
@@ -217,7 +218,7 @@ class Configuration:
         """Return what this replica knows of the other members."""
         return tuple(
             self._status_of(member, leads=leads)
-            for member in self._members.current.members
+            for member in self._in_force.latest.members
             if member.id != self._id
         )
 
@@ -236,19 +237,19 @@ class Configuration:
 
     def missing(self, *, has_leader: bool) -> list[str]:
         """Say what a replica waits for that does not take part, or has lost the others."""
-        members = self._members
-        if members.is_formed:
+        bootstrap = self._bootstrap
+        if bootstrap.is_formed:
             if not self._elections.takes_part:
                 return self._strangers()
             return [] if has_leader else self._lost()
-        if members.lost_place:
-            return [members.lost_place]
-        if members.joins:
+        if bootstrap.lost_place:
+            return [bootstrap.lost_place]
+        if bootstrap.joins:
             return [f"a cluster to join: {self._why_absent(ANYONE)}"]
-        if wait_s := members.objections_s:
+        if wait_s := bootstrap.objections_s:
             return [f"members of an older cluster; if none objects within {ceil(wait_s)} s, a new one begins"]
         missing = []
-        for name in members.missing:
+        for name in bootstrap.missing:
             addresses = ", ".join(self.contacts.addresses_of(name, name)) or "no address"
             problem = self._transport.last_problem(name) or "it has not connected yet"
             missing.append(f"{name} ({addresses}): {problem}")
@@ -260,13 +261,13 @@ class Configuration:
     def _strangers(self) -> list[str]:
         """Say which members have not accepted this start of the replica yet, and why."""
         accepted = (self._id, *self._lives.confirmed)
-        peers = [member.id for member in self._members.current.members if member.id not in accepted]
+        peers = [member.id for member in self._in_force.latest.members if member.id not in accepted]
         problems = [f"{peer}: {self._why_absent(peer)}" for peer in peers]
         return [f"a majority of the members to accept this folder; {'; '.join(problems)}"]
 
     def _lost(self) -> list[str]:
         """Say which voters are not connected, and why, if no majority of them is."""
-        membership, connected = self._members.current, {self._id, *self._replication.connected}
+        membership, connected = self._in_force.latest, {self._id, *self._replication.connected}
         if has_majority(membership, connected):
             return []
         absent = [member for member in membership.members if member.id in {*membership.voters} - connected]

@@ -130,7 +130,7 @@ class RaftEngine:
             self._background.spawn(self._compaction.collect_garbage())
             await self._refuse_second_cluster()
             await self._transport.start()
-            recovered.members.can_be_reached()
+            recovered.bootstrap.start_objection_period()
         except (OSError, FatalError):
             await self.stop()
             raise
@@ -140,10 +140,18 @@ class RaftEngine:
         """Raise FatalError if this replica would serve beside the cluster to which it belongs."""
         found, contacts = self._recovered, self._participation.contacts
         handshake, network, own = self._transport.handshake, self._runtime.network, contacts.own_address
-        if older := found.folder.owner.older:
-            await refuse_beside_older(found.members, older, own, handshake, self._runtime)
+        if found.folder.owner.older:
+            await refuse_beside_older(found.folder, found.admission, own, handshake, self._runtime)
         if found.promise.reached is None:  # else its log may end before the others came
-            await refuse_own_cluster(self.config.join, found.members, contacts, handshake, network)
+            await refuse_own_cluster(
+                self.config.join,
+                bootstrap=found.bootstrap,
+                admission=found.admission,
+                membership_log=found.in_force,
+                contacts=contacts,
+                handshake=handshake,
+                network=network,
+            )
 
     def _build_log(self) -> None:
         """Build what elects, replicates, applies and stores."""
@@ -195,7 +203,9 @@ class RaftEngine:
             secret=config.secret,
             secret_old=config.secret_old,
             certificate=Certificate(config.tls, runtime.clock),
-            members=found.members,
+            bootstrap=found.bootstrap,
+            admission=found.admission,
+            membership_log=found.in_force,
             lives=found.lives,
             rng=runtime.rng,
             contacts=contacts,
@@ -418,7 +428,7 @@ class RaftEngine:
 
     def _maintain_files(self) -> None:
         """Begin the work on files that is due; once per heartbeat, and as soon as a snapshot is due."""
-        self._recovered.members.follow_version(self._state_machine.version)
+        self._recovered.admission.set_cluster_version(self._state_machine.version)
         if self._recovered.promise.reached is not None:  # the log may reach as far again as before a damage
             self._recovered.promise.note_synced((self._journal.last_term, self._journal.last_index))
         self._compaction.begin_what_is_due(may_write=not self._follower.is_installing)
@@ -545,8 +555,8 @@ class RaftEngine:
         if not self._is_recovered:
             return EngineStatus(name=self.config.name)
         core, journal, found, elections = self._core, self._journal, self._recovered, self._elections
-        members, own_id = found.members, found.folder.id
-        own = members.current.find(own_id)
+        bootstrap, own_id = found.bootstrap, found.folder.id
+        own = found.in_force.latest.find(own_id)
         leader = core.leader if elections.leader_is_alive() else None
         return EngineStatus(
             name=self.config.name,
@@ -559,7 +569,7 @@ class RaftEngine:
             leader=None if leader is None else name_of(leader),
             leader_client_address=None if leader is None else self.leader_hint(),
             ready=self.is_ready_leader,
-            formed=members.is_formed,
+            formed=bootstrap.is_formed,
             first_index=journal.first_index,
             last_index=journal.last_index,
             commit_index=journal.commit_index,
@@ -568,10 +578,10 @@ class RaftEngine:
             log_bytes=journal.log_bytes,
             behind=elections.behind,
             peers=self._participation.peers(leads=core.leads),
-            expected=tuple((each.name, each.peer_address) for each in members.current.expected),
+            expected=tuple((each.name, each.peer_address) for each in found.in_force.latest.expected),
             missing=tuple(self._participation.missing(has_leader=leader is not None)),
-            founded=tuple(sorted(members.recorded)) if members.has_founded else (),
-            founders=dict(members.recorded),
+            founded=tuple(sorted(bootstrap.recorded)) if bootstrap.has_founded else (),
+            founders=dict(bootstrap.recorded),
             disk_checked_ago_s=self._scrubber.ended_ago_s,
             counters=self._counters(),
             sync_s=self._sync_s,
@@ -622,7 +632,7 @@ class RaftEngine:
 
     def peer_down(self, peer: str) -> None:
         """The connection to a peer has ended (`PeerListener`)."""
-        self._recovered.members.disconnected(peer)
+        self._recovered.bootstrap.disconnected(peer)
         self._replication.peer_down(peer)
         self._reports.disconnected(peer)
         self._reads.forget_distance()

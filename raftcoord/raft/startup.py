@@ -15,7 +15,8 @@ from contextlib import ExitStack, suppress
 import msgspec
 from msgspec.structs import replace
 
-from raftcoord.members.admission import Members
+from raftcoord.members.admission import Admission
+from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.eligibility_actions import follow, found_among
 from raftcoord.members.membership import Contact
 from raftcoord.members.membership_log import MembershipLog, newest_members
@@ -41,7 +42,8 @@ class RecoveredState(msgspec.Struct, frozen=True):
     folder: DataDirectory
     store: SnapshotStore
     journal: Journal
-    members: Members
+    bootstrap: Bootstrap
+    admission: Admission
     lives: BootHistory
     in_force: MembershipLog
     reserves: Reserves
@@ -147,9 +149,10 @@ def _read(
         lives = BootHistory(disk, folder, runtime.rng)
         # After the journal: the folder of a single replica forms here, and a formed folder must have one.
         clock = None if config.found else runtime.clock
-        members = Members(folder, config.name, list(config.peers), clock, may_heal=config.heal)
+        bootstrap = Bootstrap(folder, config.name, list(config.peers), clock)
         in_force = MembershipLog(
-            journal, members.founders, None if snapshot is None else (snapshot.index, snapshot.members)
+            journal, bootstrap.founders, None if snapshot is None else (snapshot.index, snapshot.members)
         )
         undo.pop_all()
-    return RecoveredState(folder, store, journal, members, lives, in_force, reserves, promise)
+    admission = Admission(folder, bootstrap, in_force, may_heal=config.heal)
+    return RecoveredState(folder, store, journal, bootstrap, admission, lives, in_force, reserves, promise)

@@ -222,7 +222,7 @@ class OurReplica:
 
     def link_up(self, peer: str) -> None:
         other = self.world[peer]
-        self.engine._recovered.members.learn(peer, other.engine._recovered.folder.identity, {})
+        self.engine._recovered.bootstrap.learn(peer, other.engine._recovered.folder.identity, {})
         self.engine._recovered.lives.stored_by(peer)
         self.world.loop.call_soon(self.engine.peer_up, peer, f"{peer} {other._starts}")
         self.world.drain()

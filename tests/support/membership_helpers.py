@@ -15,7 +15,7 @@ def add(name: str, member: Member, *, learner: bool = False) -> Change:
 
 
 def voters(member: Member) -> list[str]:
-    return member.engine._recovered.members.current.voters
+    return member.engine._recovered.in_force.latest.voters
 
 
 async def votes(member: Member) -> None:

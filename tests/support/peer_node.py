@@ -12,7 +12,9 @@ from manual_replica import SeededRng
 from msgspec.structs import replace
 
 from raftcoord.members.address_book import AddressBook
-from raftcoord.members.admission import GUARDED_SINCE, Members
+from raftcoord.members.admission import GUARDED_SINCE, Admission
+from raftcoord.members.bootstrap import Bootstrap
+from raftcoord.members.membership_log import MembershipLog
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.peer_link import PeerLink
@@ -22,9 +24,18 @@ from raftcoord.runtime import LoopNetwork, MonotonicClock, Runtime
 from raftcoord.runtime.tls import NO_FILES, Certificate
 from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory
+from raftcoord.storage.journal.journal import Journal
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 FRAME_BYTES_MAX = 256 * 1024
+
+
+def empty_membership_log(bootstrap: Bootstrap) -> MembershipLog:
+    """Return the membership log of a replica that has no entries yet."""
+    disk = FaultyDisk()
+    disk.make_directory("/journal")
+    journal = Journal.open(disk=disk, directory="/journal", segment_bytes=8192, snapshot=None)
+    return MembershipLog(journal, bootstrap.founders, None)
 
 
 class Node:
@@ -50,14 +61,18 @@ class Node:
         self.up: list[str] = []
         self.events: list[str] = []
         self.received: list[m.Envelope] = []
-        self.members = Members(folder, name, sorted(addresses))
+        self.bootstrap = Bootstrap(folder, name, sorted(addresses))
+        self.membership_log = empty_membership_log(self.bootstrap)
+        self.admission = Admission(folder, self.bootstrap, self.membership_log)
         self.handshake = Handshake(
             name=name,
             identity=folder.identity,
             client_address=f"client {name}",
             secret=secret,
             secret_old=secret_old,
-            members=self.members,
+            bootstrap=self.bootstrap,
+            admission=self.admission,
+            membership_log=self.membership_log,
             lives=BootHistory(disk, folder, rng),
             rng=rng,
             contacts=AddressBook(),
@@ -108,7 +123,7 @@ class Node:
 
     def guard(self) -> Node:
         """The cluster has a version whose members prove the secret first."""
-        self.members.follow_version(GUARDED_SINCE)
+        self.admission.set_cluster_version(GUARDED_SINCE)
         return self
 
     def twin(self, addresses: dict[str, str]) -> Node:

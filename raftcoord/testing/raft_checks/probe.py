@@ -445,7 +445,7 @@ def members_of(server: ReplicaServer) -> tuple[str, Membership, bool]:
 def counted_by(server: ReplicaServer) -> list[frozenset[str]]:
     """Return whom a replica counts for elections, and for commits and reads; nothing before it knows any."""
     engine = server._engine
-    if not engine._recovered.members.is_announced:
+    if not engine._recovered.bootstrap.is_announced:
         return []
     own = [engine._recovered.folder.id] if engine._elections.is_voter else []
     others = [node.id for node in engine._core.otherNodes], engine._replication._voters

@@ -11,7 +11,8 @@ from typing import Any
 
 from broken.registry import Unsynced, patched, variant
 from raftcoord.members import membership
-from raftcoord.members.admission import Members
+from raftcoord.members.admission import Admission
+from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.membership import Membership
 from raftcoord.members.membership_log import MembershipLog
 from raftcoord.peers.boot_id_relay import BootIdRelay
@@ -57,7 +58,7 @@ def learners_counted_for_votes() -> Iterator[None]:
     def broken(self: Any) -> None:
         follow(self)
         if self._elections.is_voter:
-            self._elections.set_voters([member.id for member in self._members.current.members])
+            self._elections.set_voters([member.id for member in self._in_force.latest.members])
 
     with patched(Configuration, follow_members=broken):
         yield
@@ -95,7 +96,7 @@ def unknown_candidates_ignored() -> Iterator[None]:
     receive = RaftEngine._receive
 
     def broken(engine: Any, peer: str, envelope: Any) -> None:
-        if engine._recovered.members.current.find(peer) is not None:
+        if engine._recovered.in_force.latest.find(peer) is not None:
             receive(engine, peer, envelope)
 
     with patched(RaftEngine, _receive=broken):
@@ -201,13 +202,13 @@ def replaced_by_one_entry() -> Iterator[None]:
 def lost_folder_keeps_its_vote() -> Iterator[None]:
     """A replica that has lost its folder goes on as the member that it was, and counts for majorities."""
 
-    def learn(members: Any, name: str, identity: str, recorded: Any) -> None:
-        own = {members._folder.name: members._folder.identity}
-        learned(members, name, identity, {**recorded, **own} if recorded else recorded)
+    def learn(bootstrap: Any, name: str, identity: str, recorded: Any) -> None:
+        own = {bootstrap._folder.name: bootstrap._folder.identity}
+        learned(bootstrap, name, identity, {**recorded, **own} if recorded else recorded)
 
-    learned = Members.learn
+    learned = Bootstrap.learn
     believed = dict.fromkeys(("_conflict", "_objection_to_founder", "identity_known_to"), lambda *_: None)
-    with patched(Members, learn=learn, **believed):
+    with patched(Bootstrap, learn=learn), patched(Admission, **believed):
         yield
 
 
@@ -300,14 +301,14 @@ class _Reader:
 @variant
 def second_cluster_stays() -> Iterator[None]:
     """Nobody stops a replica that has lost its folder, and founds a second cluster."""
-    with patched(Members, identity_known_to=lambda members, profile: None):
+    with patched(Admission, identity_known_to=lambda admission, profile: None):
         yield
 
 
 @variant
 def second_cluster_founded_at_once() -> Iterator[None]:
     """A replica that founds a cluster alone gives the members of an older one no time to object."""
-    with patched(Members, objections_s=0.0):
+    with patched(Bootstrap, objections_s=0.0):
         yield
 
 

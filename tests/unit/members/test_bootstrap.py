@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raftcoord.backup.offline_reader import surviving_folder
 from raftcoord.backup.restore import found_cluster
-from raftcoord.members.admission import OBJECTIONS_S
+from raftcoord.members.bootstrap import OBJECTIONS_S
 from raftcoord.members.membership import expecting, removing
 from raftcoord.runtime import Runtime
 from raftcoord.storage.data_directory import DataDirectory, DataFolderError

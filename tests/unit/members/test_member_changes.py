@@ -252,7 +252,7 @@ async def test_all_move_at_once_and_one_knows_one(running: Cluster) -> None:
     await running.agree()
     await until(
         lambda: (
-            {each.peer_address for each in running["c"].engine._recovered.members.current.members}
+            {each.peer_address for each in running["c"].engine._recovered.in_force.latest.members}
             == set(new.values())
         )
     )

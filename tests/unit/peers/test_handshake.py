@@ -8,9 +8,11 @@ import msgpack
 import pytest
 from manual_replica import SeededRng
 from msgspec.structs import replace
+from peer_node import empty_membership_log
 
 from raftcoord.members.address_book import REPLICAS_MAX, AddressBook
-from raftcoord.members.admission import Members
+from raftcoord.members.admission import Admission
+from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.membership import founding
 from raftcoord.members.peer_hello import NAMES_MAX, PEER_VERSION
 from raftcoord.peers.handshake import NONCE_BYTES, Handshake, PeerHello, Refused, parse_profile
@@ -42,14 +44,18 @@ class Side:
         self.disk = disk or FaultyDisk()
         rng = SeededRng(f"{name}{seed}")
         self.folder = DataDirectory.open(disk=self.disk, rng=rng, path="/data", name=name, joins=joins)
-        self.members = Members(self.folder, name, names)
+        self.bootstrap = Bootstrap(self.folder, name, names)
+        self.membership_log = empty_membership_log(self.bootstrap)
+        self.admission = Admission(self.folder, self.bootstrap, self.membership_log)
         self.lives = BootHistory(self.disk, self.folder, SeededRng(f"{name} lives{seed}"))
         self.handshake = Handshake(
             name=name,
             identity=self.folder.identity,
             client_address=f"{name}:7400",
             secret=secret,
-            members=self.members,
+            bootstrap=self.bootstrap,
+            admission=self.admission,
+            membership_log=self.membership_log,
             lives=self.lives,
             rng=SeededRng(f"{name} nonce{seed}"),
             contacts=AddressBook(),
@@ -77,19 +83,19 @@ def cluster() -> dict[str, Side]:
     sides = {name: Side(name) for name in NAMES}
     for dialer, acceptor in (("a", "b"), ("a", "c"), ("b", "c"), ("a", "b")):
         greet(sides[dialer], sides[acceptor])
-    assert all(side.members.is_formed for side in sides.values())
+    assert all(side.bootstrap.is_formed for side in sides.values())
     return sides
 
 
 def test_a_cluster_forms_when_all_have_met() -> None:
     a, b, c = (Side(name) for name in NAMES)
     greet(a, b)
-    assert [side.members.is_formed for side in (a, b, c)] == [False, False, False]
-    assert a.members.missing == ["c"]
+    assert [side.bootstrap.is_formed for side in (a, b, c)] == [False, False, False]
+    assert a.bootstrap.missing == ["c"]
     greet(b, c)
-    assert [side.members.is_formed for side in (a, b, c)] == [False, True, False]
+    assert [side.bootstrap.is_formed for side in (a, b, c)] == [False, True, False]
     greet(a, b)  # b tells whom it has met
-    assert [side.members.is_formed for side in (a, b, c)] == [True, True, False]
+    assert [side.bootstrap.is_formed for side in (a, b, c)] == [True, True, False]
     assert a.folder.members == b.folder.members
 
 
@@ -97,8 +103,8 @@ def test_who_knows_fewer_names_stores_all_with_whom_its_cluster_began() -> None:
     a, b, c = (Side(name) for name in NAMES)
     for dialer, acceptor in ((a, b), (b, c), (a, b)):
         greet(dialer, acceptor)
-    assert b.members.is_formed
-    assert not c.members.is_formed
+    assert b.bootstrap.is_formed
+    assert not c.bootstrap.is_formed
     # All moved before c knew that the cluster has formed. In its new settings, it knows where b is.
     c.disk.kill()
     c = Side("c", disk=c.disk, names=["b", "c"], seed="after the move")
@@ -113,7 +119,7 @@ def test_another_secret_is_refused_by_both_sides() -> None:
         greet(a, b)
     with pytest.raises(Refused, match="secrets"):
         greet(b, a)
-    assert a.members.missing == ["b", "c"]
+    assert a.bootstrap.missing == ["b", "c"]
 
 
 def test_a_proof_fits_one_pair_of_profiles_and_one_role_only() -> None:
@@ -144,7 +150,7 @@ def test_a_wiped_folder_is_a_stranger_under_its_old_name() -> None:
             sides[other].handshake.check_profile(wiped.profile(other))
         with pytest.raises(Refused, match="wiped or replaced"):
             wiped.handshake.check_profile(sides[other].profile("b"))
-    assert not wiped.members.is_formed
+    assert not wiped.bootstrap.is_formed
 
 
 def test_two_clusters_do_not_mix() -> None:
@@ -184,7 +190,7 @@ def test_once_formed_the_folder_knows_the_members_and_not_the_configuration() ->
     sides = cluster()
     sides["a"].disk.kill()
     again = Side("a", disk=sides["a"].disk, names=["a", "b"])
-    assert again.members.founders.voters == NAMES
+    assert again.bootstrap.founders.voters == NAMES
     greet(again, sides["c"])
 
 
@@ -264,7 +270,7 @@ def test_who_wants_to_form_a_cluster_does_not_get_into_another_one() -> None:
 def test_who_was_removed_is_told_so_after_a_proof_only() -> None:
     sides = cluster()
     gone, member = sides["a"], sides["b"]
-    member.members.removed = frozenset([gone.folder.identity])
+    member.membership_log.removed = frozenset([gone.folder.identity])
     profile = gone.profile("b")
     member.handshake.check_profile(profile)
     answer = parse_profile(member.handshake.make_profile("a", profile)[0])
@@ -279,12 +285,12 @@ def test_who_was_removed_is_told_so_after_a_proof_only() -> None:
 def test_who_came_later_and_was_removed_is_told_so_and_not_that_it_may_join(own_log: str) -> None:
     """It waits for ever otherwise, and its operator orders a member that there was."""
     member, gone = cluster()["b"], Side("d", joins=True)
-    gone.members.learn("b", member.folder.identity, member.members.recorded)
+    gone.bootstrap.learn("b", member.folder.identity, member.bootstrap.recorded)
     if own_log == "has it as a member":
-        gone.members.current = founding({gone.handshake.id: gone.folder.identity})
+        gone.membership_log.latest = founding({gone.handshake.id: gone.folder.identity})
     profile = gone.profile("b")
     assert profile.is_member == (own_log == "has it as a member")
-    member.members.removed = frozenset([gone.folder.identity])
+    member.membership_log.removed = frozenset([gone.folder.identity])
     member.handshake.check_profile(profile)
     answer = parse_profile(member.handshake.make_profile(gone.handshake.id, profile)[0])
     gone.handshake.check_profile(answer)

@@ -311,11 +311,11 @@ async def test_who_was_removed_believes_that_of_any_member_and_of_nobody_else(
     a = Node("a", {"a": own, "b": place_of_b, "c": nobody})
     secret = "another" if found == "a stranger" else "secret"
     c = Node("c", {"a": own, "b": nobody, "c": place_of_b}, secret=secret)
-    identity, members = a.handshake._identity, c.handshake._members
+    identity = a.handshake._identity
     if found == "another cluster":
-        members.learn("", "", {"a": "of another a", "b": "of another b", "c": c.handshake._identity})
+        c.bootstrap.learn("", "", {"a": "of another a", "b": "of another b", "c": c.handshake._identity})
     if found != "a member that does not know it":
-        members.removed = frozenset([identity])
+        c.membership_log.removed = frozenset([identity])
     await c.start()
     await a.start()
     await until(lambda: a.events or (problem and problem in (a.transport.last_problem("b") or "")))

@@ -165,7 +165,7 @@ async def test_a_guarded_replica_still_finds_one_of_an_old_release_that_proves_i
 
 async def test_it_stays_guarded_when_it_starts_again(addresses: dict[str, str]) -> None:
     node = Node("a", addresses)
-    node.members.follow_version(GUARDED_SINCE - 1)
+    node.admission.set_cluster_version(GUARDED_SINCE - 1)
     assert not node.handshake.is_guarded
     node.guard()
     node.disk.kill()

@@ -134,7 +134,7 @@ def test_an_older_leader_is_told_and_takes_over_the_term(follower: Follower) -> 
 def test_votes_of_strangers_and_before_forming_count_for_nothing() -> None:
     with world(joined=False) as running:
         running.join("AB")
-        assert not running["B"].engine._recovered.members.is_formed
+        assert not running["B"].engine._recovered.bootstrap.is_formed
         lonely = Follower(running)
         request = {"type": m.VOTE_REQUEST, "term": 9, "last_log_index": 9, "last_log_term": 8}
         lonely.tell({**request, "transfer": False}, term=9)

@@ -135,7 +135,7 @@ class Strangers:
     def _is_guarded(self) -> bool:
         """Whether the replica has learned that its cluster has version 3, be it before its last start."""
         view = self._host.view
-        return view is not None and view.engine._recovered.members.is_guarded
+        return view is not None and view.engine._recovered.admission.is_guarded
 
     def check(self) -> None:
         """Nothing that they said may be shown to others."""
