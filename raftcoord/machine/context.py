@@ -32,6 +32,11 @@ from raftcoord.machine.waiting import (
 )
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.versions import (
+    BOUNDED_WAIT_QUEUES_SINCE,
+    REVISION_TIMES_SINCE,
+    WAIT_START_TIMES_SINCE,
+)
 
 HOLDS_PER_SESSION_MAX: Final = 50_000  # grants, and the waits that may become grants
 LARGE_ANSWER_BYTES: Final = 16 * 1024
@@ -101,7 +106,7 @@ class Context:
 
     def note_moment(self) -> None:
         """Note how far the store has counted, if that is due."""
-        if self.version > 1:
+        if self.version >= REVISION_TIMES_SINCE:
             self.touch(self.moments)
             self.moments.note(self.number, self.now_ms)
             self.grow(self.moments, self.moments.stored_bytes - self.moments.size_bytes)
@@ -113,7 +118,7 @@ class Context:
     @property
     def wait_begins_ms(self) -> int:
         """The time that a wait notes as its beginning; 0 for none, as before version 2 of the cluster."""
-        return self.now_ms if self.version > 1 else 0
+        return self.now_ms if self.version >= WAIT_START_TIMES_SINCE else 0
 
     def grow(self, item: Stored, by_bytes: int) -> None:
         """Count that a session or an object takes so many bytes more; less if the number is below 0."""
@@ -232,7 +237,9 @@ class Context:
     def may_join(self, line: Sized) -> bool:
         """Whether another wait fits into this line."""
         length = len(line)
-        return length < WAITERS_PER_OBJECT_MAX and (length < SERVED_AT_ONCE_MAX or self.version < 3)
+        return length < WAITERS_PER_OBJECT_MAX and (
+            length < SERVED_AT_ONCE_MAX or self.version < BOUNDED_WAIT_QUEUES_SINCE
+        )
 
     def may_join_crowd(self, line: Sized, session: Session) -> bool:
         """Whether another wait fits into a line that is answered as a whole.
@@ -240,7 +247,7 @@ class Context:
         Who may only read gets half of the room: else readers could keep others from waiting.
         """
         room = CROWD_MAX // 2 if session.is_reader else CROWD_MAX
-        return len(line) < FREE_IN_LINE or self.crowd < room or self.version < 3
+        return len(line) < FREE_IN_LINE or self.crowd < room or self.version < BOUNDED_WAIT_QUEUES_SINCE
 
     def register(self, waiters: Waiters, waiter: Waiter) -> None:
         """Put a wait at the end of a line that has room for it."""

@@ -57,7 +57,7 @@ from raftcoord.protocol.sessions import (
     Return,
 )
 from raftcoord.protocol.tokens import NO_BEARER
-from raftcoord.protocol.versions import THIS_RELEASE, Release
+from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE, READER_QUOTA_SINCE, THIS_RELEASE, Release
 
 SESSIONS_MAX: Final = 100_000
 EXPIRIES_PER_BATCH_MAX: Final = 10_000  # since version 2 also at most `RELEASED_PER_BATCH_MAX`
@@ -258,7 +258,7 @@ class Machine:
     def _expire(self) -> None:
         context = self._context
         most = EXPIRIES_PER_BATCH_MAX
-        if context.version > 1:
+        if context.version >= BATCHED_CLEANUP_SINCE:
             most = min(most, session_cleanup.RELEASED_PER_BATCH_MAX)
         for _ in range(most):
             due = context.deadlines.take_due(context.now_ms)
@@ -362,7 +362,7 @@ class Machine:
 
     def _only_reads(self, token: str) -> bool:
         """Whether a session with this token has no room but that for readers."""
-        return self._context.version > 2 and self.tokens.only_reads(token)
+        return self._context.version >= READER_QUOTA_SINCE and self.tokens.only_reads(token)
 
     def _count_readers(self) -> None:
         self._context.readers.count_anew(self._context.sessions.values(), self._only_reads)

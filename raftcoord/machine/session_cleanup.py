@@ -20,6 +20,7 @@ from typing import Final
 from raftcoord.machine.context import Context
 from raftcoord.machine.session import Hold, Session
 from raftcoord.machine.waiting import Kind
+from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE
 
 RELEASED_PER_BATCH_MAX: Final = 1000  # objects, and as many waits; more would hold up calls and heartbeats
 _ALL: Final = 2**62
@@ -51,7 +52,7 @@ class SessionCleanup:
 
     def begin_batch(self) -> None:
         """End a part of the waits of ended sessions, and release a part of what they still hold."""
-        room = RELEASED_PER_BATCH_MAX if self._context.version > 1 else _ALL
+        room = RELEASED_PER_BATCH_MAX if self._context.version >= BATCHED_CLEANUP_SINCE else _ALL
         self._room = self._room_for_waits = room
         if self._context.unreleased:
             part, _ = _take_newest(self._context.unreleased, self._fences, self._room)
@@ -111,7 +112,7 @@ class SessionCleanup:
         Raises:
             ValueError: before version 2 no ended session holds anything.
         """
-        if self._context.unreleased and self._context.version == 1:
+        if self._context.unreleased and self._context.version < BATCHED_CLEANUP_SINCE:
             raise ValueError("an object is held by a session that is not there")
         self._fences = list(self._context.unreleased)
         ending = (session for session in self._context.sessions.values() if session.is_ending)

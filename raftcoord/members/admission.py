@@ -15,17 +15,15 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
 from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.eligibility_actions import follow
 from raftcoord.members.membership import expected_as, name_of
 from raftcoord.members.membership_log import MembershipLog
 from raftcoord.members.peer_hello import PeerHello, Refused
+from raftcoord.protocol.versions import GUARDED_SINCE
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.eligibility import Condition, Diagnosis
-
-GUARDED_SINCE: Final = 3  # the version of the cluster
 
 _WIPED = (
     "its data folder was wiped or replaced; bring that folder back, or stop it, empty its folder, and run: "

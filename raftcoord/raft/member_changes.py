@@ -39,6 +39,7 @@ from raftcoord.members.membership import (
 )
 from raftcoord.members.membership_log import MembershipLog, members_command
 from raftcoord.protocol.errors import RequestImpossible
+from raftcoord.protocol.versions import FOLDERS_SINCE
 from raftcoord.raft.interface import NotLeaderError
 from raftcoord.raft.replication import Replication
 from raftcoord.runtime import Clock
@@ -49,7 +50,6 @@ logger = logging.getLogger(__name__)
 REQUESTS_MAX: Final = 100
 DOWN_AFTER_TIMEOUTS: Final = 3  # a member is down that has been silent for so many election timeouts
 TRANSFER_PAUSE_S: Final = 5.0  # after one that failed: meanwhile clients are served
-FOLDERS_SINCE: Final = 2  # the version of the cluster from which on the log says where data folders are
 HEALED_MAX: Final = 5  # times a day that a replica gets its place back by itself
 _DAY_S: Final = 86_400.0
 

@@ -12,7 +12,7 @@ from manual_replica import SeededRng
 from msgspec.structs import replace
 
 from raftcoord.members.address_book import AddressBook
-from raftcoord.members.admission import GUARDED_SINCE, Admission
+from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.membership_log import MembershipLog
 from raftcoord.peers import messages as m
@@ -20,6 +20,7 @@ from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.peer_link import PeerLink
 from raftcoord.peers.transport import PeerTransport
 from raftcoord.protocol.frames import FrameDecoder, encode_frame
+from raftcoord.protocol.versions import GUARDED_SINCE
 from raftcoord.runtime import LoopNetwork, MonotonicClock, Runtime
 from raftcoord.runtime.tls import NO_FILES, Certificate
 from raftcoord.storage.boot_history import BootHistory

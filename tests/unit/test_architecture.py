@@ -20,6 +20,8 @@ Rules:
   9. No two files of tests have the same name: pytest imports them by it, and only a run of all tests fails.
  10. In `testing`, the simulated `world` imports nothing else of `testing`: what judges stays outside.
  11. No module imports a test file. Code that tests share belongs in `tests/support`.
+ 12. `machine` and `objects` compare the cluster version with a named gate from `protocol/versions.py`, never
+     with a bare number.
 
 `make lint` runs this file.
 """
@@ -275,6 +277,26 @@ def call_complaints(path: Path, source: str) -> Iterator[str]:
             yield f"{path}:{node.lineno}: calls {name}()"
 
 
+def version_complaints(path: Path, source: str) -> Iterator[str]:
+    """Rule 12."""
+    for node in ast.walk(ast.parse(source)):
+        if not isinstance(node, ast.Compare):
+            continue
+        operands = [node.left, *node.comparators]
+        if any(map(_is_version, operands)) and any(map(_is_bare_number, operands)):
+            yield f"{path}:{node.lineno}: compares the version with a bare number"
+
+
+def _is_version(node: ast.expr) -> bool:
+    return any(getattr(part, "id", getattr(part, "attr", "")).endswith("version") for part in ast.walk(node))
+
+
+def _is_bare_number(node: ast.expr) -> bool:
+    if isinstance(node, ast.Tuple | ast.List | ast.Set):
+        return any(map(_is_bare_number, node.elts))
+    return isinstance(node, ast.Constant) and type(node.value) is int
+
+
 def size_complaints(path: Path, source: str) -> Iterator[str]:
     """Rule 5."""
     lines = source.count("\n")
@@ -346,6 +368,12 @@ def test_functions_that_some_builds_lack_are_not_taken_for_granted() -> None:
     found = {file: NOT_EVERYWHERE.findall(text_of(file)) for file in sources(PACKAGE)}
     assert {file: names for file, names in found.items() if names} == {}
     assert NOT_EVERYWHERE.search("os.pidfd_open(pid)")
+
+
+def test_version_gates_have_names() -> None:
+    files = sources(f"{PACKAGE}/machine", f"{PACKAGE}/objects")
+    assert files
+    assert not [line for file in files for line in version_complaints(file, text_of(file))]
 
 
 def test_files_and_functions_are_small() -> None:
@@ -468,6 +496,27 @@ def test_the_world_checker_complains() -> None:
 
 def test_the_call_checker_allows_the_world_elsewhere() -> None:
     assert not list(call_complaints(Path("raftcoord/runtime/disk.py"), "open(path)\nre.compile('a')"))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "self.context.version > 2",
+        "self._version == 1",
+        "3 <= version",
+        "(client.cluster_version or FIRST) != 1",
+        "version in (1, 2)",
+    ],
+)
+def test_the_version_checker_complains(source: str) -> None:
+    assert list(version_complaints(Path("x.py"), source)) == [
+        "x.py:1: compares the version with a bare number"
+    ]
+
+
+@pytest.mark.parametrize("source", ["version >= STAMPED_SINCE", "(version or 1) < Take.since", "count > 2"])
+def test_the_version_checker_allows_named_gates_and_other_numbers(source: str) -> None:
+    assert not list(version_complaints(Path("x.py"), source))
 
 
 def test_the_size_checker_complains() -> None:

@@ -28,11 +28,11 @@ from raftcoord.client.net.handshake import is_hello, try_hello
 from raftcoord.client.net.resolver import HostNames, Place
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import Code
+from raftcoord.protocol.versions import STANDBY_SINCE
 from raftcoord.runtime import Runtime
 
 logger = get_logger(__name__)
 
-STANDBY_SINCE: Final = 3  # the version of the cluster: replicas of older releases know no such hello
 STANDBY_MAX: Final = 6
 PAUSE_S: Final = 10.0  # on average, before each one that is opened or looked at
 RENEW_AFTER_S: Final = 100.0  # a replica closes them after five minutes, and many a firewall sooner

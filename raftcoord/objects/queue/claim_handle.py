@@ -44,6 +44,7 @@ from raftcoord.protocol.errors import (
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
+from raftcoord.protocol.versions import ITEM_HEADERS_SINCE
 
 logger = get_logger(__name__)
 
@@ -250,7 +251,8 @@ class Claim(LeaseHandle, Generic[T]):
             return claimed[1:]
         deadline = self._deadline(self._timeout)
         with named as options:
-            if self._client.cluster_version != 1:
+            version = self._client.cluster_version
+            if version is None or version >= ITEM_HEADERS_SINCE:
                 try:
                     return await self._call(ClaimLabelled(self._key, options), deadline.left_s())
                 except UnsupportedVersion:  # then no item has headers

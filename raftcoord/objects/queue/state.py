@@ -69,6 +69,11 @@ from raftcoord.objects.queue.queue import OnceKeys, Queue
 from raftcoord.protocol import fullness
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import HOLDERS_MAX
+from raftcoord.protocol.versions import (
+    CUMULATIVE_PUT_CHECK_SINCE,
+    DEAD_LETTER_CHECK_SINCE,
+    STABLE_ITEM_ORDER_SINCE,
+)
 
 _NO_DELIVERIES_MAX: Result = (int(Code.CONFLICT), ["deliveries_max", 0])
 TOO_MANY: Result = (int(Code.TOO_LARGE), "more items than the queue's maxsize")
@@ -300,7 +305,7 @@ class Queues(ObjectKind[Queue]):
             delay_ms = queue.options.retry_delay_after(claim.deliveries)
         if not delay_ms:
             self.put_back(queue, (item,), claim.number)
-        elif self.context.version > 2:
+        elif self.context.version >= STABLE_ITEM_ORDER_SINCE:
             self.delay(
                 queue, self._in_time(queue, (item,), claim.number, None, delay_ms), delay_ms, returns=True
             )
@@ -392,7 +397,7 @@ class Queues(ObjectKind[Queue]):
             return None if is_held else NOT_HOLDER
         assert isinstance(change, Put)
         queue = self.table.get(change.name)
-        if self.context.version > 2:
+        if self.context.version >= CUMULATIVE_PUT_CHECK_SINCE:
             return self._foresee_puts(queue, [one for one in (*earlier, change) if isinstance(one, Put)])
         refusal = self.refusal(change.name, change.options, len(change.values))
         if refusal is not None or queue is None:
@@ -457,7 +462,7 @@ class Queues(ObjectKind[Queue]):
             if difference is not None:
                 return int(Code.CONFLICT), difference
             options = options.completed(named)
-            if self.context.version > 1 and options.is_without_end(named):
+            if self.context.version >= DEAD_LETTER_CHECK_SINCE and options.is_without_end(named):
                 return _NO_DELIVERIES_MAX
         return TOO_MANY if 0 < (options.maxsize or 0) < count else None
 
@@ -501,7 +506,7 @@ class Queues(ObjectKind[Queue]):
     def put_back(self, queue: Queue, items: Sequence[Item], number: int, position: int | None = None) -> None:
         """Let items return to the head; `number` and `position` are as for `with_places`."""
         is_last_take = position is not None and position + len(items) == queue.items.head(0)
-        if is_last_take or self.context.version < 3:
+        if is_last_take or self.context.version < STABLE_ITEM_ORDER_SINCE:
             queue.count_keys(items, 1)
             (queue.items.undo_take if is_last_take else queue.items.push_front)(list(map(unplaced, items)))
         else:
@@ -520,7 +525,9 @@ class Queues(ObjectKind[Queue]):
 
     def take(self, queue: Queue, count: int) -> tuple[list[Item], int | None]:
         """Remove the first items; return them and their position, as for `with_places`."""
-        stood, items, position = queue.items.take(count, has_places=self.context.version > 2)
+        stood, items, position = queue.items.take(
+            count, has_places=self.context.version >= STABLE_ITEM_ORDER_SINCE
+        )
         queue.taken += 1
         if queue.keys:
             queue.count_keys(stood, -1)

@@ -34,6 +34,7 @@ from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.errors import Code, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.versions import COMMIT_IN_ORDER_SINCE, CUMULATIVE_PUT_CHECK_SINCE
 
 WRITES_MAX: Final = 10_000  # unanswered ones of a pipeline; further calls wait
 BYTES_MAX: Final = 16 * 1024 * 1024  # the same in bytes; one write may go beyond it
@@ -229,7 +230,10 @@ def _joined(writes: Iterable[Write], version: int) -> tuple[Operation[Any], int]
             len(runs) < PARTS_MAX
             and _fits_commit(runs[0][0], version)
             and _fits_commit(operation, version)
-            and (not is_again or (version > 2 and isinstance(operation, CommitInOrder.repeated)))
+            and (
+                not is_again
+                or (version >= COMMIT_IN_ORDER_SINCE and isinstance(operation, CommitInOrder.repeated))
+            )
         ):
             break
         objects.add(object_of(operation))
@@ -237,7 +241,7 @@ def _joined(writes: Iterable[Write], version: int) -> tuple[Operation[Any], int]
     changes, count = [_as_one(run) for run in runs], sum(map(len, runs))
     if len(changes) == 1:
         return changes[0], count
-    return (CommitInOrder if version > 2 else Commit)([], changes), count
+    return (CommitInOrder if version >= COMMIT_IN_ORDER_SINCE else Commit)([], changes), count
 
 
 def _continues(first: Any, operation: Any) -> bool:
@@ -259,4 +263,6 @@ def _fits_commit(operation: Any, version: int) -> bool:
     if version < max(Commit.since, operation.since) or type(operation) not in _CHANGES:
         return False
     # If it bounded a queue that has more items, a cluster of version 2 would drop the new one.
-    return version > 2 or not isinstance(operation, Put) or operation.options is None
+    return (
+        version >= CUMULATIVE_PUT_CHECK_SINCE or not isinstance(operation, Put) or operation.options is None
+    )

@@ -46,6 +46,7 @@ from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.folders import folder_key, folders_of
 from raftcoord.protocol.operation import ANSWER_BYTES_MAX, BATCH_ITEMS_MAX
+from raftcoord.protocol.versions import DEFERRED_WAKEUPS_SINCE, TRANSACTION_VALUE_LIMIT_SINCE
 
 _ENTRIES_MAX: Final = 300  # of a page, whatever was asked for
 _PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the value that passes this
@@ -197,7 +198,7 @@ class Store(ObjectKind[Any]):
         if refusal is not None:
             place, (code, payload) = refusal
             return code, [len(conditions) + place, payload]
-        if self.context.version > 2:
+        if self.context.version >= DEFERRED_WAKEUPS_SINCE:
             self.context.put_off = {}
         kinds = self._kinds_by_change()
         answers = [kinds[type(one)].handlers[type(one)](session, sequence, one)[1] for one in changes]
@@ -231,7 +232,11 @@ class Store(ObjectKind[Any]):
                 refusal = None if kind.has_room_for(len(made[kind.tag])) else TOO_MANY_OBJECTS
             if isinstance(change, Put | Publish):
                 values += len(change.values)
-                if refusal is None and values > BATCH_ITEMS_MAX and self.context.version > 2:
+                if (
+                    refusal is None
+                    and values > BATCH_ITEMS_MAX
+                    and self.context.version >= TRANSACTION_VALUE_LIMIT_SINCE
+                ):
                     refusal = _TOO_MANY_VALUES
             if refusal is None and isinstance(change, Set) and change.ephemeral:
                 grants += 1

@@ -27,6 +27,7 @@ from raftcoord.protocol.values import (
     single_value,
     unpack_for_replica,
 )
+from raftcoord.protocol.versions import BOUNDED_COMPARISON_SINCE, SIGNED_ADD_SINCE
 
 PARTS_MAX: Final = 400_000  # that one command compares, half of them on each side
 _TUPLE_COSTS: Final = range(8)  # as many parts take as long
@@ -63,7 +64,9 @@ def add_blobs(current: bytes | None, delta: bytes, version: int) -> bytes | Code
     if left is None or right is None:
         return Code.WRONG_TYPE
     total = left + right
-    if type(total) is int and not _INT_MIN <= total <= (_INT_MAX if version > 1 else _UNSIGNED_MAX):
+    if type(total) is int and not _INT_MIN <= total <= (
+        _INT_MAX if version >= SIGNED_ADD_SINCE else _UNSIGNED_MAX
+    ):
         return Code.OVERFLOW
     if total != total:
         total = math.nan  # the bits of a sum that is NaN depend on the processor
@@ -95,7 +98,7 @@ class Comparison:
         """Tell whether two packed values are equal."""
         if left == right:
             return True
-        if self._version < 3:
+        if self._version < BOUNDED_COMPARISON_SINCE:
             return _same_in_steps(left, right)
         longer, shorter = max(len(left), len(right)), min(len(left), len(right))
         if longer > _SMALL_BYTES and longer > _LONGER_MAX * shorter:

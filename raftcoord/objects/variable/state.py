@@ -38,6 +38,7 @@ from raftcoord.objects.variable.packed import Comparison, add_blobs, number_in
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.values import pack_value
+from raftcoord.protocol.versions import DELETE_REVISION_SINCE
 
 _UNSET: Result = (int(Code.UNSET), None)
 _EMPTY: Result = (int(Code.EMPTY), None)
@@ -215,7 +216,7 @@ class Variables(ObjectKind[Variable]):
         self._make_plain(variable)
         self.context.grow(variable, -len(variable.value or b""))
         variable.value, variable.revision = None, 0
-        if self.context.version > 1:
+        if self.context.version >= DELETE_REVISION_SINCE:
             self.context.number += 1
         self.recent.note((self.context.number, variable.name))
         self.context.applied.changed.append(variable.name)

@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import Final, overload
 
+from raftcoord.protocol.versions import STAMPED_SINCE
 from raftcoord.runtime import Disk
 from raftcoord.storage.errors import IntactPrefix, JournalDamaged, JournalFailed, damaged, failed
 from raftcoord.storage.journal.batch_format import STAMPED, DurableMark
@@ -49,7 +50,6 @@ __all__ = ["BATCH_BYTES_MAX", "COMMAND_BYTES_MAX", "Journal", "JournalDamaged", 
 BATCH_BYTES_MAX: Final = 128 * 1024 * 1024  # larger buffers are split into several batches
 COMMAND_BYTES_MAX: Final = BATCH_BYTES_MAX - 4096
 REWRITTEN_BYTES_MAX: Final = BATCH_BYTES_MAX // 2
-STAMPED_SINCE: Final = 2  # the version of the cluster from which on files have the second format
 STUB_COMMAND: Final = b"\x01"  # the library's no-op, in place of the last entry that a snapshot covers
 _FREED_AT_ONCE: Final = 1000
 
