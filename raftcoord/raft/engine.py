@@ -122,7 +122,9 @@ class RaftEngine:
         self._wake = wake
         self._recovered = recovered = recover(self.config, self._runtime, self._state_machine)
         self._build_log()
+        self._own = own_contact(self.config, recovered.folder.identity, self._runtime.disk)
         self._build_members()
+        self._build_handlers(self._participation.contacts)
         self._is_recovered = self._running = self._is_open = True
         try:
             self._participation.begin()
@@ -163,7 +165,12 @@ class RaftEngine:
         self._elections = Elections(found.folder.id, config, runtime, core, journal, found.promise, outbox)
         self._replication = Replication(config, clock, core, journal, found.store, outbox)
         self._follower = Follower(
-            *(core, self._elections, journal, found.store, machine, outbox),
+            core=core,
+            elections=self._elections,
+            journal=journal,
+            store=found.store,
+            state_machine=machine,
+            outbox=outbox,
             spawn=spawn,
             installed=self._snapshot_installed,
         )
@@ -194,7 +201,7 @@ class RaftEngine:
     def _build_members(self) -> None:
         """Build what knows the other replicas, and what this one does while it leads them."""
         config, runtime, found = self.config, self._runtime, self._recovered
-        self._own = own = own_contact(config, found.folder.identity, runtime.disk)
+        own = self._own
         contacts = AddressBook(own.peer_address, config.peers, own.folder)
         handshake = Handshake(
             name=config.name,
@@ -219,8 +226,15 @@ class RaftEngine:
             listener=self,
             frame_bytes_max=config.entry_bytes_max + _FRAME_OVERHEAD_BYTES,
         )
-        below = (self._outbox, self._elections, self._replication, runtime.clock)
-        self._participation = Configuration(found, contacts, self._transport, *below)
+        self._participation = Configuration(
+            recovered=found,
+            contacts=contacts,
+            transport=self._transport,
+            outbox=self._outbox,
+            elections=self._elections,
+            replication=self._replication,
+            clock=runtime.clock,
+        )
         changes = MemberChanges(
             own_id=found.folder.id,
             own=own,
@@ -239,16 +253,26 @@ class RaftEngine:
         self._reports = RawReports(self._outbox.put)
         self._reads = LeaderRounds(self._core, found.journal, self._outbox, self._clock, self._replication)
         self._leadership = Leadership(
-            *(self._core, found.journal, self._replication, self._participation, changes),
-            *(self._reads, self._applier, self._reports, self._has_applied),
+            core=self._core,
+            journal=found.journal,
+            replication=self._replication,
+            participation=self._participation,
+            changes=changes,
+            reads=self._reads,
+            applier=self._applier,
+            reports=self._reports,
+            has_applied=self._has_applied,
         )
-        self._build_handlers(contacts)
 
     def _build_handlers(self, contacts: AddressBook) -> None:
         """Build what hands each message to the part that it is for."""
         found = self._recovered
         self._questions = FollowerRounds(
-            *(self._core, found.journal, self._outbox, self._clock, self._elections),
+            core=self._core,
+            journal=found.journal,
+            outbox=self._outbox,
+            clock=self._clock,
+            elections=self._elections,
             connected=self._replication.connected,
             knowing=contacts.witnesses,  # these messages came in the same release
             start=found.lives.start,

@@ -11,7 +11,8 @@ Rules:
      `hash`, `datetime.now`, …).
   3. Libraries stay where they belong: `pysyncobj` in `raft`, and so on (`HOME_OF_LIBRARY`).
   4. Nothing is ever unpickled, and nothing is executed from text.
-  5. Files have at most 800 lines, functions at most 60; of tests, only the files are measured.
+  5. Files have at most 800 lines, functions at most 60; of tests, only the files are measured. A function
+     that only constructs objects may be longer, so that it can name every argument.
   6. Documents name no folder of somebody's machine, and their relative links lead somewhere.
   7. The imports between modules have no cycle, also across packages, in functions and for type checkers. The
      parts of the simulated world may know each other by type.
@@ -309,8 +310,22 @@ def size_complaints(path: Path, source: str) -> Iterator[str]:
         pending.extend(blocks_in(node))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = (node.end_lineno or node.lineno) - node.lineno + 1
-            if length > FUNCTION_LINES_MAX:
+            if length > FUNCTION_LINES_MAX and not _only_constructs(node):
                 yield f"{path}:{node.lineno}: {node.name} has {length} lines"
+
+
+def _only_constructs(function: ast.FunctionDef | ast.AsyncFunctionDef) -> bool:
+    """Whether the body only assigns new instances of classes, and aliases for their arguments."""
+    body = function.body[1:] if ast.get_docstring(function) else function.body
+    return bool(body) and all(isinstance(each, ast.Assign) and _is_wiring(each.value) for each in body)
+
+
+def _is_wiring(value: ast.expr) -> bool:
+    if isinstance(value, ast.Tuple):
+        return all(map(_is_wiring, value.elts))
+    if isinstance(value, ast.Call):
+        return isinstance(value.func, ast.Name) and value.func.id[0].isupper()
+    return isinstance(value, ast.Name | ast.Attribute)
 
 
 def document_complaints(path: Path, text: str) -> Iterator[str]:
@@ -525,6 +540,14 @@ def test_the_size_checker_complains() -> None:
     assert list(size_complaints(path, "async def f():\n" + body)) == ["raftcoord/x.py:1: f has 61 lines"]
     assert list(size_complaints(path, "pass\n" * 801)) == ["raftcoord/x.py: 801 lines"]
     assert not list(size_complaints(path, "def f():\n" + body[:-9] + "pass\n" * 390))
+
+
+@pytest.mark.parametrize("logic", ["part.start()", "size = compute()", "size = a + b", "if a: b = Part()"])
+def test_the_size_checker_exempts_only_functions_that_construct(logic: str) -> None:
+    path = Path("raftcoord/x.py")
+    wiring = "def f():\n    a, b = self.a, c\n" + "    self.part = Part(a=a)\n" * FUNCTION_LINES_MAX
+    assert not list(size_complaints(path, wiring))
+    assert list(size_complaints(path, f"{wiring}    {logic}\n")) == ["raftcoord/x.py:1: f has 63 lines"]
 
 
 def test_the_document_checker_complains(tmp_path: Path) -> None:
