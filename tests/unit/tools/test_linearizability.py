@@ -2,10 +2,15 @@
 
 In the tables of the models, a step is an input with its output, or an input alone when its client never
 learned the outcome. Random histories are among the property tests.
+
+The recorded histories are the test data of the Porcupine checker, and are not part of this repository.
+`RAFTCOORD_TEST_HISTORIES` names a directory with `etcd/`, `kv/` and a file of verdicts (see `VERDICTS`).
+Without that variable, their tests are skipped.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -50,8 +55,15 @@ from raftcoord.testing.queue_model import (
     settled,
 )
 
-HISTORIES = Path(__file__).resolve().parents[2] / "histories"
-VERDICTS = dict(line.split() for line in (HISTORIES / "verdicts.txt").read_text("utf-8").splitlines())
+HISTORIES_DIRECTORY = os.environ.get("RAFTCOORD_TEST_HISTORIES", "")
+HISTORIES = Path(HISTORIES_DIRECTORY)
+# Each line has the relative path of a history, and "valid" or "invalid".
+VERDICTS = (
+    dict(line.split() for line in (HISTORIES / "verdicts.txt").read_text("utf-8").splitlines())
+    if HISTORIES_DIRECTORY
+    else {}
+)
+needs_histories = pytest.mark.skipif(not HISTORIES_DIRECTORY, reason="RAFTCOORD_TEST_HISTORIES is not set")
 LINE_PATTERNS = {
     "etcd": re.compile(
         r"INFO\s+jepsen\.util - (?P<process>\d+)\s+:(?P<type>\w+)\s+:(?P<f>\w+)\s+(?P<value>.*)"
@@ -119,6 +131,7 @@ def recorded(name: str) -> list[list[Operation]]:
     return list(partition(ended, key=lambda operation: keys[int(operation.call_at)]).values())
 
 
+@needs_histories
 @pytest.mark.parametrize("name", VERDICTS)
 def test_recorded_histories_have_their_known_verdict(name: str) -> None:
     model = EtcdModel() if name.startswith("etcd") else KvModel()
@@ -128,6 +141,7 @@ def test_recorded_histories_have_their_known_verdict(name: str) -> None:
     assert is_valid == (VERDICTS[name] == "valid")
 
 
+@needs_histories
 def test_all_recorded_histories_are_there() -> None:
     files = {str(file.relative_to(HISTORIES)) for file in HISTORIES.glob("*/*")}
     assert files == set(VERDICTS)
