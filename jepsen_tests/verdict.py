@@ -96,7 +96,7 @@ def judge(
         doubts: likewise, each of which makes it UNKNOWN.
         time_limit_s: for how long clients called.
         restored: each backup, with the calls on the cluster that was restored from it.
-        judges: what other checkers say: see `judges.py`.
+        judges: what other checkers say: see `external_checkers.py`.
     """
     begin, judges = time.monotonic(), judges or {}
     calls, restored, faults = calls_of(events), list(restored), _faults(events)

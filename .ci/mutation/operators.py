@@ -1,4 +1,4 @@
-"""The small changes that `mutate.py` makes, as text that replaces text; nothing is run here.
+"""The small changes that `make mutate` makes, as text that replaces text; nothing is run here.
 
 They are the slips that a refactoring makes: a boundary, a condition, a statement, two names. Changes that any
 test notices at once, such as a name that does not exist, are not worth a process and are left out. So are log

@@ -3,7 +3,7 @@
 The steps of a transaction are `["append", list, value]` and `["r", list, values]`, as Jepsen writes them. No
 value comes twice, and a list shows in which order they came. So it is known which transaction must have come
 before which other one; those that began after its end came later, too. No way along these pairs may be a
-circle. Elle judges the same calls: see `judges.py`.
+circle. Elle judges the same calls: see `external_checkers.py`.
 """
 
 from __future__ import annotations

@@ -27,10 +27,10 @@ from raftcoord.members.membership_log import MembershipLog
 from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Runtime
+from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.synced_mark import Synced, SyncedMark
 from raftcoord.storage.snapshot.store import SnapshotFailed, SnapshotStore
-from raftcoord.storage.snapshot.transfer import run_to_end
 from raftcoord.storage.space_reserve import RETRY_S, Reserves, is_out_of_room
 
 ENTRY_BYTES: Final = 100  # what an entry takes in memory beside its command

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar
 
 from raftcoord.raft.compaction import Compaction
 from raftcoord.runtime import Runtime
+from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.bad_sectors import ReadableFile, WhatIsLeft
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.journal.journal import Journal
@@ -27,7 +28,6 @@ from raftcoord.storage.journal.segment import check_segment, segment_name
 from raftcoord.storage.metadata_file import SmallFile, fields_in
 from raftcoord.storage.snapshot.file_format import read_chunks
 from raftcoord.storage.snapshot.store import SnapshotStore
-from raftcoord.storage.snapshot.transfer import run_to_end
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
 PIECE_BYTES: Final = 128 * 1024

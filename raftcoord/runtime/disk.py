@@ -113,6 +113,20 @@ class Disk(Protocol):
         """Run blocking disk work without stopping the event loop; work runs in the order given."""
 
 
+async def run_to_end(disk: Disk, function: Callable[[], _T]) -> _T:
+    """Run disk work in a thread to its end, even after a cancellation: the caller then closes its files."""
+    work = asyncio.ensure_future(disk.run(function))
+    try:
+        return await asyncio.shield(work)
+    except asyncio.CancelledError:
+        while not work.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([work])
+        if not work.cancelled():
+            work.exception()  # read, so that asyncio does not report it
+        raise
+
+
 class RealFile:
     """A file descriptor of the operating system."""
 

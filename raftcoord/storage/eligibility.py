@@ -19,8 +19,7 @@ from typing import Final
 
 import msgspec
 
-from raftcoord.storage.errors import IntactPrefix
-from raftcoord.storage.journal.batch_format import DurableMark
+from raftcoord.storage.errors import DurableMark, IntactPrefix
 
 
 class Condition(Flag):

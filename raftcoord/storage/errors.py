@@ -5,8 +5,6 @@ from __future__ import annotations
 import errno
 from typing import ClassVar, NamedTuple
 
-from raftcoord.storage.journal.batch_format import DurableMark
-
 _ADVICE = {
     errno.ENOSPC: "free space on this disk; a replica that runs goes on by itself then",
     errno.EDQUOT: "raise the quota of this disk; a replica that runs goes on by itself then",
@@ -30,6 +28,14 @@ class FatalError(ConsensusError):
     """
 
     is_final: ClassVar[bool] = False
+
+
+class DurableMark(NamedTuple):
+    """What a replica has promised to others once a batch is synced: its term, and how long its log is."""
+
+    term: int
+    last_term: int
+    last_index: int
 
 
 class IntactPrefix(NamedTuple):

@@ -18,8 +18,8 @@ from typing import Final
 
 from raftcoord.runtime import Disk
 from raftcoord.storage.bad_sectors import WhatIsLeft
-from raftcoord.storage.errors import IntactPrefix
-from raftcoord.storage.journal.batch_format import DurableMark, Head
+from raftcoord.storage.errors import DurableMark, IntactPrefix
+from raftcoord.storage.journal.batch_format import Head
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_name, segment_number
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.vote_floor import VoteFloor

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from raftcoord.runtime import Clock, Disk, File
-from raftcoord.storage.snapshot.transfer import run_to_end
+from raftcoord.runtime.disk import run_to_end
 
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 RETRY_S: Final = 1.0

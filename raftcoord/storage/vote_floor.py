@@ -10,8 +10,7 @@ from typing import Any, Final
 
 from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import SmallFileDamaged
-from raftcoord.storage.errors import FatalError, os_error_text
-from raftcoord.storage.journal.batch_format import DurableMark
+from raftcoord.storage.errors import DurableMark, FatalError, os_error_text
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.metadata_file import read_fields, write_fields
 

@@ -23,6 +23,9 @@ Rules:
  11. No module imports a test file. Code that tests share belongs in `tests/support`.
  12. `machine` and `objects` compare the cluster version with a named gate from `protocol/versions.py`, never
      with a bare number.
+ 13. Inside the packages in `LAYERS`, a module imports only from its own layer and the layers below it.
+ 14. A package has at most 30 modules, not counting its sub-packages.
+ 15. Every file name that a docstring or comment cites in backticks exists in the repository.
 
 `make lint` runs this file.
 """
@@ -30,7 +33,9 @@ Rules:
 from __future__ import annotations
 
 import ast
+import io
 import re
+import tokenize
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -43,6 +48,8 @@ PACKAGE = "raftcoord"
 TOP = "top level"
 FILE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 60
+PACKAGE_MODULES_MAX = 30
+SOURCE_DIRECTORIES = (PACKAGE, ".ci", "benchmarks", "docs", "examples", "jepsen_tests", "tests")
 
 PACKAGES = frozenset(
     {"admin", "backup", "protocol", "machine", "runtime", "storage", "members", "peers", "raft", "server"}
@@ -89,6 +96,44 @@ MAY_IMPORT_LAZILY: dict[str, frozenset[str]] = {
     "brokers": frozenset({"local"}),
     TOP: frozenset({"local"}),
 }
+# From the top layer to the bottom. Each string lists the modules and sub-packages of one layer.
+LAYERS: dict[str, tuple[str, ...]] = {
+    "server": (
+        "__init__ __main__ startup_log runner replica gateway maintenance",
+        "api",
+        "ops",
+        "leader",
+        "admin",
+        "auth",
+        "net",
+        "host",
+        "health",
+        "proposals",
+        "config",
+        "logs metrics timer_heap",
+    ),
+    "client": (
+        "__init__ handle lease_handle typed_handle holdings stale_reads client_info",
+        "client core follower_reads background callbacks",
+        "current",
+        "session",
+        "net",
+        "addresses deadline timeouts typed_values token_source ownership forking logs states",
+    ),
+    "storage": (
+        "__init__ boot_history vote_floor repair data_directory rejoin eligibility",
+        "journal",
+        "snapshot",
+        "space_reserve metadata_file bad_sectors errors",
+    ),
+    "testing": (
+        "__init__ pytest_plugin simulation",
+        "accidents",
+        "raft_checks",
+        "linearizability models queue_model",
+        "world",
+    ),
+}
 PURE_PACKAGES = frozenset({"machine", "protocol", OPERATIONS, STATE, KINDS})
 PURE_MODULES = frozenset(
     {"builtins", "__future__", "abc", "base64", "binascii", "bisect", "calendar", "collections"}
@@ -133,6 +178,8 @@ NOT_EVERYWHERE = re.compile(
     r"\b(?:os|signal)\.(copy_file_range|eventfd|memfd_create|pidfd_\w+|setns|splice|timerfd_\w+|unshare)\b"
 )
 WORLD = f"{PACKAGE}.testing.world"
+CITED_FILE = re.compile(r"`([\w./-]*\w\.(?:py|md|toml|txt|json|js|ya?ml))`")
+OUTPUT_FILES = frozenset({"matrix.md", "results.json"})  # written at run time, so not in the repository
 MARKDOWN_LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 
 
@@ -241,6 +288,55 @@ def shared_code_complaints(path: Path, source: str) -> Iterator[str]:
     for item in imports_of(ast.parse(source)):
         if any(part.startswith("test_") for part in item.module.split(".")):
             yield f"{path}:{item.line}: imports {item.module}; move shared code to tests/support"
+
+
+def layer_complaints(path: Path, source: str) -> Iterator[str]:
+    """Rule 13: report upward imports, and modules that belong to no layer."""
+    package, own = path.with_suffix("").parts[1:3]
+    depths = {name: depth for depth, layer in enumerate(LAYERS[package]) for name in layer.split()}
+    if own not in depths:
+        yield f"{path}: {own} is missing from LAYERS"
+        return
+    prefix = f"{PACKAGE}.{package}."
+    for item in imports_of(ast.parse(source)):
+        target = item.module.removeprefix(prefix).partition(".")[0]
+        if item.module.startswith(prefix) and depths.get(target, 0) < depths[own]:
+            yield f"{path}:{item.line}: {own} must not import {target}, which is in a higher layer"
+
+
+def package_size_complaints(files: Sequence[Path]) -> Iterator[str]:
+    """Rule 14."""
+    for package, count in Counter(file.parent for file in files if file.stem != "__init__").items():
+        if count > PACKAGE_MODULES_MAX:
+            yield f"{package}: {count} modules"
+
+
+def comments_and_docstrings(source: str) -> Iterator[str]:
+    """Yield the text of each comment and of each string that is a statement by itself."""
+    for token in tokenize.generate_tokens(io.StringIO(source).readline):
+        if token.type == tokenize.COMMENT:
+            yield token.string
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            yield str(node.value.value)
+
+
+def citable_names(files: Sequence[Path]) -> set[str]:
+    """Return each path with any number of its leading directories left out."""
+    return {"/".join(file.parts[start:]) for file in files for start in range(len(file.parts))}
+
+
+def citation_complaints(path: Path, source: str, existing: set[str]) -> Iterator[str]:
+    """Rule 15. In a cited path, the placeholder KIND is checked as the queue kind."""
+    missing = {
+        name
+        for name in CITED_FILE.findall(source)
+        if name.replace("KIND", "queue") not in existing and name not in OUTPUT_FILES
+    }
+    if missing:  # tokenizing every file would be slow
+        cited = {name for text in comments_and_docstrings(source) for name in CITED_FILE.findall(text)}
+        for name in sorted(missing & cited):
+            yield f"{path}: cites {name}, which does not exist"
 
 
 def modules_in_cycles(sources: Mapping[str, str], *, by_type: bool = True) -> set[str]:
@@ -369,6 +465,24 @@ def test_the_simulated_world_stands_alone() -> None:
     files = sources(WORLD.replace(".", "/"))
     assert files
     assert not [line for file in files for line in world_complaints(file, text_of(file))]
+
+
+@pytest.mark.parametrize("package", LAYERS)
+def test_no_module_imports_from_a_higher_layer(package: str) -> None:
+    files = sources(f"{PACKAGE}/{package}")
+    assert files
+    assert not [line for file in files for line in layer_complaints(file, text_of(file))]
+
+
+def test_packages_are_small() -> None:
+    assert not list(package_size_complaints(sources(PACKAGE)))
+
+
+def test_cited_files_exist() -> None:
+    found = [file for name in (*SOURCE_DIRECTORIES, "cluster") for file in (ROOT / name).rglob("*")]
+    existing = citable_names([file.relative_to(ROOT) for file in (*ROOT.iterdir(), *found)])
+    files = sources(*SOURCE_DIRECTORIES)
+    assert not [line for file in files for line in citation_complaints(file, text_of(file), existing)]
 
 
 def test_every_package_has_a_rule() -> None:
@@ -507,6 +621,43 @@ def test_the_world_checker_complains() -> None:
     assert found == [
         "raftcoord/testing/world/x.py:2: the world must not import raftcoord.testing.simulation.checks.oracle"
     ]
+
+
+@pytest.mark.parametrize(
+    ("file", "source", "complaint"),
+    [
+        ("server/host/x.py", "from raftcoord.server.ops import http_server", "host must not import ops"),
+        ("server/logs.py", "from raftcoord.server import gateway", "logs must not import gateway"),
+        ("client/net/x.py", "def f():\n    import raftcoord.client.core", "net must not import core"),
+        ("storage/errors.py", "import raftcoord.storage.journal.x", "errors must not import journal"),
+        ("testing/raft_checks/x.py", "import raftcoord.testing.simulation", "must not import simulation"),
+        ("storage/x.py", "", "x is missing from LAYERS"),
+    ],
+)
+def test_the_layer_checker_complains(file: str, source: str, complaint: str) -> None:
+    [found] = layer_complaints(Path(PACKAGE) / file, source)
+    assert complaint in found
+
+
+def test_the_layer_checker_allows_the_same_layer_lower_layers_and_other_packages() -> None:
+    source = "import raftcoord.server.net.y, raftcoord.server.logs, raftcoord.admin.api"
+    assert not list(layer_complaints(Path("raftcoord/server/net/x.py"), source))
+
+
+def test_the_package_size_checker_complains() -> None:
+    files = [Path(f"p/m{number}.py") for number in range(PACKAGE_MODULES_MAX)]
+    assert not list(package_size_complaints([*files, Path("p/__init__.py"), Path("p/sub/x.py")]))
+    assert list(package_size_complaints([*files, Path("p/x.py")])) == ["p: 31 modules"]
+
+
+def test_the_citation_checker_complains() -> None:
+    path, existing = Path("x.py"), citable_names([Path("p/queue/state.py")])
+    allowed = '"""See `state.py` and `p/KIND/state.py`."""\ntext = "`gone.py`"'
+    assert not list(citation_complaints(path, allowed, existing))
+    for name in ("gone.py", "lock/state.py", "ate.py", "gone.md"):
+        for source in (f"x = 1  # see `{name}`", f'def f():\n    """See `{name}`."""'):
+            found = list(citation_complaints(path, source, existing))
+            assert found == [f"x.py: cites {name}, which does not exist"]
 
 
 def test_the_call_checker_allows_the_world_elsewhere() -> None:

@@ -1,0 +1,1 @@
+"""Selects the client that an object uses when none is passed explicitly."""

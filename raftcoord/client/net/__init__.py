@@ -1,0 +1,1 @@
+"""Client connections: address resolution, handshake, reconnect backoff and standby connections."""

@@ -1,0 +1,1 @@
+"""Client sessions: request dispatch and retries, keepalives and leader discovery."""

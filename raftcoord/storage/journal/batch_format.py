@@ -21,6 +21,8 @@ import struct
 import zlib
 from typing import Final, NamedTuple, Protocol
 
+from raftcoord.storage.errors import DurableMark
+
 SECTOR_BYTES: Final = 512
 STAMP: Final = b"\xb7"
 PLAIN: Final = 1
@@ -33,14 +35,6 @@ _STAMPED_HEAD: Final = struct.Struct("<4sIQIQQQ")  # as above; term, term and in
 _ALIGNMENT: Final = 8
 _HEAD_BYTES_MAX: Final = 64  # with stamps
 _U32: Final = 0xFFFFFFFF
-
-
-class DurableMark(NamedTuple):
-    """What a replica has promised to others once a batch is synced: its term, and how long its log is."""
-
-    term: int
-    last_term: int
-    last_index: int
 
 
 class Head(NamedTuple):

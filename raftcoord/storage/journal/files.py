@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.journal.batch_format import DurableMark
+from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.segment import Segment, create_segment, segment_bytes_for, segment_name
 
 

@@ -22,8 +22,8 @@ from typing import Final, overload
 
 from raftcoord.protocol.versions import STAMPED_SINCE
 from raftcoord.runtime import Disk
-from raftcoord.storage.errors import IntactPrefix, JournalDamaged, JournalFailed, damaged, failed
-from raftcoord.storage.journal.batch_format import STAMPED, DurableMark
+from raftcoord.storage.errors import DurableMark, IntactPrefix, JournalDamaged, JournalFailed, damaged, failed
+from raftcoord.storage.journal.batch_format import STAMPED
 from raftcoord.storage.journal.files import JournalFiles
 from raftcoord.storage.journal.memory_log import (
     CLEAR,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from raftcoord.storage.journal.batch_format import DurableMark
+from raftcoord.storage.errors import DurableMark
 
 Entry = tuple[bytes, int, int]  # command, index, term
 

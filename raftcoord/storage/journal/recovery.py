@@ -26,8 +26,15 @@ from itertools import pairwise
 import msgspec
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.errors import IntactPrefix, JournalDamaged, NewerFormat, damaged, failed, newer_format
-from raftcoord.storage.journal.batch_format import DurableMark
+from raftcoord.storage.errors import (
+    DurableMark,
+    IntactPrefix,
+    JournalDamaged,
+    NewerFormat,
+    damaged,
+    failed,
+    newer_format,
+)
 from raftcoord.storage.journal.memory_log import META, MemoryLog, begins_anew
 from raftcoord.storage.journal.segment import (
     HEADER_BYTES,

@@ -21,17 +21,8 @@ from typing import Final
 
 from raftcoord.runtime import Disk, File
 from raftcoord.storage.bad_sectors import WhatIsLeft
-from raftcoord.storage.errors import NewerFormat
-from raftcoord.storage.journal.batch_format import (
-    LAYOUTS,
-    MAGIC,
-    PLAIN,
-    Batch,
-    DurableMark,
-    Head,
-    Layout,
-    mended_head_at,
-)
+from raftcoord.storage.errors import DurableMark, NewerFormat
+from raftcoord.storage.journal.batch_format import LAYOUTS, MAGIC, PLAIN, Batch, Head, Layout, mended_head_at
 
 HEADER_BYTES: Final = 4096
 SEGMENT_BYTES_MAX: Final = 1024 * 1024 * 1024

@@ -17,7 +17,7 @@ import zlib
 from typing import Final, NamedTuple
 
 from raftcoord.runtime import Disk
-from raftcoord.storage.journal.batch_format import DurableMark
+from raftcoord.storage.errors import DurableMark
 
 _FIELDS: Final = struct.Struct("<QQQQ")  # batch number; term, term and index of the last entry
 _CRC: Final = struct.Struct("<I")

@@ -1,0 +1,1 @@
+"""Snapshots of the state machine: file format, on-disk store and transfer between replicas."""

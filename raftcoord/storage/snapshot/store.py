@@ -23,6 +23,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Final, TypeVar
 
 from raftcoord.runtime import Disk, File
+from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.bad_sectors import ReadableFile, WhatIsLeft
 from raftcoord.storage.errors import ADVICE_DAMAGED, NewerFormat, newer_format
 from raftcoord.storage.snapshot.file_format import (
@@ -38,7 +39,6 @@ from raftcoord.storage.snapshot.transfer import (
     SnapshotMeta,
     SnapshotReader,
     SnapshotReceiver,
-    run_to_end,
     snapshot_failed,
 )
 

@@ -7,14 +7,13 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-from collections.abc import Callable
 from typing import Final, TypeVar
 
 import msgspec
 
 from raftcoord.runtime import Disk, File
+from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.bad_sectors import WhatIsLeft
 from raftcoord.storage.errors import FatalError, FolderDamaged, IntactPrefix, os_error_text
 
@@ -36,20 +35,6 @@ def snapshot_failed(doing: str, path: str, error: Exception) -> SnapshotFailed:
     """Return the error for a failed disk, or for an exception of the state machine."""
     text = os_error_text(error) if isinstance(error, OSError) else f"{type(error).__name__}: {error}"
     return SnapshotFailed(f"snapshot failed: {doing} {path}: {text}")
-
-
-async def run_to_end(disk: Disk, function: Callable[[], _T]) -> _T:
-    """Run disk work in a thread to its end, even after a cancellation: the caller then closes its files."""
-    work = asyncio.ensure_future(disk.run(function))
-    try:
-        return await asyncio.shield(work)
-    except asyncio.CancelledError:
-        while not work.done():
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.wait([work])
-        if not work.cancelled():
-            work.exception()  # read, so that asyncio does not report it
-        raise
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True):

@@ -34,8 +34,9 @@ from raftcoord.testing.raft_checks.read_index import (
 )
 from raftcoord.testing.raft_checks.safety import DurableLog, Entry, RaftChecks
 from raftcoord.testing.raft_checks.voters import MEMBERS
-from raftcoord.testing.simulation.faults.bit_rot import MARK
 from raftcoord.testing.world.violation import Violation
+
+MARK = "/data/synced"  # path of the synced mark on a simulated disk
 
 
 class Observer(Protocol):

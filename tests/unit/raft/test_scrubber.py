@@ -18,7 +18,7 @@ from raftcoord.peers.messages import SNAPSHOT_REFUSED
 from raftcoord.raft import scrubber
 from raftcoord.raft.scrubber import RENEW_AGAIN_S
 from raftcoord.runtime import RealDisk
-from raftcoord.storage.journal.batch_format import DurableMark
+from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import CHECKED_BYTES, check_segment, segment_name
 from raftcoord.testing.simulation.faults.bit_rot import Rot, find_rot

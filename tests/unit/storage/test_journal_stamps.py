@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from hypothesis_profiles import examples
 from journal_helpers import FOLDER, new_disk
 
-from raftcoord.storage.errors import IntactPrefix
-from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED, DurableMark
+from raftcoord.storage.errors import DurableMark, IntactPrefix
+from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED
 from raftcoord.storage.journal.journal import Journal, JournalDamaged
 from raftcoord.storage.journal.segment import HEADER_BYTES, create_segment
 from raftcoord.storage.repair import find_reached

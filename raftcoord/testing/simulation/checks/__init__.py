@@ -1,0 +1,1 @@
+"""Safety and liveness checkers for a simulated run."""

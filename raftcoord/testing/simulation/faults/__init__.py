@@ -1,0 +1,1 @@
+"""Fault injection for the simulation: the nemesis, operator actions and attackers."""

@@ -16,13 +16,13 @@ from raftcoord.runtime import Disk
 from raftcoord.storage.journal.batch_format import PLAIN
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_number
 from raftcoord.storage.journal.synced_mark import SyncedMark
+from raftcoord.testing.raft_checks.probe import MARK
 from raftcoord.testing.world.faulty_disk import PAGE_BYTES, FaultyDisk
 
 JOURNAL = "/data/journal"
 SNAPSHOTS = "/data/snapshots"
 PROMISE = "/data/promise"
 GIVING_UP, GIVEN_UP = "/data/giving_up", "/data/given_up"
-MARK = "/data/synced"
 STARTS = "/data/starts"
 SMALL = ("/data/identity", STARTS, PROMISE, MARK)
 

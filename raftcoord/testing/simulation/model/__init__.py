@@ -1,0 +1,1 @@
+"""The reference model against which the simulation checks the state machine."""

@@ -1,0 +1,1 @@
+"""Simulation scenarios: their format, generation from a seed, and directed cases."""
