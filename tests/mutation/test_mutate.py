@@ -44,9 +44,9 @@ def test_a_process():
 COMMAND = """
 import sys
 from pathlib import Path
-from mutation import court
+from mutation import runner
 from mutation.__main__ import Project, main
-court.SPARE_CPU_S = 0.7  # each endless loop takes so long
+runner.SPARE_CPU_S = 0.7  # each endless loop takes so long
 here = Path(sys.argv[1])
 project = Project(
     here, ("small_module.py",), ("test_small.py",), range(0), Path("equivalent.toml"), ("test_processes.py",)
