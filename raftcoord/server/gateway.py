@@ -16,9 +16,8 @@ from collections.abc import Callable
 from typing import Any
 
 from raftcoord.machine import Machine
-from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
+from raftcoord.protocol.cluster import BeginCluster
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.requests import Command
 from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER, Sealer
 from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.raft.turns import Turns
@@ -34,13 +33,18 @@ from raftcoord.server.api.reads import Reads, Subscribers, readers_of
 from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.auth.keyring import Keyring
 from raftcoord.server.config.settings import Limits, ServerConfig
+from raftcoord.server.health.monitor import HealthMonitor
+from raftcoord.server.health.reports import Reports
+from raftcoord.server.health.state_hash import StateHasher
 from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.leader.bootstrap import Bootstrapper
+from raftcoord.server.leader.corruption_check import CorruptionChecker
 from raftcoord.server.leader.object_expiry import ObjectExpirer
 from raftcoord.server.leader.quota import Quota
 from raftcoord.server.leader.scheduler import Scheduler
+from raftcoord.server.leader.service import LeaderService
 from raftcoord.server.leader.session_expiry import SessionExpirer
-from raftcoord.server.maintenance import ClusterCare
+from raftcoord.server.leader.slow_disk_transfer import SlowLeader
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import Connection, ConnectionState
 from raftcoord.server.net.connection_table import Connections
@@ -86,44 +90,44 @@ class Gateway:
         self._engine, self._machine, self._metrics, self._failed = engine, machine, metrics, failed
         self._told_version, self.turns = 0, Turns(engine, self.serve)
         self.connections = self._make_connections(clock, limits, shares)
-        self.batcher = Batcher(
-            engine=engine,
-            clock=clock,
-            metrics=metrics,
-            wake=self.turns.ask,
-            pending_bytes_max=limits.pending_bytes_max,
-            version=lambda: machine.version,
-        )
+        self.batcher = self._make_batcher(clock, limits)
         self.leader_log = InternalProposer(self.batcher)
-        self.care = ClusterCare(
-            engine=engine,
-            machine=machine,
-            leader_log=self.leader_log,
-            clock=clock,
-            metrics=metrics,
-            verify_every_s=config.verify_every_s,
-            differs=differs,
+        self.reports = Reports(engine)
+        self.monitor = HealthMonitor(engine=engine, machine=machine, reports=self.reports, clock=clock)
+        self.state_hasher = StateHasher(
+            machine=machine, reports=self.reports, metrics=metrics, differs=differs
         )
-        self.capacity = Quota(
-            engine=engine,
-            machine=machine,
-            batcher=self.batcher,
-            reports=self.care.reports,
-            clock=clock,
-            store_bytes_max=limits.store_bytes_max,
-            store_bytes_fit=store_bytes_fit,
-        )
-        self._beginning = Bootstrapper(engine, machine, self.care.reports, beginning, self.turns.ask)
+        self._verifier = self._make_verifier(clock, config.verify_every_s)
+        self._slow_leader = SlowLeader(engine, self.reports, clock)
+        self._beginning = Bootstrapper(engine, machine, self.batcher, self.reports, beginning, self.turns.ask)
+        self.capacity = self._make_quota(clock, limits, store_bytes_fit)
         self.barrier = ReadBarrier(engine.expect_read)
         self.subscribers = Subscribers(machine=machine, in_touch=lambda: engine.is_in_touch, metrics=metrics)
-        self.session_clock = SessionExpirer(batcher=self.batcher, clock=clock)
+        self.session_clock = SessionExpirer(machine=machine, batcher=self.batcher, clock=clock)
         self.expiry_clock = self._make_expiry_clock()
         self.schedule_clock = self._make_schedule_clock(clock)
         self._token_keys = Keyring(machine, self.batcher, Sealer(config.client_secrets))
         self._judge = Authorizer(machine, config, is_of_program=is_of_program)
         self.reads = Reads(engine, machine, self._judge, metrics)
+        self.admin = self._make_admin()
         self._control = self._make_control(status)
         self._hello = self._make_hello(config, runtime.rng)
+        # Promoted in this order, which is the order of the first commands of a term. The batcher must accept
+        # commands before any service submits one, and the log of a new cluster starts with the bootstrap.
+        self._leader_services: tuple[LeaderService, ...] = (
+            self.batcher,
+            self._beginning,
+            self.leader_log,
+            self.barrier,
+            self._control,
+            self._token_keys,
+            self.session_clock,
+            self.expiry_clock,
+            self.schedule_clock,
+            self._verifier,
+            self._slow_leader,
+            self.capacity,
+        )
 
     def _make_connections(self, clock: Clock, limits: Limits, shares: FdBudget) -> Connections:
         return Connections(
@@ -133,6 +137,39 @@ class Gateway:
             metrics=self._metrics,
             wake=self.turns.ask,
             closed=self._connection_closed,
+        )
+
+    def _make_batcher(self, clock: Clock, limits: Limits) -> Batcher:
+        return Batcher(
+            engine=self._engine,
+            machine=self._machine,
+            clock=clock,
+            metrics=self._metrics,
+            wake=self.turns.ask,
+            pending_bytes_max=limits.pending_bytes_max,
+        )
+
+    def _make_verifier(self, clock: Clock, every_s: float) -> CorruptionChecker:
+        return CorruptionChecker(
+            engine=self._engine,
+            leader_log=self.leader_log,
+            reports=self.reports,
+            clock=clock,
+            metrics=self._metrics,
+            store_bytes=lambda: self._machine.store_bytes,
+            every_s=every_s,
+        )
+
+    def _make_quota(self, clock: Clock, limits: Limits, store_bytes_fit: tuple[int, ...]) -> Quota:
+        return Quota(
+            engine=self._engine,
+            machine=self._machine,
+            batcher=self.batcher,
+            bootstrapper=self._beginning,
+            reports=self.reports,
+            clock=clock,
+            store_bytes_max=limits.store_bytes_max,
+            store_bytes_fit=store_bytes_fit,
         )
 
     def _make_expiry_clock(self) -> ObjectExpirer:
@@ -147,15 +184,25 @@ class Gateway:
             machine=self._machine,
             batcher=self.batcher,
             clock=clock,
-            reports=self.care.reports,
+            reports=self.reports,
             wall_clock_ms=lambda: wall_clock_ms(),
+        )
+
+    def _make_admin(self) -> AdminApi:
+        tokens = TokenRequests(
+            self._engine, self._machine, self.leader_log, self._token_keys.sealer, self._judge.audit
+        )
+        return AdminApi(
+            engine=self._engine,
+            machine=self._machine,
+            leader_log=self.leader_log,
+            reports=self.reports,
+            verify=self._verifier.verify,
+            guarded=tokens.requests,
         )
 
     def _make_control(self, status: Callable[[], dict[str, Any]]) -> Control:
         self._machine.clock = self.batcher.now_ms  # for answers that say how long ago something was
-        tokens = TokenRequests(
-            self._engine, self._machine, self.leader_log, self._token_keys.sealer, self._judge.audit
-        )
         return Control(
             engine=self._engine,
             is_serving=lambda: self.is_serving,
@@ -167,7 +214,7 @@ class Gateway:
             },
             status=status,
             readers=lambda bearer: readers_of(self.connections, self._machine, self._judge, bearer),
-            operators=AdminApi(self._engine, self.leader_log, self.care.requests, tokens.requests),
+            operators=self.admin,
             judge=self._judge,
         )
 
@@ -236,19 +283,8 @@ class Gateway:
 
     def at_work(self) -> list[object]:
         """Return the parts that are not at rest. When no client is connected, all parts come to rest."""
-        return self.care.at_work() + at_work(
-            self.connections,
-            self.batcher,
-            self.leader_log,
-            self.capacity,
-            self._beginning,
-            self.barrier,
-            self.subscribers,
-            self.reads.waiting,
-            self.session_clock,
-            self.expiry_clock,
-            self.schedule_clock,
-            self._control,
+        return at_work(
+            self.connections, self.subscribers, self.reads.waiting, self.state_hasher, *self._leader_services
         )
 
     def new_connection(self) -> Connection:
@@ -258,7 +294,7 @@ class Gateway:
     def enter(self, phase: Phase) -> None:
         """The replica has recovered, or begins to stop: that decides which connections it accepts."""
         if phase is Phase.RUNNING:
-            self.care.begin()
+            self.monitor.start()
         self._hello.phase = phase
         if phase is Phase.STOPPING:
             self._hello.answer_held()
@@ -267,8 +303,10 @@ class Gateway:
         """Close every connection; return when their last answers are written, or after a grace time."""
         self.enter(Phase.STOPPING)
         await self._control.cancel()
-        self._stop_leading()
-        await self.care.stop()
+        self._demote()
+        await self._slow_leader.stop()
+        await self._verifier.stop()
+        await self.state_hasher.stop()
         self.subscribers.clear()
         await self.connections.close()
         self._judge.audit.close()
@@ -280,13 +318,13 @@ class Gateway:
         if happened.failure is not None:
             self._failed(happened.failure)
         if happened.leadership_lost:
-            self._stop_leading()
+            self._demote()
         if self.batcher.is_leading and (happened.applied or happened.reads):
             self._answer(happened)
         if happened.applied or happened.restored:
             self._follow_state(happened)
         if happened.ready_term or self._beginning.is_waiting:
-            self._lead()
+            self._promote()
         if happened.has_chores or happened.ready_term:
             self._hello.look()
         if happened.follower_reads or self.reads.waiting.collected:
@@ -295,7 +333,8 @@ class Gateway:
             self.connections.flush()
         if happened.has_chores:
             self.capacity.look()
-            self.care.look()
+            if self.monitor.poll():
+                self._slow_leader.look()
         if self.batcher.is_leading:
             if happened.applied:
                 self.expiry_clock.look()
@@ -336,10 +375,10 @@ class Gateway:
         self._judge.begin_to_observe(self.connections)
         if happened.restored:
             self.subscribers.restored()
-            self.care.restored()
+            self.state_hasher.restored()
         for applied, _ in happened.applied:
             if applied.comparisons:
-                self.care.compare(applied.comparisons)
+                self.state_hasher.handle(applied.comparisons)
             if applied.planned:
                 self.schedule_clock.look(applied.planned)
         if self._machine.version != self._told_version:
@@ -384,38 +423,20 @@ class Gateway:
 
     # --- leadership
 
-    def _lead(self) -> None:
+    def _promote(self) -> None:
         """This replica is a ready leader: accept sessions, once it knows how the log begins."""
-        first = self._beginning.operations()
-        if first is None:
+        if not self._beginning.prepare():
             return
-        self.batcher.lead(self._machine.now_ms)
         self._machine.wall_clock = wall_clock_ms
-        version = max((each.version for each in first if isinstance(each, RaiseVersion)), default=1)
-        for operation in first:
-            command = Command(0, 0, 0, operation)
-            self.batcher.submit(lambda sequence, code, payload: None, command, bounded=False, version=version)
-        self._token_keys.lead()
-        self.session_clock.lead(self._machine.sessions())
-        self.expiry_clock.lead()
-        self.schedule_clock.lead()
-        self.care.lead()
-        self.capacity.lead(is_new=any(isinstance(operation, RaiseVersion) for operation in first))
+        for service in self._leader_services:
+            service.promote()
         logger.info("serving sessions=%d", len(self.session_clock.entries))
 
-    def _stop_leading(self) -> None:
+    def _demote(self) -> None:
         """Redirect every session to the new leader."""
         was_serving, leader = self.is_serving, self._engine.leader_hint()
-        self._beginning.stop()
-        self.batcher.stop_leading()
-        self.leader_log.stop_leading()
-        self.barrier.clear()
-        self._control.stop_leading()
-        self.session_clock.stop_leading()
-        self.expiry_clock.stop_leading()
-        self.schedule_clock.stop_leading()
-        self.care.stop_leading()
-        self.capacity.stop_leading()
+        for service in self._leader_services:
+            service.demote()
         closed = 0
         for connection in self.connections:
             if connection.state is ConnectionState.ATTACHING:

@@ -118,7 +118,7 @@ class ReplicaServer:
             differs=self._state_differs,
             is_of_program=ends_with_owner,
         )
-        note_backup = self.gateway.care.requests["backup_taken"]
+        note_backup = self.gateway.admin.note_backup
         self._own_backups = AutoBackup(config, self._engine, self.gateway.leader_log, note_backup)
 
     def _random(self, size_bytes: int) -> int:
@@ -208,7 +208,7 @@ class ReplicaServer:
             now_s=wall_clock_ms() / 1000,
             certificates=self._tls_files.ends(),
             tls_problem=self._tls_files.problem,
-            sync_ms=self.gateway.care.reports.own.sync_ms,
+            sync_ms=self.gateway.reports.own.sync_ms,
             unsaved_s=self._unsaved_s(),
             has_backup=self._machine.backup_ms is not None,
             set_aside=tuple(name for name in SET_ASIDE if disk.exists(f"{folder}/{name}")),

@@ -18,11 +18,16 @@ from typing import Any, Final, TypeAlias, get_type_hints
 
 import msgspec
 
-from raftcoord.protocol.operation import Counter
+from raftcoord.machine import Machine
+from raftcoord.protocol.cluster import NoteBackup
+from raftcoord.protocol.errors import RequestImpossible
+from raftcoord.protocol.operation import Counter, Duration
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import Engine
 from raftcoord.server.admin.backup import Asker, Backups
 from raftcoord.server.admin.members import KnownName, MemberRequests
+from raftcoord.server.admin.upgrade import Upgrades
+from raftcoord.server.health.reports import Reports
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
 Ask: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
@@ -33,29 +38,35 @@ class AdminApi:
     """The requests of operators, by their names on the wire.
 
     Args:
-        others: requests that other modules carry out.
-        guarded: such requests, for those who have proved that they are administrators, even if the cluster is
-            open to everybody.
+        verify: runs a corruption check; see `CorruptionChecker.verify`.
+        guarded: requests that need an authenticated administrator even if authentication is disabled.
 
     All requests are for administrators only.
     """
 
     def __init__(
         self,
+        *,
         engine: Engine,
+        machine: Machine,
         leader_log: InternalProposer,
-        others: Mapping[str, Ask],
+        reports: Reports,
+        verify: Ask,
         guarded: Mapping[str, Ask],
     ) -> None:
         self._engine, self._leader_log = engine, leader_log
+        self._machine = machine
         self._backups = Backups(engine, leader_log)
+        upgrades = Upgrades(engine=engine, machine=machine, leader_log=leader_log, reports=reports)
         self.requests: Mapping[str, Ask] = {
             "transfer": self._transfer,
             "snapshot": self._snapshot,
             "session_end": self._end_session,
             **MemberRequests(engine).requests,
             **self._backups.requests,
-            **others,
+            "upgrade": upgrades.upgrade,
+            "verify": verify,
+            "backup_taken": self.note_backup,
             **guarded,
         }
         self.guarded = frozenset(guarded)
@@ -71,6 +82,12 @@ class AdminApi:
     async def stop(self) -> None:
         """Close everything that is open; no request is under way."""
         await self._backups.stop()
+
+    async def note_backup(self, ago_ms: Duration) -> None:
+        """Note that somebody has taken a backup, which is good."""
+        if self._machine.version < NoteBackup.since:
+            raise RequestImpossible("the cluster needs version 2: run `raftcoord upgrade`")
+        await self._leader_log.apply(NoteBackup(ago_ms))
 
     async def _transfer(self, target: KnownName | None) -> bool:
         """Transfer leadership to a member, or to the most up-to-date one."""

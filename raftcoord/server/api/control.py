@@ -194,7 +194,10 @@ class Control:
         else:
             connection.answer(identifier, Code.BUSY, TOO_MUCH_WORK)
 
-    def stop_leading(self) -> None:
+    def promote(self) -> None:
+        """Do nothing: a term starts with no pending denials."""
+
+    def demote(self) -> None:
         """Nothing runs behind a barrier any more: leave it to the next leader to refuse."""
         doubted, self._doubted = self._doubted, {}
         for connection, identifier in doubted:

@@ -106,7 +106,10 @@ class ReadBarrier:
         if bearer:
             self._of_tokens[bearer] -= 1
 
-    def clear(self) -> None:
+    def promote(self) -> None:
+        """Do nothing: a term starts with no pending work."""
+
+    def demote(self) -> None:
         """Forget everything: this replica is not the leader any more."""
         self._pending = 0
         self._of_tokens.clear()

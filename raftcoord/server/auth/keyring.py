@@ -32,6 +32,11 @@ class Keyring:
     def __repr__(self) -> str:
         return f"<TokenKeys {self.sealer!r} {self._machine.tokens!r}>"
 
+    @property
+    def is_at_rest(self) -> bool:
+        """Always True: the keyring has no state (invariant 1)."""
+        return True
+
     def keys_of(self, name: str) -> tuple[bytes, ...]:
         """Return the secrets of a token, the newest first; none if it is unknown here.
 
@@ -41,7 +46,7 @@ class Keyring:
         opened = [] if token is None else [self.sealer.open(name, key.seals) for key in token.keys]
         return tuple(secret for secret in opened if secret is not None)
 
-    def lead(self) -> None:
+    def promote(self) -> None:
         """This replica is a ready leader: seal what was sealed with other secrets than its own."""
         lost = []
         for token in list(self._machine.tokens.table.values()):
@@ -56,3 +61,6 @@ class Keyring:
                     self._batcher.submit(lambda sequence, code, payload: None, command, bounded=False)
         if lost:
             logger.warning("tokens_not_opened names=%.200r text=%r", sorted(set(lost)), _NOT_OPENED)
+
+    def demote(self) -> None:
+        """Do nothing: the next leader seals the tokens again."""

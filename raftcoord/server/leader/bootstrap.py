@@ -20,8 +20,10 @@ from raftcoord.machine import Machine
 from raftcoord.protocol.authorization import Access, SetAccess
 from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
 from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.requests import Command
 from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Reports
+from raftcoord.server.proposals.batcher import Batcher
 
 WAIT_S: Final = 1.0  # for a founder that is not connected
 WAIT_MAX_S: Final = 10.0
@@ -39,12 +41,15 @@ class Bootstrapper:
         self,
         engine: Engine,
         machine: Machine,
+        batcher: Batcher,
         reports: Reports,
         operation: BeginCluster,
         wake: Callable[[], None],
     ) -> None:
         self._engine, self._machine, self._reports = engine, machine, reports
+        self._batcher = batcher
         self._operation, self._wake = operation, wake
+        self._prepared: list[LeaderOperation[Any]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._waited_s = 0.0
         self._is_late = False
@@ -58,6 +63,31 @@ class Bootstrapper:
         """Whether no founder is waited for."""
         return not self.is_waiting
 
+    @property
+    def sets_version(self) -> bool:
+        """Whether this term bootstraps a new cluster at a version above 1."""
+        return any(isinstance(operation, RaiseVersion) for operation in self._prepared)
+
+    def prepare(self) -> bool:
+        """Determine the first operations of this term. False: not known yet, so retry in a later turn."""
+        operations = self.operations()
+        self._prepared = operations or []
+        return operations is not None
+
+    def promote(self) -> None:
+        """Propose the operations that `prepare` determined: none, unless the cluster is new."""
+        version = max((each.version for each in self._prepared if isinstance(each, RaiseVersion)), default=1)
+        for operation in self._prepared:
+            command = Command(0, 0, 0, operation)
+            self._batcher.submit(
+                lambda sequence, code, payload: None, command, bounded=False, version=version
+            )
+
+    def demote(self) -> None:
+        """Leave the bootstrap to the next leader."""
+        self._prepared = []
+        self._stop_waiting()
+
     def operations(self) -> list[LeaderOperation[Any]] | None:
         """Return what a ready leader must log first; None: not known yet, so ask again in later turns."""
         if not self._machine.is_new:
@@ -68,7 +98,7 @@ class Bootstrapper:
                 self._timer = asyncio.get_running_loop().call_later(WAIT_S, self._look)
             self.is_waiting = True
             return None
-        self.stop()
+        self._stop_waiting()
         if version == 1:
             return [self._operation]
         release = self._machine.release.brought[version - 1]
@@ -95,8 +125,7 @@ class Bootstrapper:
         self._timer = None  # the next turn begins another one
         self._wake()
 
-    def stop(self) -> None:
-        """Another replica leads, or the log has begun."""
+    def _stop_waiting(self) -> None:
         self.is_waiting = self._is_late = False
         self._waited_s = 0.0
         if self._timer is not None:

@@ -68,12 +68,12 @@ class CorruptionChecker:
         has_ended = self._repeating is None or self._repeating.done()
         return not self._one_at_a_time.locked() and (has_ended or self._engine.is_ready_leader)
 
-    def lead(self) -> None:
+    def promote(self) -> None:
         """Begin to compare the replicas again and again."""
         if self._every_s:
             self._repeating = asyncio.get_running_loop().create_task(self._repeat())
 
-    def stop_leading(self) -> None:
+    def demote(self) -> None:
         """Leave it to the next leader."""
         if self._repeating is not None:
             self._repeating.cancel()

@@ -62,12 +62,12 @@ class ObjectExpirer:
         is_armed = self._deadline_ms == deadline_ms and self._timer is not None
         return is_armed and deadline_ms > self._batcher.now_ms()
 
-    def lead(self) -> None:
+    def promote(self) -> None:
         """Start with the deadlines that the machine has."""
         self._leading = True
         self.look()
 
-    def stop_leading(self) -> None:
+    def demote(self) -> None:
         """Stop the timer: another replica leads."""
         self._leading = False
         self._set(None)

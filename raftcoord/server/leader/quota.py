@@ -28,6 +28,7 @@ from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock
 from raftcoord.server.health.reports import Report, Reports
 from raftcoord.server.host.store_limit import StoreLimit, limit_in_force
+from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.proposals.batcher import Batcher
 
 WARNINGS_PERCENT: Final = (80, 90)
@@ -79,12 +80,14 @@ class Quota:
         engine: Engine,
         machine: Machine,
         batcher: Batcher,
+        bootstrapper: Bootstrapper,
         reports: Reports,
         clock: Clock,
         store_bytes_max: int,
         store_bytes_fit: tuple[int, ...] = (),
     ) -> None:
         self._engine, self._machine, self._batcher = engine, machine, batcher
+        self._bootstrapper = bootstrapper
         self._reports, self._clock = reports, clock
         self._own = Report(store_bytes_max=store_bytes_max, store_bytes_fit=store_bytes_fit)
         self._limit = limit_in_force({"": self._own}, is_detected_in_force=False)
@@ -126,16 +129,17 @@ class Quota:
             {names[one]: limit.fits[one] for one in sorted(self._outgrown) if one in names},
         )
 
-    def lead(self, *, is_new: bool = False) -> None:
-        """This replica is a ready leader; `is_new`: it begins a cluster that knows `SetStoreLimit`."""
-        self._is_leading, self._is_new = True, is_new
+    def promote(self) -> None:
+        """Start enforcing the quota. The bootstrapper must have been promoted first."""
+        self._is_leading = True
+        self._is_new = self._bootstrapper.sets_version
         self._report()
         is_full = self._machine.fullness is not Fullness.HAS_ROOM
         self._without_room = self._voters() if is_full else set()  # those who are silent count as before
         self._look_at_disks_at = 0.0
         self.look()
 
-    def stop_leading(self) -> None:
+    def demote(self) -> None:
         """Another replica leads, or none."""
         self._is_leading = self._is_under_way = self._awaits_reports = False
         self._limit = limit_in_force({"": self._own}, is_detected_in_force=False)

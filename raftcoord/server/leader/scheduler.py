@@ -185,7 +185,7 @@ class Scheduler:
         if self._timer is not None:
             self._wait()
 
-    def lead(self) -> None:
+    def promote(self) -> None:
         """Look at all schedules: the last leader may have had another clock, or other time zones."""
         self._lead = object()
         if self._machine.schedules.table:
@@ -194,7 +194,7 @@ class Scheduler:
         self._new = deque(self._machine.schedules.table)
         self._wait()
 
-    def stop_leading(self) -> None:
+    def demote(self) -> None:
         """Another replica looks after them."""
         self._lead = None
         self._agenda, self._late = Agenda(), Agenda()

@@ -15,10 +15,9 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
 from typing import Any, Final
 
-from raftcoord.machine import SessionView
+from raftcoord.machine import Machine, SessionView
 from raftcoord.machine.machine import SESSIONS_MAX
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions
@@ -70,9 +69,10 @@ class SessionEntry:
 class SessionExpirer:
     """The table of live sessions and their deadlines."""
 
-    __slots__ = ("_batcher", "_clock", "_deadlines", "entries")
+    __slots__ = ("_batcher", "_clock", "_deadlines", "_machine", "entries")
 
-    def __init__(self, *, batcher: Batcher, clock: Clock) -> None:
+    def __init__(self, *, machine: Machine, batcher: Batcher, clock: Clock) -> None:
+        self._machine = machine
         self._batcher = batcher
         self._clock = clock
         self._deadlines: SharedTimer[SessionEntry] = SharedTimer(clock, SessionEntry.deadline, self._expire)
@@ -86,14 +86,14 @@ class SessionExpirer:
         """Whether no session is known, and none can expire."""
         return not self.entries and self._deadlines.is_at_rest
 
-    def lead(self, sessions: Iterable[SessionView]) -> None:
-        """Start with these sessions, each with its full time to live ahead."""
-        self.stop_leading()
+    def promote(self) -> None:
+        """Track every session in the state machine, each with a full TTL (invariant 1)."""
+        self.demote()
         now = self._clock.now()
-        for view in sessions:
+        for view in self._machine.sessions():
             self._watch(view, now)
 
-    def stop_leading(self) -> None:
+    def demote(self) -> None:
         """Forget everything: another replica measures now."""
         self.entries.clear()
         self._deadlines.clear()

@@ -19,6 +19,7 @@ import logging
 from typing import Final
 
 from raftcoord.raft.interface import Engine, NotLeaderError
+from raftcoord.runtime import Clock
 from raftcoord.server.health.operator_warnings import SLOW_SYNC_MS
 from raftcoord.server.health.reports import Reports
 
@@ -33,8 +34,9 @@ logger = logging.getLogger(__name__)
 class SlowLeader:
     """Compares the disk of this replica with the others', while it leads."""
 
-    def __init__(self, engine: Engine, reports: Reports) -> None:
+    def __init__(self, engine: Engine, reports: Reports, clock: Clock) -> None:
         self._engine, self._reports = engine, reports
+        self._clock = clock
         self._may_at: float | None = None  # None: this replica does not lead
         self._slow_looks = 0
         self._transfer: asyncio.Task[None] | None = None
@@ -47,11 +49,11 @@ class SlowLeader:
         """Whether no transfer is under way."""
         return self._transfer is None or self._transfer.done()
 
-    def lead(self, now: float) -> None:
+    def promote(self) -> None:
         """This replica is a ready leader."""
-        self._may_at, self._slow_looks = now + LEADS_FOR_S, 0
+        self._may_at, self._slow_looks = self._clock.now() + LEADS_FOR_S, 0
 
-    def stop_leading(self) -> None:
+    def demote(self) -> None:
         """Another replica leads, or none."""
         self._may_at = None
 
@@ -61,10 +63,11 @@ class SlowLeader:
             self._transfer.cancel()
             await asyncio.wait([self._transfer])
 
-    def look(self, now: float) -> None:
+    def look(self) -> None:
         """Begin a transfer if that is due; called every few seconds."""
         if self._may_at is None:
             return
+        now = self._clock.now()
         target = self._faster()
         self._slow_looks = 0 if target is None else self._slow_looks + 1
         if target is not None and self._slow_looks >= LOOKS and now >= self._may_at and self.is_at_rest:

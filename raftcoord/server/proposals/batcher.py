@@ -31,6 +31,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from raftcoord.machine import Machine
 from raftcoord.machine.outcome import Result
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
@@ -87,7 +88,6 @@ class Batcher:
     Args:
         wake: asks for a turn, in which `propose` is called.
         pending_bytes_max: bound on the commands that wait or are in flight.
-        version: returns the cluster's version as of the last entry that was applied.
     """
 
     __slots__ = (
@@ -98,10 +98,10 @@ class Batcher:
         "_clock",
         "_engine",
         "_in_flight",
+        "_machine",
         "_metrics",
         "_pending_bytes_max",
         "_pipeline",
-        "_version",
         "_waiting",
         "_wake",
         "is_leading",
@@ -112,14 +112,14 @@ class Batcher:
         self,
         *,
         engine: Engine,
+        machine: Machine,
         clock: Clock,
         metrics: Metrics,
         wake: Callable[[], None],
         pending_bytes_max: int,
-        version: Callable[[], int],
     ) -> None:
         self._engine = engine
-        self._version = version
+        self._machine = machine
         self._clock = clock
         self._metrics = metrics
         self._wake = wake
@@ -145,9 +145,9 @@ class Batcher:
         """Whether no command waits or is on its way, and none is counted."""
         return not (self._waiting or self._in_flight or self.pending_bytes or self._bytes_of_tokens)
 
-    def lead(self, machine_now_ms: int) -> None:
-        """Start: this replica is a ready leader, and its machine's time is `machine_now_ms`."""
-        self._base_ms = machine_now_ms
+    def promote(self) -> None:
+        """Accept commands, and continue cluster time from the last applied batch."""
+        self._base_ms = self._machine.now_ms
         self._base_s = self._clock.now()
         self.is_leading = True
 
@@ -156,7 +156,7 @@ class Batcher:
         self._base_ms = machine_now_ms
         self._base_s = self._clock.now()
 
-    def stop_leading(self) -> None:
+    def demote(self) -> None:
         """Forget everything: no more results will come."""
         self.is_leading = False
         self._waiting.clear()
@@ -201,7 +201,7 @@ class Batcher:
             return False
         operation = command.operation
         needed = version_needed(operation) if NEWER in body else operation.since
-        if needed > version and needed > self._version():
+        if needed > version and needed > self._machine.version:
             text = self._too_new(operation, needed)
             on_result(command.sequence, int(Code.UPGRADE_NEEDED), text)
             return True
@@ -236,7 +236,7 @@ class Batcher:
         what = name_of(type(operation)) if operation.since == needed else "a value of this type"
         return (
             f"{what} needs version {needed} of the cluster, which has "
-            f"{self._version()}: once all replicas run a release that knows it, run `raftcoord upgrade`"
+            f"{self._machine.version}: once all replicas run a release that knows it, run `raftcoord upgrade`"
         )
 
     def submit_time(self) -> None:

@@ -52,7 +52,10 @@ class InternalProposer:
         finally:
             del self._waits[wait]
 
-    def stop_leading(self) -> None:
+    def promote(self) -> None:
+        """Do nothing: the batcher decides whether proposals are accepted."""
+
+    def demote(self) -> None:
         """No more results will come."""
         for wait in self._waits:
             if not wait.done():

@@ -166,17 +166,16 @@ def attached_without_barrier() -> Iterator[None]:
 @variant
 def ttl_not_restarted_by_new_leader() -> Iterator[None]:
     """A new leader takes sessions for silent since before it led."""
-    lead = SessionExpirer.lead
 
-    def broken(self: Any, sessions: Any) -> None:
-        lead(self, ())
-        for view in sessions:
+    def broken(self: Any) -> None:
+        self.demote()
+        for view in self._machine.sessions():
             self.opened(view)
             entry = self.entries[view.id]
             entry.renewed_at -= 0.9 * entry.ttl_ms / 1000
             self._deadlines.add(entry)
 
-    with patched(SessionExpirer, lead=broken):
+    with patched(SessionExpirer, promote=broken):
         yield
 
 
@@ -233,13 +232,13 @@ def older_answers_confirm_reads() -> Iterator[None]:
 @variant
 def time_since_the_machine_started() -> Iterator[None]:
     """A new leader adds all the time that its machine has run to the time of the cluster."""
-    lead = Batcher.lead
+    promote = Batcher.promote
 
-    def broken(batcher: Any, machine_now_ms: int) -> None:
-        lead(batcher, machine_now_ms)
+    def broken(batcher: Any) -> None:
+        promote(batcher)
         batcher._base_s = 0.0
 
-    with patched(Batcher, lead=broken):
+    with patched(Batcher, promote=broken):
         yield
 
 

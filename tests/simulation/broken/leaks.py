@@ -26,14 +26,14 @@ from raftcoord.storage.snapshot.transfer import SnapshotReceiver
 @variant
 def commands_of_the_deposed_stay_counted() -> Iterator[None]:
     """A leader that is deposed goes on counting the bytes that were on their way: one day it refuses all."""
-    stop_leading = Batcher.stop_leading
+    demote = Batcher.demote
 
     def broken(self: Any) -> None:
         pending_bytes = self.pending_bytes
-        stop_leading(self)
+        demote(self)
         self.pending_bytes = pending_bytes
 
-    with patched(Batcher, stop_leading=broken):
+    with patched(Batcher, demote=broken):
         yield
 
 
@@ -44,7 +44,7 @@ def reads_of_the_deposed_stay_counted() -> Iterator[None]:
     def broken(self: Any) -> None:
         self.collected = []
 
-    with patched(ReadBarrier, clear=broken):
+    with patched(ReadBarrier, demote=broken):
         yield
 
 

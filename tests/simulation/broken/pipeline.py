@@ -59,14 +59,14 @@ def later_batches_overtake() -> Iterator[None]:
 @variant
 def lost_batches_keep_their_room() -> Iterator[None]:
     """The batches that were in flight when a leadership ended still count in the next one."""
-    stop_leading = Batcher.stop_leading
+    demote = Batcher.demote
 
     def broken(batcher: Any) -> None:
         in_flight = batcher._in_flight
-        stop_leading(batcher)
+        demote(batcher)
         batcher._in_flight = in_flight
 
-    with patched(Batcher, stop_leading=broken):
+    with patched(Batcher, demote=broken):
         yield
 
 

@@ -92,14 +92,14 @@ def snapshot_in_the_middle_of_a_replay() -> Iterator[None]:
 @variant
 def lost_order_awaited() -> Iterator[None]:
     """A leader that was deposed while it logged how full the store is waits for that when it leads again."""
-    stop_leading = Quota.stop_leading
+    demote = Quota.demote
 
     def broken(self: Any) -> None:
         is_under_way = self._is_under_way
-        stop_leading(self)
+        demote(self)
         self._is_under_way = is_under_way
 
-    with patched(Quota, stop_leading=broken):
+    with patched(Quota, demote=broken):
         yield
 
 

@@ -32,7 +32,7 @@ def test_work_that_is_collected_together_asks_for_one_turn() -> None:
     add(4)
     assert turns == ["asked"] * 3
     queue.take()
-    queue.clear()  # leadership is lost: no turn passes that barrier
+    queue.demote()  # leadership is lost: no turn passes that barrier
     add(5)
     assert turns == ["asked"] * 4
 

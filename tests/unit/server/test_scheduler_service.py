@@ -52,7 +52,7 @@ class Replica:
         self.apply(RaiseVersion(3, "0.3.0"))
         self.session = self.apply(OpenSession(b"n" * 16, 10_000, "c"))[1]
         self.sequence = 0
-        self.schedules.lead()
+        self.schedules.promote()
 
     def time_of_day_ms(self) -> int:
         return round((BEGIN_S + self.clock.now() - self.began_s + self.off_s) * 1000)
@@ -105,9 +105,9 @@ async def test_after_an_outage_all_come_in_parts() -> None:
     replica = Replica()
     replica.keep()
     await asyncio.sleep(0.5)
-    replica.schedules.stop_leading()
+    replica.schedules.demote()
     await asyncio.sleep(1000)
-    replica.schedules.lead()
+    replica.schedules.promote()
     await asyncio.sleep(0.1)
     assert replica.take() == list(range(1, 1001))
     assert max(len(turn.due_ms) for one in replica.logged for turn in one.turns) == ITEMS_MAX
@@ -118,9 +118,9 @@ async def test_or_only_the_last_one_or_none(missed: int, expected: list[int]) ->
     replica = Replica()
     replica.keep("every 500000", missed)
     await asyncio.sleep(0.5)
-    replica.schedules.stop_leading()
+    replica.schedules.demote()
     await asyncio.sleep(1100)
-    replica.schedules.lead()
+    replica.schedules.promote()
     await asyncio.sleep(0.1)
     assert replica.take() == expected
 
@@ -197,7 +197,7 @@ async def test_the_leader_knows_what_is_late_and_for_how_long() -> None:
     replica.send(Remove(NAME))
     await asyncio.sleep(1.1)
     assert replica.schedules.lateness == (0, 0)
-    replica.schedules.stop_leading()
+    replica.schedules.demote()
     assert replica.schedules.lateness is None
 
 

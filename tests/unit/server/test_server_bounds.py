@@ -52,7 +52,7 @@ async def test_half_a_frame_and_silence_ends_with_the_session(server: ReplicaSer
 async def test_a_silent_connection_ends_even_if_its_session_cannot(server: ReplicaServer) -> None:
     before = jumping_loop().time()
     client = await RawClient.with_session(server, ttl_ms=8000)
-    server.gateway.session_clock.stop_leading()
+    server.gateway.session_clock.demote()
     assert await client.rest() == []
     assert jumping_loop().time() - before >= 9.0
     assert server.metrics.rejected == {"silence": 1}

@@ -175,10 +175,10 @@ async def test_patience_has_an_end(tmp_path: Path) -> None:
         leader = leader_of(servers)
         others = [server for server in servers if server is not leader]
         for server in others:
-            server.gateway.care.reports.update(behind=True)
-            server.gateway.care.look = lambda: None
+            server.gateway.reports.update(behind=True)
+            server.gateway.monitor.poll = lambda: False
         ids = {server.engine_status().id for server in others}
-        await until(lambda: all(leader.gateway.care.reports.all()[each].behind for each in ids))
+        await until(lambda: all(leader.gateway.reports.all()[each].behind for each in ids))
         began = asyncio.get_running_loop().time()
         operator = await RawClient.observer(leader)
         assert (await operator.ask([-1, "transfer", None]))[1:] == [Code.OK, False]

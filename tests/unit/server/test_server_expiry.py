@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -56,7 +57,7 @@ async def test_the_log_learns_the_time_while_something_is_going_to_expire() -> N
     clock = ObjectExpirer(
         batcher=batcher, next_deadline_ms=lambda: deadline, machine_now_ms=lambda: machine_now[0]
     )
-    clock.lead()
+    clock.promote()
     started = machine_now[0]
     await let_pass(3)
     machine_now[0] = batcher.now_ms()  # a batch with commands will do
@@ -73,7 +74,7 @@ async def test_the_log_learns_the_time_while_something_is_going_to_expire() -> N
     await let_pass((deadline - batcher.now_ms()) / 1000 + 0.1)
     assert len(batcher.proposed_at) == 5
     assert 0 <= batcher.proposed_at[-1] - deadline < 100, "on time, however near the last proposal was"
-    clock.stop_leading()
+    clock.demote()
 
 
 async def test_more_than_one_batch_expires_goes_on_at_once(
@@ -115,7 +116,7 @@ async def test_a_proposal_comes_at_its_time_and_is_repeated_while_it_has_no_effe
     await let_pass(max(delay_ms, 0) / 1000 + 0.5)
     assert batcher.proposed_at == []  # not a leader
     deadline[0] = start_ms = batcher.now_ms() + delay_ms
-    clock.lead()
+    clock.promote()
     for _ in range(3):
         clock.look()
     await let_pass(max(delay_ms, 0) / 1000 + 0.5)
@@ -130,7 +131,7 @@ async def test_a_proposal_comes_at_its_time_and_is_repeated_while_it_has_no_effe
     assert len(batcher.proposed_at) == 3
     deadline[0] = batcher.now_ms() + 1000
     clock.look()
-    clock.stop_leading()
+    clock.demote()
     await let_pass(5)
     assert len(batcher.proposed_at) == 3
 
@@ -152,23 +153,25 @@ def test_the_time_of_the_cluster_goes_on_under_every_leader() -> None:
     """It has passed as long as all leaders have led, whatever their own clocks say."""
     rng, led_ms = random.Random(SEED), 0
     log: Any = Log()  # which has as much of an engine as is needed here
+    state = mock.Mock(version=1)
     clocks = [SimClock() for _ in range(3)]
     for number, clock in enumerate(clocks):
         clock.time_s = 1000.0**number
     replicas = [
         Batcher(
             engine=log,
+            machine=state,
             clock=clock,
             metrics=Metrics(),
             wake=lambda: None,
             pending_bytes_max=1000,
-            version=lambda: 1,
         )
         for clock in clocks
     ]
     for _ in range(50):
         leader = rng.choice(replicas)
-        leader.lead(log.times_ms[-1] if log.times_ms else 0)
+        state.now_ms = log.times_ms[-1] if log.times_ms else 0
+        leader.promote()
         for _ in range(rng.randint(1, 3)):
             step_ms = 125 * rng.randrange(100)
             led_ms += step_ms
@@ -178,4 +181,4 @@ def test_the_time_of_the_cluster_goes_on_under_every_leader() -> None:
             leader.propose()
             assert log.times_ms[-1] == led_ms
             leader.answer(Batch(), [])
-        leader.stop_leading()
+        leader.demote()

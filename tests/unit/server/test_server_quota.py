@@ -150,12 +150,12 @@ async def test_voters_that_stopped_without_room_still_count_and_learners_do_not(
 async def test_a_new_leader_keeps_a_store_full_until_a_majority_has_reported_room(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
         with told(server) as tell:
-            server.gateway.capacity.lead()
+            server.gateway.capacity.promote()
             assert tell({})  # it had room before: silence says nothing
             caller = Caller(await RawClient.with_session(server))
             while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
                 pass
-            server.gateway.capacity.lead()
+            server.gateway.capacity.promote()
             assert not tell({})
             assert not tell({"r2": FULL})
             assert tell({"r2": HAS_ROOM})  # r3 may be down
@@ -167,7 +167,7 @@ async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_
         with told(server) as tell:
             tell({name: msgspec.msgpack.encode(report) for name, report in reports.items()})
             capacity = server.gateway.capacity
-            capacity.lead()
+            capacity.promote()
             caller = Caller(await RawClient.with_session(server))
             while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
                 pass
@@ -217,7 +217,7 @@ async def test_a_detected_limit_does_not_fill_a_store_when_the_version_rises(tmp
         await until(lambda: server.gateway.is_serving)
     caller = Caller(await RawClient.with_session(server))
     assert (await caller.call(variable.Set(NAME, b"v" * LIMIT_BYTES)))[0] == Code.OK
-    assert (await server.gateway.care.requests["upgrade"](False))["after"] == THIS_RELEASE.newest
+    assert (await server.gateway.admin.requests["upgrade"](False))["after"] == THIS_RELEASE.newest
     await until(lambda: server._machine.store_limit == 2**30)
     assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
     await server.stop()

@@ -277,9 +277,9 @@ def leading_batcher(proposed: list[Batch], room: int) -> Batcher:
         metrics=Metrics(),
         wake=lambda: None,
         pending_bytes_max=room,
-        version=lambda: 2,
+        machine=mock.Mock(version=2, now_ms=0),
     )
-    batcher.lead(0)
+    batcher.promote()
     return batcher
 
 

@@ -105,7 +105,9 @@ async def test_a_founder_that_has_gone_again_is_waited_for_a_moment_only() -> No
         "reports": SimpleNamespace(all=lambda: reports),
     }
     woken = asyncio.Event()
-    beginning = Bootstrapper(**parts, machine=Machine(KINDS), operation=BeginCluster(7, 0), wake=woken.set)
+    beginning = Bootstrapper(
+        **parts, machine=Machine(KINDS), batcher=mock.Mock(), operation=BeginCluster(7, 0), wake=woken.set
+    )
     assert beginning.operations() is None
     began = LoopClock().now()
     await woken.wait()
@@ -288,11 +290,11 @@ async def test_a_replica_that_stops_gives_up_what_it_compares(server: ReplicaSer
         finally:
             given_up.append(True)
 
-    server.gateway.care.compare([Frozen(1, slices())])
+    server.gateway.state_hasher.handle([Frozen(1, slices())])
     await let_pass(0.01)
-    assert server.gateway.care.at_work()
+    assert server.gateway.state_hasher in server.gateway.at_work()
     await server.stop()
-    assert not server.gateway.care.at_work()
+    assert not server.gateway.at_work()
     assert given_up
 
 
@@ -300,7 +302,7 @@ async def test_a_replica_that_writes_a_snapshot_skips_the_comparison(servers: li
     leader = leader_of(servers)
     await write(leader)
     busy = next(server for server in servers if server is not leader)
-    await until(lambda: len(leader.gateway.care.reports.all()) == 3)
+    await until(lambda: len(leader.gateway.reports.all()) == 3)
     writing = busy._machine.begin_snapshot()
     found = (await ask(leader, "verify"))[1]
     assert (found["majority"], found["skipped"]) == (True, [busy.config.name])

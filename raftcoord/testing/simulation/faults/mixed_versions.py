@@ -189,7 +189,7 @@ class ReleaseFaults:
         self._replica("leader").request(self._raise_version)
 
     async def _raise_version(self, server: ReplicaServer) -> None:
-        answer = await server.gateway.care.requests["upgrade"](False)
+        answer = await server.gateway.admin.requests["upgrade"](False)
         if answer["after"] > answer["before"]:
             self.count(f"upgrade: from {answer['before']} to {answer['after']}")
 
