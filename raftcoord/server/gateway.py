@@ -27,9 +27,10 @@ from raftcoord.server.admin.dispatch import AdminApi
 from raftcoord.server.admin.tokens import TokenRequests
 from raftcoord.server.api.control import Control
 from raftcoord.server.api.dispatch import Requests
-from raftcoord.server.api.handshake import HelloHandler, Phase, refuse
+from raftcoord.server.api.handshake import HelloHandler, Phase
 from raftcoord.server.api.read_barrier import ReadBarrier
-from raftcoord.server.api.reads import Reads, Subscribers, readers_of
+from raftcoord.server.api.reads import Reads, Subscribers
+from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.auth.keyring import Keyring
 from raftcoord.server.config.settings import Limits, ServerConfig
@@ -46,7 +47,7 @@ from raftcoord.server.leader.service import LeaderService
 from raftcoord.server.leader.session_expiry import SessionExpirer
 from raftcoord.server.leader.slow_disk_transfer import SlowLeader
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.net.connection import Connection, ConnectionState
+from raftcoord.server.net.connection import Connection, ConnectionState, refuse
 from raftcoord.server.net.connection_table import Connections
 from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.server.proposals.internal_proposer import InternalProposer
@@ -205,15 +206,14 @@ class Gateway:
         self._machine.clock = self.batcher.now_ms  # for answers that say how long ago something was
         return Control(
             engine=self._engine,
-            is_serving=lambda: self.is_serving,
+            machine=self._machine,
+            batcher=self.batcher,
+            connections=self.connections,
             barrier=self.barrier,
             session_clock=self.session_clock,
-            reads={
-                "follow": (self._machine.followed, self.subscribers.add),
-                "look": (self._machine.reads, self.reads.look),
-            },
+            reads=self.reads,
+            subscribers=self.subscribers,
             status=status,
-            readers=lambda bearer: readers_of(self.connections, self._machine, self._judge, bearer),
             operators=self.admin,
             judge=self._judge,
         )
@@ -228,6 +228,9 @@ class Gateway:
             judge=self._judge,
             reads=self.reads,
         )
+        authenticator = Authenticator(
+            rng=rng, secrets=config.client_secrets, keyring=self._token_keys, audit=self._judge.audit
+        )
         return HelloHandler(
             server_name=config.name,
             limits=config.limits,
@@ -235,16 +238,10 @@ class Gateway:
             barrier=self.barrier,
             session_clock=self.session_clock,
             requests=requests,
-            rejected=self.connections.count_rejection,
-            has_place=self.connections.has_place,
-            leader_hint=self._engine.leader_hint,
-            expects_leader=lambda: self._engine.expects_leader,
-            replicas=self._engine.client_addresses,
-            cluster=lambda: self._machine.identity,
-            version=lambda: self._machine.version,
-            rng=rng,
-            secrets=config.client_secrets,
-            keys_of=self._token_keys.keys_of,
+            engine=self._engine,
+            machine=self._machine,
+            connections=self.connections,
+            authenticator=authenticator,
             judge=self._judge,
         )
 

@@ -13,7 +13,7 @@ from server_harness import (
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.tokens import SECRET_BEARER
 from raftcoord.protocol.values import pack_name
-from raftcoord.server.api.handshake import HelloHandler
+from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
 
@@ -26,11 +26,11 @@ JOB, CONFIG = pack_name("jobs/1"), pack_name("config/x")
 def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client is who it says: proofs have tests of their own."""
 
-    def is_proven(self: HelloHandler, connection: Connection, options: Any) -> bool:
+    def authenticate(self: Authenticator, connection: Connection, options: Any) -> bool:
         connection.bearer = options.get("as", "")
         return True
 
-    monkeypatch.setattr(HelloHandler, "_is_proven", is_proven)
+    monkeypatch.setattr(Authenticator, "authenticate", authenticate)
 
 
 async def connected(server: ReplicaServer, bearer: str, **options: Any) -> tuple[RawClient, list[Any]]:

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeAlias
 
+from raftcoord.machine import Machine
 from raftcoord.protocol.errors import Code, RequestImpossible
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, name_of
 from raftcoord.protocol.permissions import MissingPermission
@@ -22,7 +23,7 @@ from raftcoord.protocol.requests import Operations, operation_converter, refusal
 from raftcoord.raft.interface import Engine, NotLeaderError
 from raftcoord.server.admin.dispatch import FREQUENT, AdminApi, checked_arguments
 from raftcoord.server.api.read_barrier import ReadBarrier
-from raftcoord.server.api.reads import Reader
+from raftcoord.server.api.reads import Reads, Subscribers, readers_of
 from raftcoord.server.auth.audit import loggable
 from raftcoord.server.auth.authorizer import KNOWS_NOTHING, Authorizer
 from raftcoord.server.leader.session_expiry import SessionExpirer
@@ -34,6 +35,8 @@ from raftcoord.server.net.connection import (
     ProtocolViolation,
     shown,
 )
+from raftcoord.server.net.connection_table import Connections
+from raftcoord.server.proposals.batcher import Batcher
 from raftcoord.storage.errors import FatalError
 
 logger = logging.getLogger(__name__)
@@ -47,10 +50,7 @@ class Control:
     """Answers connection-level requests.
 
     Args:
-        is_serving: whether this replica leads, and work behind a barrier will run.
-        reads: by the name of a request: the operations that it may carry, and what answers them.
         status: returns the map that answers a status request.
-        readers: returns the subscribers that the bearer of a token may see.
         operators: the requests that take a while.
     """
 
@@ -58,20 +58,29 @@ class Control:
         self,
         *,
         engine: Engine,
-        is_serving: Callable[[], bool],
+        machine: Machine,
+        batcher: Batcher,
+        connections: Connections,
         barrier: ReadBarrier,
         session_clock: SessionExpirer,
-        reads: Mapping[str, tuple[Operations, Callable[[Connection, int, Any], None]]],
+        reads: Reads,
+        subscribers: Subscribers,
         status: Callable[[], dict[str, Any]],
-        readers: Callable[[str], list[Reader]],
         operators: AdminApi,
         judge: Authorizer,
     ) -> None:
         self._engine = engine
-        self._is_serving, self._barrier = is_serving, barrier
+        self._machine = machine
+        self._batcher = batcher
+        self._connections = connections
+        self._barrier = barrier
         self._session_clock = session_clock
-        self._reads = reads
-        self._status, self._subscribers_for = status, readers
+        # By request name: the operations that the request may carry, and the method that answers them.
+        self._reads: Mapping[str, tuple[Operations, _AnswerRead]] = {
+            "follow": (machine.followed, subscribers.add),
+            "look": (machine.reads, reads.look),
+        }
+        self._status = status
         self._operators = operators
         self._judge = judge
         self._tasks: dict[asyncio.Task[Code], None] = {}  # slow requests run in the background
@@ -156,7 +165,8 @@ class Control:
 
     def _answer_subscribers(self, connection: Connection, identifier: int) -> None:
         """Return [[behind, topic, who], …]: how many messages each subscriber here has not asked for yet."""
-        connection.answer(identifier, Code.OK, self._subscribers_for(connection.bearer))
+        readers = readers_of(self._connections, self._machine, self._judge, connection.bearer)
+        connection.answer(identifier, Code.OK, readers)
 
     def _read(self, name: str, connection: Connection, identifier: int, read: Any) -> None:
         """Answer a read from the state of this replica. `look` answers with [age in milliseconds, answer],
@@ -187,7 +197,7 @@ class Control:
             self._doubted.pop((connection, identifier), None)  # a client may use a number twice
             refuse(connection, request)
 
-        if not self._is_serving():
+        if not self._batcher.is_leading:
             connection.answer(identifier, Code.NOT_LEADER, self._engine.leader_hint())
         elif self._barrier.add(settle, connection, request):
             self._doubted[connection, identifier] = None

@@ -19,35 +19,37 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from enum import Enum
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
-from raftcoord.protocol.authentication import KEYS_MAX, PROVE, ReplicaSide
-from raftcoord.protocol.authentication import NONCE_BYTES as PROOF_NONCE_BYTES
+from raftcoord.machine import Machine
+from raftcoord.protocol.authentication import PROVE
 from raftcoord.protocol.authorization import OpenTokenSession
-from raftcoord.protocol.errors import STANDS_BY, Code
+from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, NONCE_BYTES, OpenSession
-from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER, is_bearer
-from raftcoord.runtime import Rng
+from raftcoord.protocol.tokens import NO_BEARER
+from raftcoord.raft.interface import Engine
 from raftcoord.server.api.dispatch import Requests
 from raftcoord.server.api.read_barrier import ReadBarrier
+from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.auth.authorizer import ADMINISTRATION, KNOWS_NOTHING, TOKEN_NEEDED, Authorizer
-from raftcoord.server.config.settings import SECRET_BYTES_MIN, Limits
+from raftcoord.server.config.settings import Limits
 from raftcoord.server.leader.session_expiry import SessionEntry, SessionExpirer
 from raftcoord.server.net.connection import (
     TOO_MUCH_WORK,
     Connection,
     ConnectionState,
     ProtocolViolation,
+    refuse,
     shown,
 )
+from raftcoord.server.net.connection_table import Connections
 from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
@@ -74,20 +76,7 @@ class SessionOptions(msgspec.Struct, frozen=True):
 
 
 class HelloHandler:
-    """Decides about new connections.
-
-    Args:
-        rejected: called with (connection, reason, text) when a client has broken the protocol.
-        has_place: returns whether a connection over the limit gets in.
-        leader_hint: returns the client address of the leader; None if that is unknown.
-        expects_leader: returns whether an election goes on, and probably ends soon.
-        replicas: returns the client addresses of all replicas.
-        cluster: returns the identity of the cluster; see `Machine.identity`.
-        version: returns its version.
-        secrets: of the replicas. Who proves one of them has `SECRET_BEARER`.
-        keys_of: returns the secrets of a token, by its name: several while it is rotated, none if it is
-            unknown.
-    """
+    """Runs the handshake: checks the protocol, admits clients, and opens or resumes their sessions."""
 
     def __init__(
         self,
@@ -98,16 +87,10 @@ class HelloHandler:
         barrier: ReadBarrier,
         session_clock: SessionExpirer,
         requests: Requests,
-        rejected: Callable[[Connection, str, str], None],
-        has_place: Callable[[Connection], bool],
-        leader_hint: Callable[[], str | None],
-        expects_leader: Callable[[], bool],
-        replicas: Callable[[], tuple[str, ...]],
-        cluster: Callable[[], str | None],
-        version: Callable[[], int],
-        rng: Rng,
-        secrets: tuple[bytes, ...],
-        keys_of: Callable[[str], tuple[bytes, ...]],
+        engine: Engine,
+        machine: Machine,
+        connections: Connections,
+        authenticator: Authenticator,
         judge: Authorizer,
     ) -> None:
         self.phase = Phase.STARTING
@@ -117,15 +100,10 @@ class HelloHandler:
         self._barrier = barrier
         self._session_clock = session_clock
         self._requests = requests
-        self._rejected = rejected
-        self._has_place = has_place
-        self._leader_hint, self._expects_leader = leader_hint, expects_leader
-        self._replicas = replicas
-        self._cluster = cluster
-        self._version = version
-        self._rng = rng
-        self._secrets = secrets
-        self._keys_of = keys_of
+        self._engine = engine
+        self._machine = machine
+        self._connections = connections
+        self._authenticator = authenticator
         self._judge = judge
         self._has_warned = False
         self._held: list[tuple[Connection, Any]] = []  # hellos that wait for the end of an election
@@ -137,10 +115,10 @@ class HelloHandler:
     def handle(self, connection: Connection, message: Any) -> None:
         """Handle the first message of a connection, or the one after a proof."""
         if type(message) is not list or len(message) < 2 or message[0] != MAGIC:
-            self._rejected(connection, "hello", "the first message is not a hello")
+            self._connections.count_rejection(connection, "hello", "the first message is not a hello")
             refuse(connection, Code.MALFORMED, "the first message is not a hello")
         elif type(message[1]) is not int or message[1] != PROTOCOL_VERSION:
-            self._rejected(connection, "version", f"version {shown(message[1])}")
+            self._connections.count_rejection(connection, "version", f"version {shown(message[1])}")
             refuse(
                 connection,
                 Code.UNSUPPORTED_VERSION,
@@ -156,18 +134,15 @@ class HelloHandler:
                 "this replica belongs to another cluster than before: if that is right, restart your program",
             )
         elif len(message) == 4 and message[2] == PROVE and type(message[3]) is dict:
-            self._prove(connection, message[3])
-        elif not self._is_proven(connection, message[-1]):
+            self._challenge(connection, message[3])
+        elif not self._authenticator.authenticate(connection, message[-1]):
             name = "" if connection.proving is None else connection.proving.name
-            self._rejected(connection, "proof", f"token {name}")
-            self._judge.audit.refused(name, connection.peer, "connect", "the secret of this token")
-            refuse(
-                connection, Code.UNAUTHENTICATED, "the proof is wrong: this client does not know the token"
-            )
+            self._connections.count_rejection(connection, "proof", f"token {name}")
+            self._authenticator.refuse_wrong_proof(connection, name)
         elif (
             connection.is_surplus
             and not self._judge.refuses(connection.bearer)
-            and not (self._is_administrator(connection) or self._has_place(connection))
+            and not (self._is_administrator(connection) or self._connections.has_place(connection))
         ):
             refuse(connection, Code.LIMIT, f"this replica serves {self._limits.connections_max} connections")
         else:
@@ -178,7 +153,7 @@ class HelloHandler:
 
     def _is_of_another_cluster(self, hello: list[Any]) -> bool:
         """Whether the client knows its cluster, and this is not it."""
-        options, own = hello[-1], self._cluster()
+        options, own = hello[-1], self._machine.identity
         wanted = options.get("cluster") if type(options) is dict else None
         return bool(wanted) and own is not None and wanted != own
 
@@ -190,51 +165,24 @@ class HelloHandler:
                 "client_of_another_cluster text=%r", "clients know another cluster at this address"
             )
 
-    def _prove(self, connection: Connection, options: dict[Any, Any]) -> None:
-        """Prove that this replica knows a token, and ask the client for the same."""
-        name, nonce = options.get("token"), options.get("nonce")
-        if type(name) is not str or not is_bearer(name) or connection.proving is not None:
-            raise ProtocolViolation("proof", "the question for a proof is malformed")
-        if type(nonce) is not bytes or len(nonce) != PROOF_NONCE_BYTES:
-            raise ProtocolViolation("proof", f"the nonce is not {PROOF_NONCE_BYTES} bytes")
-        certificate = connection.certificate
-        if not certificate:
-            refuse(connection, Code.UNAUTHENTICATED, "a token is proved over TLS only")
+    def _challenge(self, connection: Connection, options: dict[Any, Any]) -> None:
+        """Start authentication. Only the leader denies an unknown token permanently (invariant 6)."""
+        is_leader = self._batcher.is_leading
+        unknown_token = self._authenticator.challenge(connection, options, is_leader=is_leader)
+        if unknown_token is None:
             return
-        keys = (self._secrets if name == SECRET_BEARER else self._keys_of(name))[:KEYS_MAX]
-        if keys:
-            own_nonce = self._rng.token(PROOF_NONCE_BYTES)
-            connection.proving = ReplicaSide(name, keys, nonce, own_nonce, certificate)
-            answer = connection.proving.answer(leads=self._batcher.is_leading)
-            connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), answer))
-        elif name == SECRET_BEARER:
-            refuse(connection, Code.UNAUTHENTICATED, f"no `secret` of {SECRET_BYTES_MIN} bytes is set here")
-        elif self._batcher.is_leading and self._barrier.add(self._refuse_unknown, connection, name):
+        if is_leader and self._barrier.add(
+            self._authenticator.refuse_unknown_token, connection, unknown_token
+        ):
             connection.state = ConnectionState.ATTACHING
             connection.handler = _handle_early_message
         else:
-            self._refuse_for_now(connection, f"does not know the token {name!r} yet")
+            self._refuse_for_now(connection, f"does not know the token {unknown_token!r} yet")
 
     def _refuse_for_now(self, connection: Connection, why: str) -> None:
         """This replica cannot judge the client. Whoever that is, he learns no names: only that none leads."""
-        waits = "" if self._leader_hint() else "waits for a leader, and "
+        waits = "" if self._engine.leader_hint() else "waits for a leader, and "
         refuse(connection, Code.BUSY, f"this replica {waits}{why}")
-
-    def _refuse_unknown(self, connection: Connection, name: str) -> None:
-        """The leader knows no such token; behind a barrier only."""
-        if connection.state is ConnectionState.ATTACHING:
-            self._judge.audit.refused(name, connection.peer, "connect", "a token of this cluster")
-            refuse(connection, Code.UNAUTHENTICATED, f"the cluster has no token {name!r}")
-
-    def _is_proven(self, connection: Connection, options: Any) -> bool:
-        """Whether the client has proved what it wanted to; if that was nothing, it is nobody."""
-        proving = connection.proving
-        if proving is None:
-            return True
-        if type(options) is not dict or not proving.is_proven(options.get("proof")):
-            return False
-        connection.bearer = proving.name
-        return True
 
     def _handle_kind(self, connection: Connection, message: list[Any]) -> None:
         kind = message[2] if len(message) == 4 else None
@@ -263,16 +211,16 @@ class HelloHandler:
             return
         options = _parse_options(message[3]) if kind == "session" else "the kind is session or observer"
         if isinstance(options, str):
-            self._rejected(connection, "hello", options)
+            self._connections.count_rejection(connection, "hello", options)
             refuse(connection, Code.MALFORMED, options)
         elif not self._batcher.is_leading:
             if message[3].get("stays") is True and not connection.is_surplus:
                 connection.may_stand_by(self.handle)
             self._answer_without_leading(connection, message)
-        elif connection.bearer != NO_BEARER and self._version() < OpenTokenSession.since:
+        elif connection.bearer != NO_BEARER and self._machine.version < OpenTokenSession.since:
             text = f"tokens need version {OpenTokenSession.since} of the cluster: run `raftcoord upgrade`"
             refuse(connection, Code.UPGRADE_NEEDED, text)
-        elif self._cluster() is None and message[3].get("cluster"):  # it may be another one
+        elif self._machine.identity is None and message[3].get("cluster"):  # it may be another one
             refuse(connection, Code.BUSY, "this cluster is just beginning")
         elif not (options.session or self._session_clock.has_room_for(connection.bearer)):
             text = f"the token {connection.bearer!r} has too many sessions: end some, or let them expire"
@@ -286,8 +234,8 @@ class HelloHandler:
 
     def _answer_without_leading(self, connection: Connection, message: Any) -> None:
         """Name the leader. If there will be one soon, wait for it: else all clients ask again and again."""
-        if not self._expects_leader():
-            refuse(connection, Code.NOT_LEADER, self._leader_hint())
+        if not self._engine.expects_leader:
+            refuse(connection, Code.NOT_LEADER, self._engine.leader_hint())
             return
         connection.state = ConnectionState.ATTACHING
         connection.handler = _handle_early_message
@@ -297,7 +245,7 @@ class HelloHandler:
 
     def look(self) -> None:
         """Answer those who wait for a leader if there is one; one of the chores."""
-        if self._held and not self._expects_leader():
+        if self._held and not self._engine.expects_leader:
             self.answer_held()
 
     def answer_held(self) -> None:
@@ -312,7 +260,7 @@ class HelloHandler:
             if self._batcher.is_leading:
                 self._handle_kind(connection, message)
             else:
-                refuse(connection, Code.NOT_LEADER, self._leader_hint())
+                refuse(connection, Code.NOT_LEADER, self._engine.leader_hint())
 
     def _begin_open(self, connection: Connection, options: SessionOptions) -> bool:
         limits = self._limits
@@ -362,14 +310,17 @@ class HelloHandler:
         return entry if is_own else None
 
     def _welcome(self, connection: Connection) -> None:
-        connection.told_replicas, connection.told_version = self._replicas(), self._version()
+        connection.told_replicas, connection.told_version = (
+            self._engine.client_addresses(),
+            self._machine.version,
+        )
         payload = {
             "session": connection.session,
             "ttl_ms": connection.ttl_ms,
             "server": self._server_name,
             "frame_bytes_max": self._limits.frame_bytes_max,
             "replicas": list(connection.told_replicas),
-            "cluster": self._cluster() or "",
+            "cluster": self._machine.identity or "",
             "version": connection.told_version,
         }
         connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), payload))
@@ -380,15 +331,6 @@ def _who(connection: Connection, options: Any) -> str:
     name = options.get("name") if type(options) is dict else None
     host = connection.peer.rpartition(":")[0]
     return f"{name:.{CLIENT_NAME_BYTES_MAX}} at {host}" if type(name) is str and name else host
-
-
-def refuse(connection: Connection, code: Code, payload: Any) -> None:
-    """Answer a hello with a refusal, and close unless the client stands by."""
-    connection.send((MAGIC, PROTOCOL_VERSION, int(code), payload))
-    if code in STANDS_BY and (handler := connection.stands_by_for) is not None:
-        connection.stand_by(handler)
-    else:
-        connection.close()
 
 
 def _handle_early_message(connection: Connection, message: Any) -> None:

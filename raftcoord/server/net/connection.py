@@ -22,8 +22,15 @@ import msgspec
 
 from raftcoord.protocol.addresses import join_address
 from raftcoord.protocol.authentication import ReplicaSide
-from raftcoord.protocol.errors import Code
-from raftcoord.protocol.frames import FRAME_BYTES_MAX, HEADER_BYTES, FrameDecoder, FrameError
+from raftcoord.protocol.errors import STANDS_BY, Code
+from raftcoord.protocol.frames import (
+    FRAME_BYTES_MAX,
+    HEADER_BYTES,
+    MAGIC,
+    PROTOCOL_VERSION,
+    FrameDecoder,
+    FrameError,
+)
 from raftcoord.protocol.tokens import NO_BEARER
 from raftcoord.runtime import Clock
 from raftcoord.runtime.tls import certificate_of
@@ -503,3 +510,12 @@ class Connection(asyncio.Protocol):
         self.buffered_bytes = buffered
         if shared.buffered_bytes > BUFFERED_BYTES_MAX and buffered > BUFFERED_BYTES_FREE:
             shared.crowded()
+
+
+def refuse(connection: Connection, code: Code, payload: Any) -> None:
+    """Answer a hello with a refusal, and close unless the client stands by."""
+    connection.send((MAGIC, PROTOCOL_VERSION, int(code), payload))
+    if code in STANDS_BY and (handler := connection.stands_by_for) is not None:
+        connection.stand_by(handler)
+    else:
+        connection.close()

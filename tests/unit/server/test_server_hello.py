@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from server_harness import NAME, VALUE, RawClient, serving, session_options
 
+from raftcoord.machine import Machine
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
@@ -75,7 +76,7 @@ async def test_clients_of_another_cluster_are_refused(
 async def test_who_knows_its_cluster_waits_until_a_new_one_has_its_identity(
     server: ReplicaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server.gateway._hello, "_cluster", lambda: None)
+    monkeypatch.setattr(Machine, "identity", None)
     for cluster, code in (("another", Code.BUSY), ("", Code.OK)):
         assert (await greeted(server, cluster=cluster))[1][2] == code
 
