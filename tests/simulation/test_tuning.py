@@ -135,7 +135,7 @@ NOT_DRAWN = {
     "raftcoord.server.api.control.TASKS_MAX": "clients of a run transfer and snapshot nothing; its faults do",
     "raftcoord.server.api.handshake._TTL_MS_SANE_MAX": _ARGUMENT,
     "raftcoord.server.ops.http_server.REQUEST_BYTES_MAX": "all requests are about equally long",
-    "raftcoord.server.ops.http_server.REQUESTS_MAX": "an operator of a run asks for one page at a time",
+    "raftcoord.server.host.fd_limit.OPS_REQUESTS_MAX": "an operator of a run asks for one page at a time",
     "raftcoord.server.runner.PAUSE_S_MAX": "the longest pause between two starts",
 }
 LIMITS_NOT_DRAWN = {

@@ -1,0 +1,1 @@
+"""The admin API: membership changes, tokens, backups and cluster upgrades."""

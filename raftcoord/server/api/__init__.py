@@ -1,0 +1,1 @@
+"""The client API: handshake, request dispatch, linearizable and stale reads."""

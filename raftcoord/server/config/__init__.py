@@ -1,0 +1,1 @@
+"""Replica configuration: the settings, their sources and their validation."""

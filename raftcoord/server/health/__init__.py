@@ -1,0 +1,1 @@
+"""Replica health: reports to the leader, state hashes, fsync latency and warnings."""

@@ -1,0 +1,1 @@
+"""What the host provides: file descriptor, memory and storage limits, and file permissions."""

@@ -19,12 +19,15 @@ import msgspec
 
 from raftcoord.raft.engine import PEER_FILES
 from raftcoord.runtime.listener import Bounds
-from raftcoord.server.ops import http_server
 
 OWN_FILES: Final = (
     128  # the log, snapshots, look-ups, listening sockets, and what the system has not closed yet
 )
-OPS_FILES: Final = http_server.REQUESTS_MAX + http_server.BOUNDS.waiting_max
+OPS_REQUESTS_MAX: Final = 64  # connections that the ops port serves at a time
+# Accept only a few connections per turn, so that a flood on the ops port does not stall the replica.
+# A probe still gets through a full accept queue within a second.
+OPS_BOUNDS: Final = Bounds(waiting_max=32, accepted_of_turn=2, patience_s=0.0, rest_s=0.001)
+OPS_FILES: Final = OPS_REQUESTS_MAX + OPS_BOUNDS.waiting_max
 _SHARE: Final = 8  # of the files for clients, if there are too few: for those that wait, and for the surplus
 _CLIENTS_MIN: Final = 8
 

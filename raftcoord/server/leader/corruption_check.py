@@ -135,7 +135,13 @@ class CorruptionChecker:
         logger.log(
             level,
             "replicas_compared number=%d outcome=%s majority=%s same=%s different=%s skipped=%s absent=%s",
-            *(number, outcome, is_agreed, *map(",".join, (same, different, skipped, absent))),
+            number,
+            outcome,
+            is_agreed,
+            ",".join(same),
+            ",".join(different),
+            ",".join(skipped),
+            ",".join(absent),
         )
         return {
             "majority": is_agreed,

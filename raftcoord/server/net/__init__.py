@@ -1,0 +1,1 @@
+"""Client connections: framing, backpressure and connection limits."""

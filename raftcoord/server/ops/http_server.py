@@ -8,8 +8,8 @@ Invariants:
   1. These need no token, and show no names of objects, except for the queues that the settings name.
   2. A token that came in plain text over a network is refused, also where none is needed: somebody may have
      read it.
-  3. At most `REQUESTS_MAX` connections are served at a time. Beyond that, the address with most of them loses
-     the oldest one. So a flood does not keep out the probes of others.
+  3. At most `OPS_REQUESTS_MAX` connections are served at a time. Beyond that, the address with most of them
+     loses the oldest one. So a flood does not keep out the probes of others.
   4. A request must arrive within `REQUEST_S`, and its answer be read within the same time.
   5. The metrics are made at most once in `METRICS_KEPT_S`, however many ask for them.
 """
@@ -25,19 +25,16 @@ from typing import Any, Final, NamedTuple, TypeAlias, cast
 from raftcoord.protocol.addresses import is_loopback, parse_address
 from raftcoord.protocol.fullness import Fullness
 from raftcoord.runtime import Network
-from raftcoord.runtime.listener import Bounds
 from raftcoord.runtime.load_shedding import host_of, of_busiest_host
 from raftcoord.runtime.tls import Certificate, certificate_of
+from raftcoord.server.host.fd_limit import OPS_BOUNDS, OPS_REQUESTS_MAX
 from raftcoord.server.ops.status import Observation, unready_reason
 
 logger = logging.getLogger(__name__)
 
-REQUESTS_MAX: Final = 64
 REQUEST_S: Final = 5.0
 REQUEST_BYTES_MAX: Final = 16 * 1024
 METRICS_KEPT_S: Final = 1.0
-# Whatever else the replica does goes on between a few answers. A probe passes a full queue within a second.
-BOUNDS: Final = Bounds(waiting_max=32, accepted_of_turn=2, patience_s=0.0, rest_s=0.001)
 _REFUSALS: Final = {
     Fullness.FULL: "the store is full and refuses new data; reads, deletes and releases work",
     Fullness.OVERFULL: "the store is more than full and refuses new data, locks, leases, waits and events; "
@@ -84,7 +81,7 @@ class OpsServer:
     async def start(self, network: Network, address: str, certificate: Certificate) -> None:
         """Listen. Raises OSError if that fails."""
         host, port = parse_address(address)
-        self._listener = await network.listen(lambda: _Exchange(self), host, port, certificate, BOUNDS)
+        self._listener = await network.listen(lambda: _Exchange(self), host, port, certificate, OPS_BOUNDS)
 
     async def stop(self) -> None:
         """Close the listener and its connections."""
@@ -96,7 +93,7 @@ class OpsServer:
     def opened(self, exchange: _Exchange) -> None:
         """A connection is made: see invariant 3."""
         self._open[exchange] = None
-        if len(self._open) > REQUESTS_MAX:
+        if len(self._open) > OPS_REQUESTS_MAX:
             of_busiest_host(self._open)[0].abort()
 
     def closed(self, exchange: _Exchange) -> None:

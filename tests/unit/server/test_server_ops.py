@@ -20,6 +20,7 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import EngineStatus, Role, TurnEvents
 from raftcoord.runtime.histogram import Histogram
 from raftcoord.runtime.tls import client_context
+from raftcoord.server.host.fd_limit import OPS_BOUNDS, OPS_REQUESTS_MAX
 from raftcoord.server.ops import http_server, prometheus
 from raftcoord.server.ops.status import is_ready, unready_reason
 from raftcoord.server.replica import ListenError, ReplicaServer
@@ -148,17 +149,17 @@ async def test_a_flood_of_half_requests_keeps_out_only_its_own_address(server: R
     patient_reader, patient = await open_http(server, source="127.0.0.3")
     patient.write(b"G")
     assert server._ops is not None
-    for _ in range(http_server.REQUESTS_MAX + 40):
+    for _ in range(OPS_REQUESTS_MAX + 40):
         _, writer = await open_http(server, source="127.0.0.2")
         writer.write(b"G")
-    await until(lambda: server._ops is not None and len(server._ops._open) == http_server.REQUESTS_MAX)
+    await until(lambda: server._ops is not None and len(server._ops._open) == OPS_REQUESTS_MAX)
     assert (await get(server, "healthz"))[0] == 200
     patient.write(b"ET /healthz HTTP/1.1\r\n\r\n")
     assert b"200 OK" in await said(patient_reader)
 
 
 async def test_silent_connections_keep_no_probe_waiting(server: ReplicaServer) -> None:
-    for _ in range(3 * http_server.BOUNDS.waiting_max):
+    for _ in range(3 * OPS_BOUNDS.waiting_max):
         await open_http(server, source="127.0.0.2")
     began = jumping_loop().time()
     assert (await get(server, "healthz"))[0] == 200
