@@ -1,4 +1,4 @@
-"""The tutorials, and the examples that are meant to survive accidents, survive them."""
+"""Runs the tutorials and the fault-tolerant examples under fault injection."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ TTL = "2s"
 
 
 def example(name: str) -> dict[str, Any]:
-    """Return what an example defines; it does not run."""
+    """Return an example's globals without running its main block."""
     return runpy.run_path(str(ROOT / "examples" / f"{name}.py"))
 
 
 def of_tutorial(page: str, file: str, folder: Path, *arguments: str) -> Callable[[], object]:
-    """Return the first version of a program in a tutorial."""
-    text = (ROOT / "docs" / "tutorials" / page).read_text("utf-8")
+    """Return a callable that runs the first version of a tutorial's script."""
+    text = (ROOT / "docs" / "getting-started" / page).read_text("utf-8")
     found = re.search(rf'^```python title="{file}"\n(.*?)^```$', text, re.MULTILINE | re.DOTALL)
     assert found is not None
     (folder / file).write_text(found[1], encoding="utf-8")
@@ -38,7 +38,7 @@ def test_the_worker_pool_loses_nothing(
 ) -> None:
     jobs = ["cat.jpg", "large.jpg", "dog.jpg"]
     Queue("thumbnails").put_many(jobs)
-    worker = of_tutorial("worker-pool.md", "worker.py", tmp_path)
+    worker = of_tutorial("tutorial-worker-pool.md", "worker.py", tmp_path)
     printed: list[str] = []
 
     def all_done() -> bool:
@@ -48,12 +48,12 @@ def test_the_worker_pool_loses_nothing(
     raftcoord_accidents.run(worker, worker, until=all_done, timeout="2m")
 
 
-def test_somebody_always_leads_soon(raftcoord_accidents: Any, tmp_path: Path) -> None:
-    importer = of_tutorial("leader-and-standby.md", "importer.py", tmp_path, "anna")
+def test_a_standby_always_takes_over(raftcoord_accidents: Any, tmp_path: Path) -> None:
+    importer = of_tutorial("tutorial-leader-election.md", "importer.py", tmp_path, "anna")
     imports = []
 
     def look() -> bool:
-        imports.append(Variable("last import").delete())  # whoever leads sets it again
+        imports.append(Variable("last import").delete())  # the current leader sets it again
         return sum(imports) >= 20
 
     raftcoord_accidents.run(importer, importer, until=look)
