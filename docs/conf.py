@@ -1,11 +1,12 @@
-"""How Sphinx builds the manual: `make docs` writes it to `build/site`.
+"""Sphinx configuration. `make docs` builds the manual into `build/site`.
 
-Pages are plain Markdown, and read well without Sphinx. Before Sphinx parses a page, `read` changes this:
-  1. `<!-- the site has here: file CHANGELOG.md -->`, and all above, becomes what `for_site.file` returns.
-  2. Links to files outside this folder lead to the pages that show them; see `with_links`.
-  3. `<!-- toctree … -->` becomes the directive of that name.
-  4. A code block with a title becomes one with a caption: ```` ```python title="worker.py" ````.
-  5. Pictures become part of the page, so that they follow its light and dark theme.
+Pages are plain Markdown and readable without Sphinx. `read` preprocesses each page:
+  1. `<!-- the site has here: file CHANGELOG.md -->`, and everything above it, is replaced by the result of
+     `for_site.file`.
+  2. Links to files outside `docs/` point to the pages that include them; see `for_site.with_links`.
+  3. `<!-- toctree … -->` becomes a toctree directive.
+  4. A code block's title becomes its caption: ```` ```python title="worker.py" ````.
+  5. SVG images are inlined, so that they follow the light or dark theme.
 """
 
 from __future__ import annotations
@@ -42,15 +43,17 @@ html_css_files = ["manual.css"]
 html_favicon = "_static/logo.svg"
 html_show_sourcelink = False
 html_copy_source = False
-html_search_scorer = str(Path(__file__).parent / "search_order.js")  # else it is looked for where `make` runs
+html_search_scorer = str(
+    Path(__file__).parent / "search_order.js"
+)  # absolute: Sphinx resolves it from the cwd
 html_theme_options = {
     "logo": {"text": "raftcoord", "image_light": "_static/logo.svg", "image_dark": "_static/logo.svg"},
     "navbar_align": "left",
     "navbar_end": ["theme-switcher"],
-    "header_links_before_dropdown": 7,
+    "header_links_before_dropdown": 8,
     "show_prev_next": True,
     "show_toc_level": 1,
-    "secondary_sidebar_items": {"**": ["page-toc"], "background/comparison": []},  # a wide table
+    "secondary_sidebar_items": {"**": ["page-toc"], "getting-started/comparison": []},  # a wide table
     "footer_start": ["copyright"],
     "footer_end": [],
     "pygments_light_style": "a11y-high-contrast-light",
@@ -65,7 +68,7 @@ PICTURE = re.compile(r"^!\[[^]]*\]\((\S+\.svg)\)$", re.MULTILINE)
 
 
 def read(app: Any, name: str, source: list[str]) -> None:
-    """Change the text of a page before it is parsed."""
+    """Preprocess a page's source before Sphinx parses it."""
     whole = FILE.search(source[0])
     if whole is None:
         text = for_site.with_links(source[0], (Path(app.srcdir) / name).parent)
@@ -79,5 +82,5 @@ def read(app: Any, name: str, source: list[str]) -> None:
 
 
 def setup(app: Any) -> None:
-    """Connect the function above with Sphinx."""
+    """Register the preprocessor with Sphinx."""
     app.connect("source-read", read)

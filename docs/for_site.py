@@ -1,6 +1,6 @@
-"""What `conf.py` changes in a text before Sphinx parses it: links, pictures, and files that are pages, too.
+"""Markdown preprocessing for the Sphinx site: rewrites links and image paths, and includes repository files.
 
-The pages of this folder are plain Markdown, and read well where the code is. Only the site needs this.
+Only `conf.py` needs this. The pages themselves are plain Markdown and readable in a clone.
 """
 
 from __future__ import annotations
@@ -13,23 +13,24 @@ from typing import Any
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent
-PLACES = {  # of files that are no pages of their own, on the site
+PLACES = {  # repository file -> the site page that includes it
     "README.md": "index.md",
     "CHANGELOG.md": "reference/changelog.md",
     "examples/README.md": "getting-started/examples.md",
     "CONTRIBUTING.md": "internals/contributing.md",
-    "cluster/README.md": "operations/index.md",
     "jepsen_tests/README.md": "testing/jepsen.md",
     "docs/dask-tutorial.ipynb": "integrations/dask-notebook.md",
 }
 PICTURE = re.compile(r"(!\[[^]]*\])\(([^():\s]+)\)")
 LINK = re.compile(r"(?<!!)\[([^]]+)\]\(([^():\s#]+)(#[^)\s]+)?\)")
+TABLE_HEADER = re.compile(r"^\|.+\|\n\|[-:| ]+\|\n", re.MULTILINE)
+EXAMPLE_ROW = re.compile(r"^\| `?(\w+)\.py`? \| (.+) \|$", re.MULTILINE)
 
 
 def with_links(text: str, folder: Path) -> str:
-    """Return a text of that folder with links that work on any page.
+    """Rewrite links that are relative to `folder` as absolute site links.
 
-    What is not on the site loses its link.
+    A link to a file that is not on the site becomes plain text.
     """
 
     def link(found: re.Match[str]) -> str:
@@ -44,7 +45,7 @@ def with_links(text: str, folder: Path) -> str:
 
 
 def file(path: str) -> str:
-    """Return a file of the repository that is a page, too."""
+    """Return a repository file as a site page."""
     source, page = ROOT / path, HERE / PLACES[path]
 
     def picture(found: re.Match[str]) -> str:
@@ -55,7 +56,7 @@ def file(path: str) -> str:
 
 
 def notebook(path: str) -> str:
-    """Return a notebook with its results."""
+    """Return a notebook as Markdown, including its outputs."""
     cells = json.loads((ROOT / path).read_text("utf-8"))["cells"]
     return with_links("\n\n".join(map(_cell, cells)), HERE)
 
@@ -72,11 +73,15 @@ def _cell(cell: dict[str, Any]) -> str:
 
 
 def programs(path: str) -> str:
-    """Return a list of programs with the text of each, in the order of the list."""
-    text = file(path)
-    rows = re.findall(r"^\| `?(\w+)\.py`? \| (.+) \|$", text, re.MULTILINE)
-    return text.partition("\n| program")[0] + "\n".join(
-        f"## {name.replace('_', ' ').capitalize()}\n\n{meaning[0].upper()}{meaning[1:]}:\n\n"
-        f"```{{literalinclude}} /../examples/{name}.py\n:language: python\n:caption: {name}.py\n```"
-        for name, meaning in rows
-    )
+    """Return the list of examples, with each table row expanded into a section that shows the source."""
+    text = TABLE_HEADER.sub("", file(path))
+    heading = "###" if "\n## " in text else "##"
+
+    def section(found: re.Match[str]) -> str:
+        name, summary = found.groups()
+        return (
+            f"{heading} {name.replace('_', ' ').capitalize()}\n\n{summary[0].upper()}{summary[1:]}:\n\n"
+            f"```{{literalinclude}} ../../examples/{name}.py\n:language: python\n:caption: {name}.py\n```\n"
+        )
+
+    return EXAMPLE_ROW.sub(section, text)

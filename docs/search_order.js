@@ -1,16 +1,18 @@
-// How the search of the manual orders what it finds: pages that answer a question come before lists and before
-// pages for developers. Sphinx puts this into its own script, which reads all of these numbers.
-const LISTS = /^(reference\/(asyncio|classes|commands|dask-classes|errors|metrics)|changes|examples|dask-notebook)$/;
-const FOR_DEVELOPERS =
-  /^(adding-an-object|architecture|benchmarks|consensus|contributing|jepsen|mutation|protocol|simulation)$/;
+// Search ranking: guides come before reference lists, and internals come last.
+// Sphinx inlines this file into its search script, which requires every weight below.
+const LISTS = new RegExp(
+  "^(reference/(asyncio|changelog|classes|commands|dask-classes|errors|log-events|metrics)" +
+    "|getting-started/examples|integrations/dask-notebook)$",
+);
+const FOR_DEVELOPERS = /^internals\//;
 
 var Scorer = {
   score: ([page, , anchor, , score]) => {
     if (FOR_DEVELOPERS.test(page)) return score - 20;
-    if (LISTS.test(page)) return score - (anchor ? 0 : 10); // with an anchor, it is the method that was typed
-    return page === "help" ? score + 1 : score;
+    if (LISTS.test(page)) return score - (anchor ? 0 : 10); // an anchor means that a heading matched
+    return page === "reference/faq" || page === "operations/troubleshooting" ? score + 1 : score;
   },
-  objNameMatch: 0, // the reference has headings, and no objects of Sphinx
+  objNameMatch: 0, // the reference uses headings, not Sphinx objects
   objPartialMatch: 0,
   objPrio: {},
   objPrioDefault: 0,
