@@ -1,8 +1,8 @@
-"""A node of Kubernetes for the chart: `pods.py node` runs pods; `pods.py kubectl …` and `helm …` change them.
+"""A simulated Kubernetes node: `pods.py node` runs pods; `pods.py kubectl …` and `helm …` change them.
 
-Helm renders the chart, and each pod has a host, a user, a read-only root and volumes of its own. Imitated are
-the StatefulSet with its order of updates, claims, probes, and of the commands what the manual has. It runs as
-root on a machine that nobody else needs (`systemd_sandbox.py`).
+Helm renders the real chart. Each pod has its own hostname, user, read-only root and volumes. The node
+simulates StatefulSet update order, volume claims, probes, and the commands that the manual uses. It runs
+as root in a sandbox (`systemd_sandbox.py`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ exec setpriv --reuid "$user" --regid "$user" --clear-groups --no-new-privs "$@"
 
 
 def address_of(pod: str) -> str:
-    """Return the address of a pod; that of its release is the same for all that are no replicas."""
+    """Return a pod's address. Pods that are not replicas share one."""
     number = pod.rpartition("-")[2]
     return f"{NETWORK}.{10 + int(number) if number.isdigit() else 100}"
 
@@ -72,7 +72,7 @@ def wanted() -> dict[str, Any]:
 
 
 def place_of(volume: dict[str, Any], pod: str) -> Path:
-    """Return the folder of a volume; make it if it is new."""
+    """Return a volume's directory, creating it if needed."""
     if "secret" in volume:
         folder = FOLDER / "secrets" / str(volume["secret"]["secretName"])
         for file in folder.iterdir():
@@ -89,7 +89,7 @@ def place_of(volume: dict[str, Any], pod: str) -> Path:
 
 
 def environment(container: dict[str, Any]) -> dict[str, str]:
-    """Return the variables of the image, and those of the container."""
+    """Return the image's and the container's environment variables."""
     image = (SOURCE / "Dockerfile").read_text("utf-8").replace("\\\n", " ")
     variables = {
         **dict(re.findall(r"(RAFTCOORD_\w+)=(\S+)", image)),
@@ -129,7 +129,7 @@ def start(pod: str, spec: dict[str, Any]) -> subprocess.Popen[bytes]:
 
 
 def give_address(pod: str) -> None:
-    """Make the host of a pod, with an address in the network of all."""
+    """Create a pod's network namespace, with an address on the shared bridge."""
     if subprocess.run(["ip", "netns", "add", pod], capture_output=True).returncode:
         return  # it is there
     link = "v" + address_of(pod).rpartition(".")[2]
@@ -169,7 +169,7 @@ def stop(pod: str, process: subprocess.Popen[bytes]) -> None:
 
 
 def run_node() -> None:
-    """Have the right pods run, for ever."""
+    """Reconcile the running pods with the manifest, forever."""
     for each in ("pods", "volumes", "secrets", "doomed"):
         (FOLDER / each).mkdir(parents=True, exist_ok=True)
     subprocess.run(["ip", "link", "add", "pods", "type", "bridge"], check=True)
@@ -205,7 +205,7 @@ def look(running: dict[str, tuple[subprocess.Popen[bytes], Any]], specs: dict[st
 
 
 def tell_names(pods: list[str]) -> None:
-    """Let a pod have its name, and the service the addresses of all, as a headless one does."""
+    """Publish DNS names for each pod and for the service, like a headless Service."""
     lines = [f"{address_of(pod)} {pod}.raftcoord {pod}\n{address_of(pod)} raftcoord\n" for pod in pods]
     text = "127.0.0.1 localhost\n" + "".join(lines)
     if Path("/etc/hosts").read_text("utf-8") != text:
@@ -221,7 +221,7 @@ def is_up_to_date(pod: str, spec: dict[str, Any]) -> bool:
 
 
 def kubectl(arguments: list[str]) -> int:
-    """Do what one command of the manual says."""
+    """Simulate one kubectl command from the manual."""
     options = dict(
         each.removeprefix("--").split("=", 1) for each in arguments if re.match("--[a-z-]+=", each)
     )
@@ -256,7 +256,7 @@ def kubectl(arguments: list[str]) -> int:
                 [*enter.split(), "--clear-groups", "env", "-i", *settings, *command]
             ).returncode
         case _:
-            sys.exit(f"error: nobody knows how to do this here: {arguments}")
+            sys.exit(f"error: unsupported command: {arguments}")
     return 0
 
 

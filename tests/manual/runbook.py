@@ -1,13 +1,13 @@
-"""The machines of the runbook: host1, host2 and so on, each with a service manager and a disk.
+"""Simulated hosts for the operations runbooks: host1, host2 and so on, each with a service and a disk.
 
-A page of the runbook begins with three replicas, installed as `cluster/README.md` says, and with an
-administrator at a terminal. A block with the title `host4` is a terminal on that machine, and one with the
-title `host4: PATH` is a file there. Here, a machine is an address of its own in 127.0.0.0/8 and a folder.
+Every page starts with three replicas, installed as in `docs/operations/systemd.md`. A block titled `host4`
+is a terminal on that host, and a block titled `host4: PATH` is a file there. A host is an address in
+127.0.0.0/8 plus a directory.
 
 Invariants:
-  1. A service is started as `cluster/raftcoord.service` says, with `cluster/replica.example.toml`.
-  2. The commands of the pages are changed in one way: names of machines and paths become those that exist.
-  3. A page gets the cluster that the last one has left, if that is as pages begin: to start one takes long.
+  1. Services start as `cluster/raftcoord.service` specifies, with `cluster/replica.example.toml`.
+  2. Commands run as written, except that hostnames and paths are mapped to the simulated ones.
+  3. A page reuses the previous page's cluster if it is in the initial state, because startup is slow.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ BIN: Final = Path(sys.executable).parent
 ROOT: Final = Path(__file__).resolve().parents[2]
 HOSTS: Final = 6
 WAIT_S: Final = 120.0
-STORE_BYTES: Final = 1_000_000  # its limit
+STORE_BYTES: Final = 1_000_000  # the store quota
 SETTINGS_HERE: Final = {
     "RAFTCOORD_LIMITS_STORE_BYTES_MAX": str(STORE_BYTES),
-    "RAFTCOORD_ELECTION_TIMEOUT_MS": "1000",  # pages show who leads, also when the machine has much to do
+    "RAFTCOORD_ELECTION_TIMEOUT_MS": "1000",  # pages show the leader, so it must be stable under load
 }
 CLUSTER: Final = ROOT / "cluster"
 DATA: Final = "/var/lib/raftcoord"
 SETTINGS: Final = "/etc/raftcoord.toml"
 BACKUPS: Final = "/var/backups"
-SECRET: Final = "what the machines of this test share"  # replicas refuse those of the manual
+SECRET: Final = "what the machines of this test share"  # replicas reject published example secrets
 INSTALL: Final = '/opt/raftcoord/bin/pip install --upgrade "/path/to/raftcoord[cli,ops]"'
 NEXT_RELEASE: Final = str(ROOT / "tests" / "integration" / "next_release.py")
 FAULTY_DISK: Final = "jepsen_tests.hosts.launcher"  # a module
@@ -56,8 +56,8 @@ class Host:
     """One machine.
 
     Attributes:
-        commands: what the test carries out in place of the machine's own programs.
-        has_next_release: whether that is installed there.
+        commands: shell commands that the test simulates instead of running.
+        has_next_release: whether the next release is installed.
     """
 
     def __init__(self, name: str, network: str, folder: Path, lifeline: Lifeline) -> None:
@@ -77,16 +77,16 @@ class Host:
         (self.path(BACKUPS) / "raftcoord").mkdir(parents=True)
         text = (CLUSTER / "replica.example.toml").read_text("utf-8")
         text = re.sub(r'[^"]*\{[^"]*', lambda found: ",".join(expanded(found[0])), text)
-        # What real machines need not say: these have one name, and none can listen on all addresses.
+        # Unlike real hosts, these share a hostname and cannot listen on a wildcard address.
         own = f'name = "r{number}"\nadvertise = "{name}.example.org:7400"\n'
         self.path(SETTINGS).write_text(self.here(own + text), "utf-8")
 
     def path(self, path: str) -> Path:
-        """Return where a file of this machine is."""
+        """Return the real location of a path on this host."""
         return self.folder / Path(path).name
 
     def here(self, text: str) -> str:
-        """Return a text with names and paths that exist."""
+        """Map the hostnames and paths in a text to the simulated ones."""
         text = re.sub(r"\bhost(\d)(\.example\.org)?(?=[:/])", self._address_of, text)
         text = text.replace('secret = ""', f'secret = "{SECRET}"')
         text = text.replace("0.0.0.0", self.address).replace("127.0.0.1", self.address)
@@ -95,7 +95,7 @@ class Host:
         return text.replace("/opt/raftcoord/bin", str(BIN))
 
     def _address_of(self, name: re.Match[str]) -> str:
-        """Return the address of a machine. Its full name is another text for it, as on real machines."""
+        """Return a host's address. Its FQDN maps to a different spelling of the same address."""
         first, second, third = self._network.split(".")
         is_full, number = name[2] is not None, int(name[1])
         return f"{first}.{second}.{256 * int(third) + number}" if is_full else f"{self._network}.{number}"
@@ -142,11 +142,11 @@ class Host:
         shutil.rmtree(self.path(DATA), ignore_errors=True)
 
     def close(self) -> None:
-        """End what runs."""
+        """Kill the service."""
         self._end(subprocess.Popen.kill)
 
     def move_to(self, other: Host) -> None:
-        """Stop, and let another machine have the disk; its settings have the new address."""
+        """Stop, and move the disk to another host, whose configuration gets the new address."""
         self.stop()
         self.path(DATA).rename(other.path(DATA))
         settings = self.path(SETTINGS).read_text("utf-8").replace(self.address, other.address)
@@ -165,7 +165,7 @@ class Machines:
     """All machines.
 
     Args:
-        folder: an empty one.
+        folder: an empty directory.
     """
 
     def __init__(self, folder: Path, lifeline: Lifeline) -> None:
@@ -176,7 +176,7 @@ class Machines:
         self._moved: dict[str, str] = {}
 
     def begin(self) -> None:
-        """Let everything be as a page begins: r1, r2 and r3 run on the first three machines, and r1 leads."""
+        """Reset to the initial state: r1, r2 and r3 run on the first three hosts, and r1 is the leader."""
         for host in self.hosts.values():
             host.free_disk()
         for new, old in self._moved.items():
@@ -203,9 +203,7 @@ class Machines:
 
     def _install(self) -> None:
         rng = Random()
-        network = (
-            f"127.{rng.randrange(1, 255)}.{rng.randrange(1, 255)}"  # other tests have such machines, too
-        )
+        network = f"127.{rng.randrange(1, 255)}.{rng.randrange(1, 255)}"  # avoids other tests' hosts
         folder = Path(tempfile.mkdtemp(dir=self._folder))
         names = [f"host{number}" for number in range(1, HOSTS + 1)]
         self.hosts = {name: Host(name, network, folder / name, self._lifeline) for name in names}
@@ -222,16 +220,22 @@ class Machines:
         self._clients.clear()
 
     def happen(self, event: str) -> None:
-        """Let something happen that a page tells of: one of `_EVENTS`."""
+        """Trigger a page's `meanwhile` event, one of `_EVENTS`."""
         for pattern, happen in _EVENTS.items():
             if found := re.fullmatch(pattern, event):
                 happen(self, *found.groups())
                 return
-        raise AssertionError(f"nobody knows how to let this happen: {event}")
+        raise AssertionError(f"unknown event: {event}")
 
     def _lose(self, names: str) -> None:
         for name in re.findall(r"host\d", names):
             self.hosts[name].is_lost()
+
+    def _retire(self, names: str) -> None:
+        for name in re.findall(r"host\d", names):
+            host = self.hosts[name]
+            host.stop()
+            host.path(DATA).rename(host.path(f"{DATA}.old"))
 
     def _move(self, old: str, new: str) -> None:
         self.hosts[old].move_to(self.hosts[new])
@@ -244,7 +248,7 @@ class Machines:
         host.fill_disk()
         with Client(self.address, set_as_default=False) as client:
             Variable("config", client=client).set({"rate": 10})  # each replica has to write that
-        self._wait(lambda: any(one["problem"] for one in self._statuses()), f"{name} finds no room")
+        self._wait(lambda: any(one["problem"] for one in self._statuses()), f"{name} runs out of disk space")
 
     def _upgrade(self, name: str) -> None:
         self.hosts[name].install_next_release()
@@ -261,7 +265,7 @@ class Machines:
             time.sleep(0.2)
 
     def _fill(self, percent: str) -> None:
-        """Store one value, so that the store is as full as that."""
+        """Store one value that fills the store to this percentage."""
         held = max(one["store_bytes"] for one in self._statuses())
         name = "new-results" if held > STORE_BYTES // 2 else "old-results"
         with Client(self.address, set_as_default=False) as client:
@@ -289,6 +293,7 @@ class Machines:
 
 _EVENTS: Final[dict[str, Callable[..., None]]] = {
     r"(host.*) (?:is|are) lost": Machines._lose,
+    r"(host.*) stop and move their data away": Machines._retire,
     r"(host\d) moves to (host\d)": Machines._move,
     r"(host\d) has the next release": Machines._upgrade,
     r"(r\d.*) votes?": Machines._wait_for_votes,
@@ -299,14 +304,14 @@ _EVENTS: Final[dict[str, Callable[..., None]]] = {
 
 
 class Administrator(Reader):
-    """Does what a page of the runbook says, on the machines that it names."""
+    """Follows a runbook page on the hosts that it names."""
 
     def __init__(self, folder: Path, environment: Mapping[str, str], machines: Machines) -> None:
         super().__init__(folder, environment, {})
         self._machines = machines
 
     def _host(self, title: str | None) -> Host:
-        name = (title or "host1").partition(": ")[0]  # the administrator sits at the first one
+        name = (title or "host1").partition(": ")[0]  # untitled blocks run on host1
         return self._machines.hosts[name]
 
     def _path_of(self, title: str) -> Path:
@@ -315,7 +320,7 @@ class Administrator(Reader):
     def _do(self, block: Block) -> None:
         for event in block.events:
             self._machines.happen(event)
-        if block.kind != "text":  # which is from a log
+        if block.kind != "text":  # text blocks are log excerpts
             super()._do(block)
 
     def _text_of(self, block: Block) -> str:

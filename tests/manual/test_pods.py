@@ -1,6 +1,6 @@
-"""What `cluster/README.md` says about Kubernetes is typed here, on a node that runs the chart (`pods.py`).
+"""Runs the commands of `docs/operations/kubernetes.md` on a simulated node (`pods.py`).
 
-It needs the package helm-python-sdk: `make package` runs it.
+Needs helm-python-sdk, so it runs as part of `make package`.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from systemd_sandbox import ROOT, run_on_machine
 
 pytest.importorskip("helm_python", reason="`make package` has Helm")
 
-PAGE = (ROOT / "cluster" / "README.md").read_text("utf-8").partition("## Kubernetes\n")[2]
+PAGE = (ROOT / "docs" / "operations" / "kubernetes.md").read_text("utf-8")
 BLOCKS = [block for block in blocks_of(PAGE) if block.kind == "sh"]
-BACKUP = "store-20261217T110000Z.backup"  # of the page
+BACKUP = "store-20261217T110000Z.backup"  # the name used on the page
 BACKUPS = "/cluster/volumes/raftcoord-backups"
 BEGIN = r"""
 cd /srv; MANUAL=/opt/source/tests/manual
@@ -38,7 +38,7 @@ type() {
 }
 client() { kubectl exec raftcoord-0 -- env RAFTCOORD_TOKEN="$TOKEN" raftcoord "$@"; }
 """
-# All replicas vote, and what was written first is there, once no pod is replaced any more.
+# Once the rollout settles, every replica must be a voter and the first write must still be there.
 CHECK = r"""
 for _ in $(seq 60); do
     voters=$(kubectl exec raftcoord-0 -- raftcoord member list | grep -c '  voter.* 0 *$')
@@ -51,9 +51,9 @@ echo "{name}: $voters voters, $found"
 
 
 def name_of(block: Block) -> str:
-    """Return what the page calls a block."""
+    """Return the heading of the block's section."""
     before = "".join(PAGE.splitlines(keepends=True)[: block.line - 1])
-    return (re.findall(r"^\*\*(.+?)\*\*", before, re.MULTILINE) or ["Install"])[-1]
+    return str(re.findall(r"^## (.+)$", before, re.MULTILINE)[-1])
 
 
 def script_of(block: Block) -> str:
@@ -72,7 +72,7 @@ def script_of(block: Block) -> str:
 
 
 def follow(blocks: list[Block], folder: Path) -> dict[str, str]:
-    """Type all blocks; return what was found after each one."""
+    """Run the blocks; return the cluster's state after each, by heading."""
     script, voters = BEGIN.replace("$PYTHON", os.path.realpath(sys.executable)), "3"
     for block in blocks:
         voters = (re.findall(r"--set replicas=(\d)", block.text) or [voters])[-1]
@@ -96,7 +96,7 @@ def test_an_operator_does_what_the_page_says(tmp_path: Path) -> None:
 
 def test_an_operator_recovers_what_is_left_in_one_volume(tmp_path: Path) -> None:
     (restore,), (recover,) = blocks_with("raftcoord restore"), blocks_with("raftcoord recover")
-    # The page says: "in place of `raftcoord restore`".
+    # The page says: "instead of `raftcoord restore`".
     text = re.sub(r"^.* (raftcoord restore|ls) .*\n", "", restore.text, flags=re.MULTILINE)
     text = text.replace("pod/raftcoord-maintenance\n", f"pod/raftcoord-maintenance\n{recover.text}")
     again = Block(recover.kind, recover.title, text, recover.notes, recover.line)

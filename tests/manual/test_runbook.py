@@ -1,4 +1,4 @@
-"""Every command of the runbook is run here, on machines that it names; see `runbook.py`."""
+"""Runs the commands of the operations pages on simulated hosts; see `runbook.py`."""
 
 from __future__ import annotations
 
@@ -16,31 +16,35 @@ from raftcoord.local.lifeline import Lifeline
 
 pytest_plugins = ["manual_cluster"]
 
-# Pages that leave the cluster as they found it come first: the next one can then use it, too.
-ORDER = ("README", "operations-full", "operations-members", "operations-versions")
+# Pages that leave the cluster in its initial state come first, so that the next page can reuse it.
+ORDER = ("systemd", "monitoring", "capacity", "membership", "upgrades")
+RUN_BY_TEST_PAGES = ("authentication", "tls", "troubleshooting")
 FILES = sorted(
-    [*(ROOT / "docs").glob("operations*.md"), ROOT / "cluster" / "README.md"],
+    (file for file in (ROOT / "docs" / "operations").glob("*.md") if file.stem not in RUN_BY_TEST_PAGES),
     key=lambda file: (ORDER.index(file.stem) if file.stem in ORDER else len(ORDER), file.name),
 )
 PAGES = {str(file.relative_to(ROOT)): file.read_text("utf-8") for file in FILES}
-EXCUSED = {  # how commands begin that are not run here
-    "useradd ": "it would change the users of this machine",
-    "/usr/bin/python3 -m venv ": "the tests have an environment",
-    "ln -s ": "the tests have an environment",
-    "install ": "`runbook.Host` gives each machine its folder, its settings and its service",
+EXCUSED = {  # prefixes of commands that are not run here, with the reason
+    "useradd ": "it would add a user to the test machine",
+    "/usr/bin/python3 -m venv ": "the tests already have a virtual environment",
+    "ln -s ": "the tests already have a virtual environment",
+    "install ": "`runbook.Host` sets up each host's directories, configuration and service",
     "systemctl enable ": "`runbook.Host` starts the service",
-    "systemctl disable ": "the machines of these tests never start it by themselves",
-    "docker ": "there is no Docker; `make package` checks the files",
-    "kubectl ": "`test_pods.py` types it, in `make package`",
-    "until kubectl ": "`test_pods.py` types it, in `make package`",
-    "helm ": "`test_pods.py` types it, in `make package`",
-    "echo ": "it is for Docker",
-    "raftcoord top": "it needs a terminal: tests/integration/test_console_commands.py",
-    "raftcoord ui": "it opens a browser: tests/integration/test_console_commands.py",
-    "export RAFTCOORD_TOKEN": "machines on loopback are open until there is a token",
-    "raftcoord token add": "machines on loopback are open until there is a token",
-    "raftcoord queue get": "it is about an item that only the next release can read",
-    "journalctl ": "there is no service manager; `runbook.Host` has the log in a file",
+    "systemctl disable ": "simulated hosts never start the service automatically",
+    "docker ": "Docker is not available; `make package` checks the files",
+    "kubectl ": "`test_pods.py` runs it, in `make package`",
+    "until kubectl ": "`test_pods.py` runs it, in `make package`",
+    "helm ": "`test_pods.py` runs it, in `make package`",
+    "echo ": "it is part of the Docker setup",
+    "raftcoord serve": "`runbook.Host` runs it as the service",
+    "raftcoord top": "it needs a terminal; the integration tests cover it",
+    "raftcoord ui": "it opens a browser; the integration tests cover it",
+    "raftcoord schedule ls": "an alert mentions it; the CLI tests cover it",
+    "raftcoord auth ": "it applies to a cluster created with 0.1.0",
+    "export RAFTCOORD_TOKEN": "a token would turn on authentication for all later pages",
+    "raftcoord token add": "a token would turn on authentication for all later pages",
+    "raftcoord queue get": "it needs an item that only the next release can read",
+    "journalctl ": "there is no service manager; `runbook.Host` logs to a file",
 }
 FENCE = re.compile(r"^ *```", re.MULTILINE)
 DIRECTIVE = re.compile(r"^```\{.*?^```$", re.MULTILINE | re.DOTALL)  # for the site, not for readers
@@ -71,7 +75,7 @@ def test_an_administrator_does_what_the_page_says(
 
 
 def form_of(command: str) -> tuple[str, frozenset[str]]:
-    """Return a command without what differs from site to site: the program, its subcommands, and options."""
+    """Return a command's executable, subcommands and options, without site-specific arguments."""
     words = command.split()
     if words[0] != "raftcoord":
         return " ".join(words[:2]), frozenset()
@@ -102,12 +106,12 @@ def commands_told(text: str) -> Iterator[str]:
 
 
 def forgotten(pages: Mapping[str, str]) -> Iterator[str]:
-    """Return what pages tell an administrator to do, and what is neither run nor excused."""
+    """Yield the documented commands that are neither run nor excused."""
     forms = [form_of(command) for command in commands_run(pages)]
     for name, text in pages.items():
         blocks = blocks_of(text)
         if len(FENCE.findall(DIRECTIVE.sub("", text))) != 2 * len(blocks):
-            yield f"{name}: a block has no language, or is indented: nobody runs it"
+            yield f"{name}: a block has no language, or is indented: it is never run"
         yield from (f"{name}: {block.text}" for block in blocks if not block.is_run)
         for command in commands_told(text):
             path, options = form_of(command)
