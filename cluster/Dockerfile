@@ -1,4 +1,4 @@
-# One replica. From the folder above this one: docker build -f cluster/Dockerfile -t raftcoord .
+# Image for one replica. Build from the repository root: docker build -f cluster/Dockerfile -t raftcoord .
 ARG BASE=python:3.13-slim
 
 FROM ${BASE} AS build
@@ -11,7 +11,7 @@ RUN python3 -m venv /opt/raftcoord \
 
 FROM ${BASE}
 COPY --from=build /opt/raftcoord /opt/raftcoord
-# A new volume gets the owner of the folder in its place.
+# A new volume inherits the owner of its mount point.
 RUN install -d -o 10001 -g 10001 -m 750 /var/lib/raftcoord /backups
 USER 10001:10001
 VOLUME /var/lib/raftcoord
@@ -21,7 +21,7 @@ ENV PATH=/opt/raftcoord/bin:$PATH \
     RAFTCOORD_LISTEN=[::]:7400 \
     RAFTCOORD_PEER_LISTEN=[::]:7401 \
     RAFTCOORD_OPS_LISTEN=[::]:7402
-# A replica answers once it has read its data. Docker gives each container the proxy of its user, which is not asked.
+# A replica responds only after loading its data. The check ignores proxy settings that Docker injects.
 HEALTHCHECK --interval=30s --timeout=5s --start-period=30m \
     CMD ["python3", "-c", "from urllib.request import ProxyHandler, build_opener; build_opener(ProxyHandler({})).open('http://127.0.0.1:7402/healthz', timeout=4)"]
 ENTRYPOINT ["raftcoord"]

@@ -1,19 +1,19 @@
-# Three replicas, Prometheus and Grafana on one machine, to try things out:
+# Three replicas, Prometheus and Grafana on one machine, for evaluation:
 #   echo "RAFTCOORD_SECRET=$(openssl rand -hex 32)" > .env && docker compose up --build
 name: raftcoord
 
 x-replica: &replica
   image: raftcoord
-  pull_policy: never # raftcoord-0 builds it; if each did, the builds would collide
+  pull_policy: never # only raftcoord-0 builds the image; parallel builds would collide
   restart: unless-stopped
   stop_grace_period: 30s
-  ulimits: {core: 0} # the memory has the secret, and all values
+  ulimits: {core: 0} # a core dump would contain the secret and all values
   environment:
-    RAFTCOORD_PEERS: "raftcoord-{0..2}:7401" # each replica finds its name by that of its host
-    RAFTCOORD_SECRET: "${RAFTCOORD_SECRET:?is missing. Write it into the file .env, as compose.yaml says at its beginning}"
-    RAFTCOORD_DATA_DIR: "${RAFTCOORD_DATA_DIR:-/var/lib/raftcoord}" # another folder there after a restore
-    RAFTCOORD_BACKUP_DIR: /backups # one an hour, of which 24 are kept
-    RAFTCOORD_ADDRESS: "raftcoord-0:7400,raftcoord-1:7400,raftcoord-2:7400" # for commands in the container
+    RAFTCOORD_PEERS: "raftcoord-{0..2}:7401" # each replica finds its entry by hostname
+    RAFTCOORD_SECRET: "${RAFTCOORD_SECRET:?is not set. Add it to .env as shown at the top of compose.yaml}"
+    RAFTCOORD_DATA_DIR: "${RAFTCOORD_DATA_DIR:-/var/lib/raftcoord}" # overridden after a restore
+    RAFTCOORD_BACKUP_DIR: /backups # hourly; the newest 24 are kept
+    RAFTCOORD_ADDRESS: "raftcoord-0:7400,raftcoord-1:7400,raftcoord-2:7400" # for CLI commands in the container
 
 services:
   raftcoord-0:
@@ -44,7 +44,7 @@ services:
     image: grafana/grafana:12.1.0
     restart: unless-stopped
     ports: ["127.0.0.1:3000:3000"]
-    environment: # everybody on this machine may look, and nobody log in with Grafana's first password
+    environment: # anonymous read-only access; login is disabled because the default password is public
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_BASIC_ENABLED: "false"

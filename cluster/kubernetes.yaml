@@ -8,7 +8,7 @@ metadata:
   labels: {app.kubernetes.io/name: raftcoord, app.kubernetes.io/instance: "raftcoord"}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # replicas have to find each other before they are ready
+  publishNotReadyAddresses: true # replicas must resolve each other before they are ready
   selector: {app.kubernetes.io/name: raftcoord, app.kubernetes.io/instance: "raftcoord"}
   ports:
     - {name: clients, port: 7400}
@@ -21,12 +21,12 @@ metadata:
   name: raftcoord
   labels: {app.kubernetes.io/name: raftcoord, app.kubernetes.io/instance: "raftcoord"}
 spec:
-  maxUnavailable: 1 # also of five: one at a time
+  maxUnavailable: 1 # one at a time, even with five replicas
   selector:
     matchLabels: {app.kubernetes.io/name: raftcoord, app.kubernetes.io/instance: "raftcoord"}
 ---
 apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy # for replicas outside of this release, add one that lets them in: all policies count together
+kind: NetworkPolicy # policies are additive: add another to admit replicas outside this release
 metadata:
   name: raftcoord
   labels: {app.kubernetes.io/name: raftcoord, app.kubernetes.io/instance: "raftcoord"}
@@ -50,7 +50,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: raftcoord
-  podManagementPolicy: Parallel # none is ready before a majority runs
+  podManagementPolicy: Parallel # no pod is ready until a quorum is running
   selector:
     matchLabels: {app.kubernetes.io/name: raftcoord, app.kubernetes.io/instance: "raftcoord"}
   template:
@@ -59,7 +59,7 @@ spec:
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7402"}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false # its variables begin like the settings
+      enableServiceLinks: false # their RAFTCOORD_* variables would be read as settings
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -85,17 +85,17 @@ spec:
         - name: raftcoord
           image: "registry.example.org/raftcoord:0.3.0"
           env:
-            # The name of a pod is that of its replica.
+            # Each replica is named after its pod.
             - {name: RAFTCOORD_PEERS, value: "raftcoord-{0..2}.raftcoord:7401"}
             - name: RAFTCOORD_SECRET
               valueFrom:
                 secretKeyRef: {name: "raftcoord", key: secret}
-            - {name: RAFTCOORD_ADDRESS, value: "raftcoord:7400"} # for commands in the pod
+            - {name: RAFTCOORD_ADDRESS, value: "raftcoord:7400"} # for CLI commands in the pod
           ports:
             - {name: clients, containerPort: 7400}
             - {name: peers, containerPort: 7401}
             - {name: http, containerPort: 7402}
-          startupProbe: # it answers once it has read its data
+          startupProbe: # a replica responds only after loading its data
             httpGet: {path: /healthz, port: http}
             periodSeconds: 5
             failureThreshold: 360
@@ -108,7 +108,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-          resources: # without a limit of the CPU: it would delay heartbeats
+          resources: # no CPU limit: throttling would delay heartbeats
             requests: {cpu: 500m, memory: 2Gi}
             limits: {memory: 2Gi}
           securityContext:

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: raftcoord
-description: A fault-tolerant coordination store for Python
+description: A Raft-replicated coordination store for Python
 type: application
 version: 0.3.0
 appVersion: 0.3.0

@@ -1,28 +1,28 @@
-# 3 or 5. To have more later, `raftcoord member add` them as well.
+# 3 or 5. To scale up later, also run `raftcoord member add` for each new replica.
 replicas: 3
-# Your own, built from cluster/Dockerfile, such as registry.example.org/raftcoord:0.3.0.
+# Required. Your image, built from cluster/Dockerfile, such as registry.example.org/raftcoord:0.3.0.
 image: ""
-# The Secret whose key `secret` has the long random text that all replicas share.
+# The Secret that holds the cluster secret under the key `secret`.
 secretName: raftcoord
-# True once the cluster has formed: then replicas that have all lost their volumes do not begin an empty one.
+# Set to true once the cluster has formed, so that replicas that lose their volumes never bootstrap an empty cluster.
 formed: false
-# Of each replica. The store may fill a quarter of the memory or of the volume, whichever is smaller.
+# Per replica. The default store quota is a quarter of the memory or of the volume, whichever is smaller.
 storage: 10Gi
 memory: 2Gi
 cpu: 500m
-# "" for the default one. The disk decides how fast writes are.
+# "" uses the default class. Disk latency determines write latency.
 storageClass: ""
-# A PersistentVolumeClaim that all nodes can write (ReadWriteMany): the replicas keep hourly backups there, in /backups.
+# A ReadWriteMany PersistentVolumeClaim for hourly backups, mounted at /backups.
 backupClaim: ""
-# A Secret with tls.crt and tls.key, which are then in /tls. "" to let each replica make a certificate.
+# A Secret with tls.crt and tls.key, mounted at /tls. "" uses self-signed certificates.
 tlsSecret: ""
-# The namespace of Prometheus: then only it reaches /metrics, at port 7402. "" for all.
+# The Prometheus namespace. If set, only that namespace can reach the ops port, 7402.
 monitoring: ""
-# Any others, by name, such as {log_format: json, limits_connections_max: 2000}.
+# Additional replica settings, such as {log_format: json, limits_connections_max: 2000}.
 settings: {}
-# The name of a replica, such as raftcoord-0: then none runs, and the pod RELEASE-maintenance has its volume.
+# A replica name, such as raftcoord-0. Stops all replicas and mounts that replica's volume in the pod RELEASE-maintenance.
 maintenance: ""
-# As in the specification of a pod.
+# Passed through to the pod spec.
 imagePullSecrets: []
 nodeSelector: {}
 tolerations: []

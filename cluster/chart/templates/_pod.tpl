@@ -1,7 +1,7 @@
-{{- /* What the pods of replicas and the one for maintenance have in common. The list of volumes may go on. */}}
+{{- /* Shared by the replica pods and the maintenance pod. Callers may append to the volume list. */}}
 {{- define "pod" -}}
 automountServiceAccountToken: false
-enableServiceLinks: false # its variables begin like the settings
+enableServiceLinks: false # their RAFTCOORD_* variables would be read as settings
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001

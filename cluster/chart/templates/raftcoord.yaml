@@ -1,7 +1,7 @@
 {{- $name := .Release.Name }}
 {{- $labels := printf "{app.kubernetes.io/name: raftcoord, app.kubernetes.io/instance: %q}" $name }}
 {{- $peers := printf "%s-{0..%d}.%s:7401" $name (sub (int .Values.replicas) 1) $name }}
-{{- $image := required "image: must be set. To change a value of a release, and keep the others, add --reuse-values" .Values.image -}}
+{{- $image := required "image: must be set. To keep the other values of an existing release, add --reuse-values" .Values.image -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ metadata:
   labels: {{ $labels }}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # replicas have to find each other before they are ready
+  publishNotReadyAddresses: true # replicas must resolve each other before they are ready
   selector: {{ $labels }}
   ports:
     - {name: clients, port: 7400}
@@ -22,12 +22,12 @@ metadata:
   name: {{ $name }}
   labels: {{ $labels }}
 spec:
-  maxUnavailable: 1 # also of five: one at a time
+  maxUnavailable: 1 # one at a time, even with five replicas
   selector:
     matchLabels: {{ $labels }}
 ---
 apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy # for replicas outside of this release, add one that lets them in: all policies count together
+kind: NetworkPolicy # policies are additive: add another to admit replicas outside this release
 metadata:
   name: {{ $name }}
   labels: {{ $labels }}
@@ -43,7 +43,7 @@ spec:
             matchLabels: {{ $labels }}
     - ports: [{port: 7402}]
       {{- with .Values.monitoring }}
-      from: # and the node itself, for its probes
+      from: # the node can still reach the port for probes
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: {{ quote . }}}
       {{- end }}
@@ -56,7 +56,7 @@ metadata:
 spec:
   replicas: {{ if .Values.maintenance }}0{{ else }}{{ .Values.replicas }}{{ end }}
   serviceName: {{ $name }}
-  podManagementPolicy: Parallel # none is ready before a majority runs
+  podManagementPolicy: Parallel # no pod is ready until a quorum is running
   selector:
     matchLabels: {{ $labels }}
   template:
@@ -81,7 +81,7 @@ spec:
         - name: raftcoord
           image: {{ quote $image }}
           env:
-            # The name of a pod is that of its replica.
+            # Each replica is named after its pod.
             - {name: RAFTCOORD_PEERS, value: {{ $peers | quote }}}
             {{- if .Values.formed }}
             - {name: RAFTCOORD_JOIN, value: {{ $peers | quote }}}
@@ -89,7 +89,7 @@ spec:
             - name: RAFTCOORD_SECRET
               valueFrom:
                 secretKeyRef: {name: {{ .Values.secretName | quote }}, key: secret}
-            - {name: RAFTCOORD_ADDRESS, value: "{{ $name }}:7400"} # for commands in the pod
+            - {name: RAFTCOORD_ADDRESS, value: "{{ $name }}:7400"} # for CLI commands in the pod
             {{- if .Values.backupClaim }}
             - {name: RAFTCOORD_BACKUP_DIR, value: /backups}
             {{- end }}
@@ -106,7 +106,7 @@ spec:
             - {name: clients, containerPort: 7400}
             - {name: peers, containerPort: 7401}
             - {name: http, containerPort: 7402}
-          startupProbe: # it answers once it has read its data
+          startupProbe: # a replica responds only after loading its data
             httpGet: {path: /healthz, port: http}
             periodSeconds: 5
             failureThreshold: 360
@@ -119,7 +119,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
-          resources: # without a limit of the CPU: it would delay heartbeats
+          resources: # no CPU limit: throttling would delay heartbeats
             requests: {cpu: {{ .Values.cpu }}, memory: {{ .Values.memory }}}
             limits: {memory: {{ .Values.memory }}}
           {{- include "container" . | nindent 10 }}

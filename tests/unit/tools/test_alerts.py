@@ -1,4 +1,4 @@
-"""Each alert fires with its fault, and no other does; alerts and panels ask for metrics that exist."""
+"""Each fault fires its own alert and no other, and alerts and panels query only metrics that exist."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ needs_promtool = pytest.mark.skipif(
 )
 CLUSTER = Path(__file__).resolve().parents[3] / "cluster"
 RULES = yaml.safe_load((CLUSTER / "alerts.yml").read_text("utf-8"))["groups"][0]["rules"]
-# The series of a healthy cluster, and how they go on. r1 leads; `@` stands for its labels.
+# The time series of a healthy cluster. r1 is the leader; `@` stands for its labels.
 HEALTHY = {
     "up{@}": "1",
     "raftcoord_ready_leader{@}": "1",
@@ -50,7 +50,7 @@ HEALTHY = {
     "raftcoord_cluster_version{@}": "2",
     "raftcoord_cluster_version_max{@}": "2",
 }
-# The other replica of the cluster, as far as it matters: it does not lead, and is out of touch.
+# The relevant series of the other replica, a follower with stale data.
 FOLLOWER = {"raftcoord_ready_leader{@}": "0", 'raftcoord_queue_idle_seconds{@, queue="jobs"}': "9000"}
 # How the labels of two clusters differ, whose replicas have the same names. By the annotations of the chart,
 # all pods are in one job. The Prometheus Operator makes one for each of its monitors.
@@ -61,7 +61,7 @@ SITES = {
         f'job="pods", namespace="prod", app_kubernetes_io_instance="{release}"' for release in ("a", "b")
     ],
 }
-# What differs from that while an alert fires.
+# The series that differ from `HEALTHY` while each alert fires.
 FAULTS: dict[str, dict[str, str]] = {
     "RaftcoordNoLeader": {"raftcoord_ready_leader{@}": "0"},
     "RaftcoordTwoLeaders": {"raftcoord_ready_leader{@}": "2"},  # together
@@ -86,7 +86,7 @@ FAULTS: dict[str, dict[str, str]] = {
     "RaftcoordUpgradeUnfinished": {"raftcoord_cluster_version_max{@}": "3"},
 }
 GONE = "1x10 stale"
-# Others of the same alerts.
+# Other faults that fire the same alerts.
 MORE_FAULTS: list[tuple[str, dict[str, str]]] = [
     ("RaftcoordNoLeader", dict.fromkeys(HEALTHY, GONE) | {"up{@}": "1x10 0"}),
     (
@@ -98,7 +98,7 @@ MORE_FAULTS: list[tuple[str, dict[str, str]]] = [
 
 
 def cluster(labels: str, fault: dict[str, str]) -> dict[str, str]:
-    """Return the series of two replicas with these labels. The fault is that of r1, or takes both away."""
+    """Return the series of two replicas with these labels. The fault affects r1, or removes both."""
     follower = {series: GONE if fault.get(series) == GONE else FOLLOWER[series] for series in FOLLOWER}
     replicas = (("r1", {**HEALTHY, **fault}), ("r2", follower))
     return {
@@ -114,7 +114,7 @@ def case(
     """Return a test for promtool: how often each alert fires at these times, or after three hours.
 
     Args:
-        length: so many values come `every` so often.
+        length: the number of samples, `every` apart.
     """
     samples = [{"labels": f'{{alertname="{name}"}}', "value": count} for name, count in firing.items()]
     return {
@@ -135,7 +135,7 @@ def case(
 
 
 def check(tests: list[dict[str, Any]], folder: Path, every: str = "15m") -> None:
-    """Have Prometheus' own tool try the rules, which it evaluates so often."""
+    """Test the rules with promtool, at this evaluation interval."""
     rules = {"rule_files": [str(CLUSTER / "alerts.yml")], "evaluation_interval": every}
     path = folder / "tests.yml"
     path.write_text(yaml.safe_dump({**rules, "tests": tests}), "utf-8")
@@ -164,7 +164,7 @@ def test_without_any_cluster_there_is_no_leader(tmp_path: Path) -> None:
 
 @needs_promtool
 def test_some_alerts_take_days(tmp_path: Path) -> None:
-    """A cluster that never had a backup may be a new one; somebody may still look at the new release."""
+    """A cluster without backups may be new, and an operator may still be evaluating a release."""
     one, another = SITES["two namespaces"]
     tests = []
     for alert, fault, before, after in (
@@ -196,7 +196,7 @@ def restarts(rounds: int, replicas: int) -> dict[str, str]:
 @needs_promtool
 @pytest.mark.parametrize(("rounds", "replicas"), [(1, 3), (2, 3), (1, 5), (2, 5)])
 def test_restarts_on_purpose_fire_no_alert(rounds: int, replicas: int, tmp_path: Path) -> None:
-    """As for a new release, or for another `secret`, which takes two rounds."""
+    """A rolling upgrade takes one round of restarts, and rotating the secret takes two."""
     minutes = [f"{minute}m" for minute in range(60, 121)]
     check([case(restarts(rounds, replicas), {}, *minutes, every="1m", length=120)], tmp_path, "1m")
 
@@ -217,6 +217,3 @@ def test_alerts_and_panels_ask_for_metrics_that_exist(tmp_path: Path) -> None:
         asked = set(re.findall(r"\b(?:raftcoord|process)_\w+(?=[ {\[)<>=]|$)", text, re.MULTILINE))
         assert asked
         assert asked - there == set()
-
-
-# Faults that are made here, on real replicas. The others need a disk, a processor or a day.

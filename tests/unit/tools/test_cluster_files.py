@@ -1,4 +1,4 @@
-"""The files in `cluster/`: replicas accept their settings, and traps that schemas let pass stay avoided."""
+"""Checks the files in `cluster/` for valid settings, and for mistakes that schemas do not catch."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def settings(environment: Mapping[str, str], host: str, monkeypatch: pytest.Monk
 
 
 def check(configs: list[ServerConfig], hosts: list[str]) -> None:
-    """Check that replicas with these settings meet, that others reach them, and that probes do."""
+    """Check that peers, clients and probes can reach replicas with these settings."""
     assert [config.name for config in configs] == NAMES
     for config, host in zip(configs, hosts, strict=True):
         assert config.members == dict(zip(NAMES, [f"{each}:7401" for each in hosts], strict=True))
@@ -70,7 +70,7 @@ def test_pods_form_a_cluster(
         [settings(environment, name, monkeypatch) for name in NAMES], [f"{name}.{service}" for name in NAMES]
     )
     assert objects["StatefulSet"]["replicas"] == len(NAMES)
-    # Commands in the pod need a folder for temporary files, and the rest is read-only.
+    # Commands in the pod need a temporary directory, and the rest is read-only.
     mounts = {each["name"]: each["mountPath"] for each in container["volumeMounts"]}
     assert mounts == {"data": image_environment()["RAFTCOORD_DATA_DIR"], "tmp": "/tmp"}
 
@@ -93,7 +93,7 @@ def test_one_pod_at_a_time_is_away(objects: dict[str, Any]) -> None:
 
 
 def test_a_pod_that_ends_stays_a_member(container: dict[str, Any]) -> None:
-    # Whoever removes it in `preStop` loses the majority in a rolling update.
+    # Removing the member in `preStop` would lose the quorum during a rolling update.
     assert "lifecycle" not in container
 
 
@@ -119,7 +119,7 @@ def test_only_replicas_reach_the_port_for_replicas(objects: dict[str, Any]) -> N
 
 
 def test_nothing_writes_the_memory_of_a_replica_to_a_file() -> None:
-    # It has the secret, and all values.
+    # A core dump would contain the secret and all values.
     assert "LimitCORE=0" in (CLUSTER / "raftcoord.service").read_text("utf-8").splitlines()
     assert {service["ulimits"]["core"] for _, service in replicas_of_compose()} == {0}
 
@@ -128,7 +128,7 @@ def test_strangers_only_look_at_grafana() -> None:
     services = yaml.safe_load((CLUSTER / "compose.yaml").read_text("utf-8"))["services"]
     settings = services["grafana"]["environment"]
     assert settings["GF_AUTH_ANONYMOUS_ORG_ROLE"] == "Viewer"
-    # Its first password is known to everybody.
+    # Grafana's default password is public.
     assert (settings["GF_AUTH_DISABLE_LOGIN_FORM"], settings["GF_AUTH_BASIC_ENABLED"]) == ("true", "false")
 
 
@@ -141,9 +141,7 @@ def test_the_chart_is_of_this_release_and_has_a_schema_for_each_value(container:
     assert chart["version"] == chart["appVersion"] == raftcoord.__version__
     assert container["image"].endswith(f":{raftcoord.__version__}")
     assert schema["properties"].keys() == {*values, "global"}
-    assert (
-        values["image"] == ""
-    )  # else `helm upgrade --set replicas=5` would put this one in place of the user's
+    assert values["image"] == ""  # else `helm upgrade --set replicas=5` would replace the user's image
 
 
 def replicas_of_compose() -> Iterator[tuple[str, dict[str, Any]]]:
