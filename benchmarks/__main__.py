@@ -13,7 +13,7 @@ from typing import Final
 
 from benchmarks import big_state, failover, page, pauses, plot, report, round_trips, side_by_side, targets
 from benchmarks.figures import OWN, Figure
-from benchmarks.host import describe
+from benchmarks.host import describe_host
 from benchmarks.systems.all_systems import SYSTEMS
 from benchmarks.systems.system import System
 
@@ -126,7 +126,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     options = _arguments()
     options.data_dir.mkdir(parents=True, exist_ok=True)
-    about = describe(options.data_dir)
+    about = describe_host(options.data_dir)
     if about["file_system"] == "tmpfs":
         print(f"{options.data_dir} is in memory, where fsync costs nothing: choose a disk with --data-dir")
         return 2
@@ -138,7 +138,7 @@ def main() -> int:
         f"Python {about['python']}; {', '.join(systems)}"
     )
     print(report.text(figures, title), "", *targets.verdicts(figures), sep="\n")
-    path = report.keep(figures, "bench", options.data_dir, options.json, systems=list(systems))
+    path = report.save_and_announce(figures, "bench", options.data_dir, options.json, systems=list(systems))
     if any(figure.section == "zones" for figure in figures):
         plot.draw(figures, path.with_suffix(".svg"))
         print(f"the plot is in {path.with_suffix('.svg')}")

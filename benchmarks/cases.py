@@ -61,7 +61,7 @@ class Case:
         return self.measure, self.connections, self.is_shared, self.listeners, self.round_trip_ms
 
 
-def apart(round_trip_ms: float, title: str) -> str:
+def distance_title(round_trip_ms: float, title: str) -> str:
     """Return the title of something that is measured at a distance."""
     return f"{round_trip_ms:g} ms apart: {title}"
 
@@ -81,7 +81,7 @@ def _in_zones(round_trip_ms: float) -> Iterator[Case]:
     ):
         yield Case(
             section="zones",
-            title=apart(round_trip_ms, title),
+            title=distance_title(round_trip_ms, title),
             measure=measure,
             connections=connections,
             readings=readings,

@@ -36,11 +36,11 @@ _EARLY_S_MAX: Final = 0.0002  # more lateness is that of a busy moment, and woul
 Address: TypeAlias = tuple[str, int]
 
 
-class _End:
+class _RelayEnd:
     """One end of a connection: what it hears leaves at the other end."""
 
     __slots__ = ("other", "socket", "unsent")
-    other: _End
+    other: _RelayEnd
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setblocking(False)
@@ -56,9 +56,11 @@ class Relay:
     def __init__(self, delay_s: float, ways: Mapping[Address, Address]) -> None:
         self._delay_s = delay_s
         self._poll = select.epoll()
-        self._ends: dict[int, _End] = {}
+        self._ends: dict[int, _RelayEnd] = {}
         self._doors: dict[int, tuple[socket.socket, Address]] = {}
-        self._under_way: deque[tuple[float, _End, bytes]] = deque()  # when, to whom, what; b"" is the end
+        self._under_way: deque[tuple[float, _RelayEnd, bytes]] = (
+            deque()
+        )  # when, to whom, what; b"" is the end
         for listen, target in ways.items():
             door = socket.create_server(listen)
             self._doors[door.fileno()] = door, target
@@ -94,13 +96,13 @@ class Relay:
         except OSError:
             accepted.close()
             return
-        near, far = _End(accepted), _End(dialled)
+        near, far = _RelayEnd(accepted), _RelayEnd(dialled)
         near.other, far.other = far, near
         for end in (near, far):
             self._ends[end.socket.fileno()] = end
             self._poll.register(end.socket, select.EPOLLIN)
 
-    def _hear(self, end: _End) -> None:
+    def _hear(self, end: _RelayEnd) -> None:
         try:
             data, stamps, _, _ = end.socket.recvmsg(READ_BYTES_MAX, _STAMP_BYTES)
         except BlockingIOError:
@@ -116,7 +118,7 @@ class Relay:
         if not data:
             self._close(end)
 
-    def _deliver(self, end: _End, data: bytes) -> None:
+    def _deliver(self, end: _RelayEnd, data: bytes) -> None:
         if end.socket.fileno() < 0:
             return
         if not data and end.unsent:  # the end comes after the rest
@@ -129,12 +131,12 @@ class Relay:
             end.unsent += data[sent:]
             self._poll.modify(end.socket, select.EPOLLIN | select.EPOLLOUT)
 
-    def _send_rest(self, end: _End) -> None:
+    def _send_rest(self, end: _RelayEnd) -> None:
         del end.unsent[: self._send(end, end.unsent)]
         if not end.unsent:
             self._poll.modify(end.socket, select.EPOLLIN)
 
-    def _send(self, end: _End, data: bytes | bytearray) -> int:
+    def _send(self, end: _RelayEnd, data: bytes | bytearray) -> int:
         """Return how many bytes need not be sent any more."""
         try:
             return end.socket.send(data)
@@ -143,16 +145,16 @@ class Relay:
         except OSError:  # it has gone, which `_hear` will notice
             return len(data)
 
-    def _break(self, end: _End) -> None:
+    def _break(self, end: _RelayEnd) -> None:
         self._close(end)
         self._close(end.other)
 
-    def _close(self, end: _End) -> None:
+    def _close(self, end: _RelayEnd) -> None:
         if self._ends.pop(end.socket.fileno(), None) is not None:
             end.socket.close()
 
 
-def _be_punctual() -> float:
+def _minimize_timer_slack() -> float:
     """Ask the system to wake this process on time; return how late a byte usually arrives all the same."""
     with contextlib.suppress(OSError):
         Path("/proc/self/timerslack_ns").write_text("1")
@@ -181,7 +183,7 @@ def _address(text: str) -> Address:
 def main() -> None:
     delay_ms, *ways = sys.argv[1:]
     pairs = (way.split("=") for way in ways)
-    delay_s = float(delay_ms) / 1000 - _be_punctual()
+    delay_s = float(delay_ms) / 1000 - _minimize_timer_slack()
     Relay(delay_s, {_address(listen): _address(target) for listen, target in pairs}).run()
 
 

@@ -84,7 +84,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, raftcoord_cluster(Path(folder)) as cluster:
         figures = uvloop.run(_measure(cluster.address, options.schedules, options.rounds))
-    report.keep(figures, "schedules")
+    report.save_and_announce(figures, "schedules")
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from raftcoord import Admin
 from raftcoord.admin.observer import ReplicaConnection
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TokenSource
 from raftcoord.protocol.authentication import Credential
-from raftcoord.runtime.tls import _contexts, _own_certificate, client_context
+from raftcoord.runtime.tls import _build_contexts, _generate_self_signed, client_context
 
 ROUNDS: Final = 5
 SECONDS: Final = 5.0
@@ -37,7 +37,7 @@ LOADS: Final = {"100 connections, 1 call each": (100, 1), "4 connections, 25 cal
 def _certificate(folder: Path) -> dict[str, str]:
     """Return settings with which replicas on one machine encrypt, too: they trust one certificate."""
     paths = {name: folder / f"{name}.pem" for name in ("tls_cert", "tls_key")}
-    for path, data in zip(paths.values(), _own_certificate(), strict=True):
+    for path, data in zip(paths.values(), _generate_self_signed(), strict=True):
         path.write_bytes(data)
     return {name: str(path) for name, path in paths.items()} | {"tls_ca": str(paths["tls_cert"])}
 
@@ -75,7 +75,7 @@ def _connection_ms(cluster: RaftcoordCluster, credential: Credential | None) -> 
 
 def _handshake_ms() -> float:
     """Return the CPU time that the accepting end of a handshake needs in OpenSSL."""
-    accepting, _ = _contexts(b"", b"", b"")
+    accepting, _ = _build_contexts(b"", b"", b"")
     used_s = 0.0
     for _ in range(CONNECTIONS):
         to_replica, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()

@@ -81,7 +81,7 @@ def _term(cluster: LocalCluster, index: int) -> int:
     return term
 
 
-async def _one_change(
+async def _one_leader_change(
     cluster: LocalCluster, writer: Writer, end_replica: Callable[[LocalCluster, int], None]
 ) -> float:
     writer.answered_at.clear()
@@ -109,7 +109,9 @@ async def _pauses_s(cluster: RaftcoordCluster, section: str, repetitions: int) -
         writer = Writer(aio.Variable("failover", client=client))
         writing = asyncio.create_task(writer.run())
         try:
-            pauses = [await _one_change(cluster.local, writer, end_replica) for _ in range(repetitions)]
+            pauses = [
+                await _one_leader_change(cluster.local, writer, end_replica) for _ in range(repetitions)
+            ]
         finally:
             writing.cancel()
             await asyncio.wait([writing])

@@ -205,7 +205,7 @@ def main() -> None:
             print(report.text(figures[-1:], "").strip(), flush=True)
             if not _terms(cluster) <= terms:
                 raise AssertionError(f"the leader did not go on leading: {flood}")
-    report.keep(figures, "floods", options.data_dir)
+    report.save_and_announce(figures, "floods", options.data_dir)
     for port in ports:
         port.close()
 

@@ -26,9 +26,9 @@ from typing import cast
 import uvloop
 
 from benchmarks.figures import Load, percentile
-from benchmarks.notification_latency import Audience
+from benchmarks.notification_latency import NotificationProbe
 from benchmarks.systems.all_systems import SYSTEMS
-from benchmarks.systems.system import Driver, Messenger, Step
+from benchmarks.systems.system import Driver, NotifyingDriver, Step
 
 PROCESS_TIMEOUT_S = 120.0
 CONNECT_AT_A_TIME = 100
@@ -87,10 +87,10 @@ async def generate(job: Job) -> Load:
         await asyncio.gather(*(driver.connect() for driver in drivers[first : first + CONNECT_AT_A_TIME]))
     audience = None
     if job.listeners:
-        teller, *listeners = cast(list[Messenger], drivers)
-        audience = Audience(teller, listeners, job.measure, job.key_prefix, job.value_bytes)
+        teller, *listeners = cast(list[NotifyingDriver], drivers)
+        audience = NotificationProbe(teller, listeners, job.measure, job.key_prefix, job.value_bytes)
         await audience.begin()
-    steps = [audience.tell] if audience else await _prepare(job, drivers)
+    steps = [audience.notify] if audience else await _prepare(job, drivers)
     print("ready", flush=True)
     await asyncio.to_thread(sys.stdin.readline)
     gc.collect()

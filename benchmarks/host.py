@@ -61,7 +61,7 @@ def sync_ms(folder: Path) -> float:
     return statistics.median(times)
 
 
-def describe(folder: Path) -> dict[str, str | int]:
+def describe_host(folder: Path) -> dict[str, str | int]:
     """Return what a reader needs to judge absolute figures."""
     return {
         "cores": os.cpu_count() or 0,

@@ -29,11 +29,11 @@ from benchmarks.big_state import VARIABLES
 from benchmarks.figures import Figure
 from benchmarks.requests import worst
 from raftcoord import aio
-from raftcoord.backup.restore import begin_cluster
+from raftcoord.backup.restore import bootstrap_from_state
 from raftcoord.local.ports import reserve
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
-from raftcoord.objects.queue.groups import PLACES_MAX, places_of
+from raftcoord.objects.queue.groups import PLACES_MAX, slot_cost
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX, ClaimMany, Get, Put, PutTimed
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.cluster import RaiseVersion
@@ -73,7 +73,7 @@ def steps_ms() -> Iterator[list[float]]:
 def _filled(count: int, operation: Callable[[int], Operation[Any]]) -> tuple[Machine, int]:
     """Return a machine after so many operations, and the session that asked for them."""
     machine = Machine(KINDS)
-    begin = [RaiseVersion(THIS_RELEASE.newest, THIS_RELEASE.name), OpenSession(bytes(16), 1000, "fill")]
+    begin = [RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name), OpenSession(bytes(16), 1000, "fill")]
     session = machine.apply(0, [Command(0, 0, 0, one) for one in begin]).results[-1][1]
     for first in range(0, count, BATCH):
         numbers = range(first, min(first + BATCH, count))
@@ -85,7 +85,7 @@ def _fill(data_dir: Path, variables: int) -> None:
     """Make the data folder of a replica with so many variables."""
     value = pack_value(VALUE)
     machine, _ = _filled(variables, lambda number: Set(pack_name(f"variable-{number}"), value))
-    begin_cluster(machine, (5, 1), str(data_dir), "r1", wall_clock_ms())
+    bootstrap_from_state(machine, (5, 1), str(data_dir), "r1", wall_clock_ms())
 
 
 def _batches_ms(machine: Machine, now_ms: int, *first: Command[Any]) -> list[float]:
@@ -110,7 +110,7 @@ def _serve_groups() -> list[float]:
     def wait(number: int) -> ClaimMany:
         return ClaimMany([b"q", *(b"%d.%d" % (number, one) for one in range(GROUP_QUEUES_MAX - 1))], 1, [])
 
-    count = PLACES_MAX // places_of(wait(0))
+    count = PLACES_MAX // slot_cost(wait(0))
     machine, session = _filled(count, wait)
     return _batches_ms(machine, 0, Command(session, count + 1, 0, Put(b"q", [VALUE] * count)))
 
@@ -209,7 +209,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as folder:
             _fill(Path(folder, "data"), variables)
             figures.append(_longest(what, asyncio.run(_measure(Path(folder), work))))
-    report.keep(figures, "steps")
+    report.save_and_announce(figures, "steps")
 
 
 if __name__ == "__main__":

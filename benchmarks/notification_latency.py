@@ -11,17 +11,17 @@ import contextlib
 import functools
 from typing import Final
 
-from benchmarks.systems.system import Messenger
+from benchmarks.systems.system import NotifyingDriver
 
 CANCEL_AGAIN_S: Final = 0.1  # redis-py may lose a cancellation that comes while it sends
 FIRST_WAIT_S: Final = 1.0  # until a listener is there, what it is told may get lost
 
 
-class Audience:
+class NotificationProbe:
     """Listeners that have asked for the same news, and who tells them."""
 
     def __init__(
-        self, teller: Messenger, listeners: list[Messenger], measure: str, key: str, size: int
+        self, teller: NotifyingDriver, listeners: list[NotifyingDriver], measure: str, key: str, size: int
     ) -> None:
         self._teller, self._measure, self._key, self._size = teller, measure, key, size
         self._number = 0
@@ -53,14 +53,14 @@ class Audience:
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FIRST_WAIT_S):
-                    return await self.tell()
+                    return await self.notify()
 
-    async def tell(self) -> None:
+    async def notify(self) -> None:
         """Tell the next number, and return when all have heard it. Raises RuntimeError if one has stopped."""
         self._number += 1
         self._missing = set(range(self._count))
         self._all_heard.clear()
-        await self._teller.tell(self._measure, self._key, b"%0*d" % (self._size, self._number))
+        await self._teller.notify(self._measure, self._key, b"%0*d" % (self._size, self._number))
         await self._all_heard.wait()
         if self._error is not None:
             raise RuntimeError("a listener has stopped") from self._error

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from benchmarks import plot, round_trips
-from benchmarks.cases import REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, apart
+from benchmarks.cases import REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
 from benchmarks.figures import OWN, Figure, Series
 from benchmarks.report import number
 
@@ -86,11 +86,11 @@ def _pauses(figures: Figures) -> str:
 
 def _zones(figures: Figures) -> str:
     """Return the plot, and a table with a column for each distance."""
-    named, nearest = {figure.name: figure for figure in figures}, apart(ROUND_TRIPS_MS[0], "")
+    named, nearest = {figure.name: figure for figure in figures}, distance_title(ROUND_TRIPS_MS[0], "")
     titles = [name.removeprefix(nearest) for name in named if name.startswith(nearest)]
     rows = []
     for title in (each for each in titles if not each.endswith(", p99")):
-        row = [named[apart(distance, title)] for distance in ROUND_TRIPS_MS]
+        row = [named[distance_title(distance, title)] for distance in ROUND_TRIPS_MS]
         for system in (each for each in row[0].systems if each in row[-1].systems):  # at every distance
             cells = [_cells(figure, [system])[0] for figure in row]
             if system != OWN and row[0].unit == "/s":

@@ -35,7 +35,7 @@ import msgspec
 import raftcoord
 from raftcoord import aio
 from raftcoord.local.ports import reserve
-from raftcoord.server.config.settings import ServerConfig, checked
+from raftcoord.server.config.settings import ServerConfig, validate_config
 from raftcoord.server.replica import ReplicaServer
 
 NAMES: Final = ("r1", "r2", "r3")
@@ -98,7 +98,7 @@ def _make_servers(folder: Path) -> list[ReplicaServer]:
     settings = {"peers": peers, "ops_listen": "", "heartbeat_ms": 1000, "election_timeout_ms": 4000}
     return [
         ReplicaServer(
-            checked(
+            validate_config(
                 msgspec.convert(
                     {
                         **settings,

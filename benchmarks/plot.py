@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.cases import ROUND_TRIPS_MS, ZONES_CONNECTIONS, apart, sets_from
+from benchmarks.cases import ROUND_TRIPS_MS, ZONES_CONNECTIONS, distance_title, sets_from
 from benchmarks.figures import OWN, Figure
 
 ROWS: Final = {"": "sets a second", ", median": "median time, ms"}
@@ -43,7 +43,9 @@ def draw(figures: Sequence[Figure], path: Path) -> None:
         grid = picture.subplots(len(ROWS), len(ROUND_TRIPS_MS), sharex=True, sharey="row")
         for row, (reading, label) in zip(grid, ROWS.items(), strict=True):
             for axes, round_trip_ms in zip(row, ROUND_TRIPS_MS, strict=True):
-                names = (apart(round_trip_ms, sets_from(count)) + reading for count in ZONES_CONNECTIONS)
+                names = (
+                    distance_title(round_trip_ms, sets_from(count)) + reading for count in ZONES_CONNECTIONS
+                )
                 _lines(axes, [named[name] for name in names])
             row[0].set_ylim(bottom=0)
             row[0].set_ylabel(label)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.figures import OWN, Figure
-from benchmarks.host import describe
+from benchmarks.host import describe_host
 from raftcoord.version import __version__
 
 RESULTS: Final = Path(__file__).resolve().parent / "results"
@@ -38,7 +38,7 @@ def text(figures: Sequence[Figure], title: str) -> str:
     return "\n".join(lines)
 
 
-def keep(
+def save_and_announce(
     figures: Sequence[Figure], name: str, folder: Path | None = None, path: Path | None = None, **more: Any
 ) -> Path:
     """Save figures with a description of the machine; say where, and return that.
@@ -48,7 +48,7 @@ def keep(
         folder: where the data of the replicas was; None for the temporary one.
     """
     now = datetime.datetime.now(datetime.UTC)
-    about = describe(folder or Path(tempfile.gettempdir())) | {OWN: __version__} | more
+    about = describe_host(folder or Path(tempfile.gettempdir())) | {OWN: __version__} | more
     path = path or RESULTS / f"{name}-{now:%Y%m%dT%H%M%S}.json"
     save(figures, about | {"measured_at": now.isoformat(timespec="seconds")}, path)
     print(f"all numbers are in {path}")

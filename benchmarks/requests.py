@@ -30,7 +30,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import FRAME_BYTES_MAX, encode_frame
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation, Stores, name_of
-from raftcoord.protocol.permissions import GRANTS_MAX, Rights
+from raftcoord.protocol.permissions import PATTERNS_MAX, Permissions
 from raftcoord.protocol.requests import Command, request_decoder, tag_of
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, pack_value
@@ -162,7 +162,7 @@ class _Replica:
     def __init__(self) -> None:
         self.machine = Machine(KINDS)
         self._sequences: dict[int, int] = {}
-        self._apply(Command(0, 0, 0, RaiseVersion(THIS_RELEASE.newest, THIS_RELEASE.name)))
+        self._apply(Command(0, 0, 0, RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name)))
         for number in range(2):
             opened = self._apply(Command(0, 0, 0, OpenSession(number.to_bytes(16), 1000, "")))
             self._sequences[opened[0][1]] = 0
@@ -193,7 +193,7 @@ class _Replica:
             answer = self.machine.query(asked) if asked.is_read else None
             if answer is not None:
                 encode_frame(answer)
-            elif type(asked) in self.machine.logged:
+            elif type(asked) in self.machine.logged_operations:
                 applied = self.machine.apply_entry(entry)
                 for one in (*applied.results, *applied.completed):
                     encode_frame(one)
@@ -224,7 +224,7 @@ def _while_many_wait(waiting: type[Operation[Any]], operation: type[Operation[An
     return 0.0  # it waits only because of an option of its object
 
 
-def _amid_a_crowd(waiting: type[Operation[Any]], change: type[Operation[Any]]) -> float:
+def _measure_with_max_waiters(waiting: type[Operation[Any]], change: type[Operation[Any]]) -> float:
     """Measure a transaction that answers as many calls as may wait for what it changes."""
     replica, names = _Replica(), list(itertools.islice(_names(), PARTS_MAX))
     _, wait = next(_waiting(waiting))
@@ -238,10 +238,10 @@ def _amid_a_crowd(waiting: type[Operation[Any]], change: type[Operation[Any]]) -
     return replica.measure_ms(Commit([], changes))
 
 
-def _refused_by_grants(operation: type[Operation[Any]]) -> float:
-    grants = tuple(f"{number:0{NAME_BYTES_MAX - 4}}" for number in range(GRANTS_MAX))
-    rights, asked = Rights(grants, grants), largest(operation, _SMALL)
-    return _took_ms(lambda: rights.lack_for(asked))
+def _refused_by_permissions(operation: type[Operation[Any]]) -> float:
+    grants = tuple(f"{number:0{NAME_BYTES_MAX - 4}}" for number in range(PATTERNS_MAX))
+    rights, asked = Permissions(grants, grants), largest(operation, _SMALL)
+    return _took_ms(lambda: rights.missing_permission(asked))
 
 
 def _refused_as_malformed(operation: type[Operation[Any]], end: bytes) -> float:
@@ -275,11 +275,11 @@ def rows(kinds: Collection[str] = ()) -> Iterator[Row]:
         # What is about several objects meets those of all kinds.
         others = operations if kind != "store" else [one for some in by_kind.values() for one in some]
         for operation in operations:
-            for circumstances, measure in _circumstances(operation, others):
+            for circumstances, measure in _scenarios(operation, others):
                 yield Row(_shortest(measure), name_of(operation), circumstances)
 
 
-def _circumstances(
+def _scenarios(
     operation: type[Operation[Any]], others: list[type[Operation[Any]]]
 ) -> Iterator[tuple[str, Callable[[], float]]]:
     yield "alone", partial(_after, None, operation, 0)
@@ -293,8 +293,8 @@ def _circumstances(
             yield what, partial(_while_many_wait, earlier, operation)
     if operation is Commit:
         for kind, waiting, change in _CROWDED:
-            yield f"while many wait for its {kind}", partial(_amid_a_crowd, waiting, change)
-    yield "denied", partial(_refused_by_grants, operation)
+            yield f"while many wait for its {kind}", partial(_measure_with_max_waiters, waiting, change)
+    yield "denied", partial(_refused_by_permissions, operation)
     for end in (b"\x90", b"\xa2ab"):
         yield "malformed", partial(_refused_as_malformed, operation, end)
 

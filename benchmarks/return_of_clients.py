@@ -29,7 +29,7 @@ AT_ONCE: Final = 20  # connections that are opened at the same time in the begin
 PATIENCE: Final = "500s"
 
 
-async def _return(
+async def _measure_reconnects(
     cluster: RaftcoordCluster, token: str, count: int, ttl: str, idle_s: float
 ) -> tuple[list[float], float]:
     """Return how long each client was away that kept its session, and the CPU time of the other replicas."""
@@ -72,7 +72,7 @@ def main() -> None:
     count, ttl = options.clients, options.session_ttl
     with raftcoord_cluster(options.data_dir, limits={"connections_max": count}) as cluster:
         token = Admin(cluster.address, secret=cluster.settings["secret"]).add_token("return", write=["*"])
-        times, used_s = uvloop.run(_return(cluster, token, count, ttl, options.idle_s))
+        times, used_s = uvloop.run(_measure_reconnects(cluster, token, count, ttl, options.idle_s))
     print(f"{len(times)} of {count} clients with a time to live of {ttl} came back with their session")
     print(f"that took the other replicas {used_s:.1f} s of CPU time")
     if times:

@@ -25,7 +25,7 @@ import uvloop
 from benchmarks.figures import Figure
 from benchmarks.systems.raftcoord_replicas import MEMBERS
 from benchmarks.systems.servers import Servers
-from benchmarks.systems.zones import addresses, in_zones, pass_on
+from benchmarks.systems.zones import addresses, in_zones, run_relay
 from raftcoord import aio
 
 SECTION: Final = "trips"
@@ -144,7 +144,7 @@ def measure(sections: set[str], *, folder: Path, say: Callable[[str], None]) -> 
         return []
     with in_zones("raftcoord", MEMBERS, folder) as cluster, Servers("distance", folder) as relay:
         (far,) = addresses(1)
-        pass_on(relay, WAY_MS, {far: cluster.address.partition(",")[0]})
+        run_relay(relay, WAY_MS, {far: cluster.address.partition(",")[0]})
         times = {TO_LEADER: uvloop.run(_least_ms(far))}
     with in_zones("raftcoord", MEMBERS, folder, WAY_MS) as cluster:
         times[TO_FOLLOWERS] = uvloop.run(_least_ms(cluster.address.partition(",")[0]))

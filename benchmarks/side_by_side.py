@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from benchmarks.cases import CASES, REAL_ROUND_TRIP, SYNC, Case, apart
+from benchmarks.cases import CASES, REAL_ROUND_TRIP, SYNC, Case, distance_title
 from benchmarks.figures import OWN, Figure, Load, Series
 from benchmarks.generator import Generator, Job
 from benchmarks.host import busy_s, cpu_s, sync_ms
@@ -39,7 +39,7 @@ Loads: TypeAlias = dict[tuple[str, Hashable], list[Load]]  # by the name of the 
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
+class _Results:
     """What the rounds have yielded so far. Round trips are kept by the one that was asked for."""
 
     loads: Loads = field(default_factory=dict)
@@ -147,7 +147,7 @@ def measure(
         hardest = max(own_cases, key=lambda case: min(case.connections, CALIBRATION_CONNECTIONS_MAX))
         setups[system.name] = fastest_setup(system, hardest, folder, seconds)
         say(f"{system.name} is driven by {setups[system.name]}")
-    found = _Found()
+    found = _Results()
     distances = sorted({case.round_trip_ms for case in cases})
     for number, round_trip_ms, (system, own_cases) in itertools.product(range(rounds), distances, turns):
         here = {case.load: case for case in own_cases if case.round_trip_ms == round_trip_ms}
@@ -166,12 +166,12 @@ def measure(
         if others_cpu > OTHERS_CPU_MAX:
             say(f"other programs used {others_cpu:.2f} cores meanwhile: repeat this on an idle machine")
     figures = [figure for case in cases for figure in _figures(case, found.loads, setups)]
-    return figures + (_of_the_machine(found) if "zones" in sections else [])
+    return figures + (_host_baselines(found) if "zones" in sections else [])
 
 
-def _of_the_machine(found: _Found) -> list[Figure]:
+def _host_baselines(found: _Results) -> list[Figure]:
     """Return what a write cannot do without."""
-    times = {apart(asked, REAL_ROUND_TRIP): real for asked, real in found.round_trips_ms.items()}
+    times = {distance_title(asked, REAL_ROUND_TRIP): real for asked, real in found.round_trips_ms.items()}
     return [
         Figure(name=name, unit="ms", section="zones", values=tuple(values))
         for name, values in (times | {SYNC: found.syncs_ms}).items()
@@ -188,7 +188,7 @@ def _shown(load: Load) -> str:
 
 def _figures(case: Case, loads: Loads, setups: dict[str, Setup]) -> Iterator[Figure]:
     by_system = {name: series for (name, load), series in loads.items() if load == case.load}
-    bounds = {name: _usual(series).bound_by(os.cpu_count() or 1) for name, series in by_system.items()}
+    bounds = {name: _median_load(series).bound_by(os.cpu_count() or 1) for name, series in by_system.items()}
     if case.measure == "failover":  # its load is not meant to be high
         bounds = dict.fromkeys(bounds, "")
     for what, unit, number in case.readings:
@@ -217,6 +217,6 @@ def _figures(case: Case, loads: Loads, setups: dict[str, Setup]) -> Iterator[Fig
         )
 
 
-def _usual(series: list[Load]) -> Load:
+def _median_load(series: list[Load]) -> Load:
     """Return the load of the round in the middle."""
     return sorted(series, key=lambda load: load.per_second)[len(series) // 2]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from benchmarks.cases import REAL_ROUND_TRIP, SYNC, apart, sets_from
+from benchmarks.cases import REAL_ROUND_TRIP, SYNC, distance_title, sets_from
 from benchmarks.figures import Figure
 
 # By round trip in ms and connections: how many times the sets of etcd.
@@ -18,13 +18,13 @@ def verdicts(figures: Sequence[Figure]) -> list[str]:
     """Return a line for each aim whose figures are there."""
     named, lines = {figure.name: figure for figure in figures}, []
     for (distance, connections), wanted in TIMES_ETCD.items():
-        figure = named.get(apart(distance, sets_from(connections)))
+        figure = named.get(distance_title(distance, sets_from(connections)))
         if figure is not None and "etcd" in figure.others:
             ratio = figure.ratio("etcd")
             lines.append(_line(ratio >= wanted, f"{figure.name}: {ratio:.2f} times etcd; wanted: {wanted}"))
     for (distance, connections), trips in ROUND_TRIPS_MAX.items():
-        if figure := named.get(apart(distance, sets_from(connections)) + ", median"):
-            trip_ms, sync_ms = named[apart(distance, REAL_ROUND_TRIP)].value, named[SYNC].value
+        if figure := named.get(distance_title(distance, sets_from(connections)) + ", median"):
+            trip_ms, sync_ms = named[distance_title(distance, REAL_ROUND_TRIP)].value, named[SYNC].value
             wanted_ms = trips * trip_ms + sync_ms
             wish = f"{wanted_ms:.2f} ms ({trips} round trips of {trip_ms:.2f}, and a sync of {sync_ms:.2f})"
             lines.append(

@@ -38,11 +38,11 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import tag_of
 from raftcoord.runtime import Runtime
-from raftcoord.server.config.settings import Limits, ServerConfig, checked
+from raftcoord.server.config.settings import Limits, ServerConfig, validate_config
 from raftcoord.server.ops.prometheus import _ENGINE_COUNTERS as ENGINE_COUNTERS
 from raftcoord.server.ops.prometheus import ReplicaCollector
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.testing.simulation.checks.invariants import PROMISES
+from raftcoord.testing.simulation.checks.invariants import INVARIANTS
 
 HERE = Path(__file__).resolve().parent
 PART = re.compile(
@@ -52,7 +52,7 @@ PART = re.compile(
 )
 GROUPS = (raftcoord.NotApplied, raftcoord.Indeterminate, raftcoord.Rejected)
 MIB = 1024 * 1024
-NOT_SENT = ("connection", "identifier", "asker")  # what a request is told besides its arguments
+NOT_SENT = ("connection", "request_id", "requester")  # what a request is told besides its arguments
 
 
 def error_classes() -> Iterator[tuple[type[RaftcoordError], dict[str, type[RaftcoordError]]]]:
@@ -182,7 +182,7 @@ def _row(operation: type[Operation[Any]]) -> str:
 
 def promises() -> str:
     """Return what the simulation checks."""
-    rows = [f"| {name} | {meaning} |" for name, meaning in PROMISES.items()]
+    rows = [f"| {name} | {meaning} |" for name, meaning in INVARIANTS.items()]
     return "\n".join(["| promise | what must hold |", "|---|---|", *rows])
 
 
@@ -201,7 +201,7 @@ def alerts() -> str:
 def _replica() -> ReplicaServer:
     """Return a replica that was never started: it has requests and metrics, but no files or ports."""
     values = {"name": "r1", "data_dir": "unused", "ops_listen": "", "peers": {"r1": "127.0.0.1:7401"}}
-    return ReplicaServer(checked(msgspec.convert(values, ServerConfig)), Runtime())
+    return ReplicaServer(validate_config(msgspec.convert(values, ServerConfig)), Runtime())
 
 
 def requests() -> str:
@@ -209,7 +209,7 @@ def requests() -> str:
     control = _replica().gateway._control
     rows = ["| request | |", "|---|---|"]
     functions: dict[str, Callable[..., Any]] = {name: row[0] for name, row in control._requests.items()}
-    for name, function in {**functions, **control._operators.requests}.items():
+    for name, function in {**functions, **control._admin.requests}.items():
         described = function.func if isinstance(function, partial) else function
         meaning, _, _ = cleandoc(described.__doc__ or "").partition("\n\nRaises:")
         given = [name for name in inspect.signature(function).parameters if name not in NOT_SENT]

@@ -17,10 +17,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from jepsen_tests.final_calls import check_still_held
+from jepsen_tests.final_calls import check_locks_released
 from jepsen_tests.history import Call
 from jepsen_tests.workloads import WORKLOADS
-from jepsen_tests.workloads.workload import Problem, answered
+from jepsen_tests.workloads.workload import Problem, resolve_findings
 
 _PUBLISH: Final = "publish"
 
@@ -47,28 +47,28 @@ def check_backup(
         calls: of the whole run.
         restored: made on the new cluster.
     """
-    for problem in answered(WORKLOADS[workload].check([*cut(calls, backup), *restored])):
+    for problem in resolve_findings(WORKLOADS[workload].check([*truncate_history(calls, backup), *restored])):
         yield replace(problem, what=f"{backup.name}: {problem.what}")
-    for problem in check_still_held(restored):
+    for problem in check_locks_released(restored):
         yield replace(problem, what=f"{backup.name}: {problem.what}")
-    newest = dict(_numbers(calls, max))
-    for what, number in _numbers(restored, min):
+    newest = dict(_fence_and_offset_extremes(calls, max))
+    for what, number in _fence_and_offset_extremes(restored, min):
         if number <= newest.get(what, 0):
             text = f"the new cluster gave {what} {number}, and the old one had given {newest[what]}"
             yield Problem(what=f"{backup.name}: numbers grow", text=text)
 
 
-def cut(calls: Iterable[Call], backup: Backup) -> list[Call]:
+def truncate_history(calls: Iterable[Call], backup: Backup) -> list[Call]:
     """Return the calls that may be in a backup, with what is known of them if all ends there."""
-    known = []
+    kept = []
     for call in calls:
         if call.called_at > backup.ended_at:
             continue
-        if call.answered_at is not None and call.answered_at > backup.begun_at:
+        if call.returned_at is not None and call.returned_at > backup.begun_at:
             if call.type == "fail" and not call.is_refused:
                 continue  # a wait that was refused in the end may have been granted until then
-            call = replace(call, type="info", answer=None, answered_at=None, error=None)
-        known.append(call)
+            call = replace(call, type="info", result=None, returned_at=None, error=None)
+        kept.append(call)
     ends = {
         call.client: replace(
             call,
@@ -77,22 +77,22 @@ def cut(calls: Iterable[Call], backup: Backup) -> list[Call]:
             value=None,
             called_at=backup.ended_at,
             type="fail",
-            answered_at=backup.ended_at,
+            returned_at=backup.ended_at,
             session=None,
         )
-        for call in known
+        for call in kept
     }
-    return [*known, *ends.values()]
+    return [*kept, *ends.values()]
 
 
-def _numbers(calls: Iterable[Call], choose: Any) -> Iterator[tuple[str, int]]:
+def _fence_and_offset_extremes(calls: Iterable[Call], choose: Any) -> Iterator[tuple[str, int]]:
     """Yield the largest or smallest fence, and the largest or smallest offset of each topic."""
     found: dict[str, list[int]] = {}
     for call in calls:
         if call.type == "ok" and call.f.startswith("acquire"):
-            fence = call.answer[0] if isinstance(call.answer, list) else call.answer
+            fence = call.result[0] if isinstance(call.result, list) else call.result
             found.setdefault("fence", []).append(fence)
         elif call.type == "ok" and call.f == _PUBLISH:
-            found.setdefault(f"offset of {call.key}", []).extend(call.answer)
+            found.setdefault(f"offset of {call.key}", []).extend(call.result)
     for what, numbers in found.items():
         yield what, choose(numbers)

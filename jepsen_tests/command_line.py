@@ -9,19 +9,19 @@ from typing import Final, NamedTuple
 
 from raftcoord.cli.app import run
 
-_PRINTS: Final = threading.Lock()  # there is one standard output
+_STDOUT_LOCK: Final = threading.Lock()  # there is one standard output
 
 
-class Ended(NamedTuple):
+class CommandResult(NamedTuple):
     """The exit code of a command, and what it has printed."""
 
     code: int
     text: str
 
 
-def run_command(*arguments: str) -> Ended:
+def run_command(*arguments: str) -> CommandResult:
     """Run one command."""
     printed = io.StringIO()
-    with _PRINTS, contextlib.redirect_stdout(printed), contextlib.redirect_stderr(printed):
+    with _STDOUT_LOCK, contextlib.redirect_stdout(printed), contextlib.redirect_stderr(printed):
         code = run([*arguments])
-    return Ended(code, printed.getvalue().strip())
+    return CommandResult(code, printed.getvalue().strip())

@@ -14,35 +14,39 @@ from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import Replica
 from jepsen_tests.releases import NEXT_RELEASE, next_machine
 
-LIMIT_S: Final = 60.0
-LOOK_EVERY_S: Final = 0.2
+TIMEOUT_S: Final = 60.0
+POLL_INTERVAL_S: Final = 0.2
 
 
-async def bring_back_the_lost(cluster: Cluster) -> list[str]:
+async def check_disaster_recovery(cluster: Cluster) -> list[str]:
     """Do that with replicas that are all down. Return what went wrong: one cluster must serve in the end."""
     survivor, *lost = cluster.replicas
-    folder = survivor.data.with_name(f"{survivor.name}-recovered")
-    recover = ("recover", "--data-dir", str(survivor.data), "--yes", "--to", str(folder))
-    with _release_of(survivor):
-        ended = await asyncio.to_thread(run_command, *recover)
-    if ended.code:
-        return [f"{survivor.name} cannot be recovered: {ended.text}"]
+    directory = survivor.data.with_name(f"{survivor.name}-recovered")
+    recover = ("recover", "--data-dir", str(survivor.data), "--yes", "--to", str(directory))
+    with _use_release_of(survivor):
+        result = await asyncio.to_thread(run_command, *recover)
+    if result.code:
+        return [f"{survivor.name} cannot be recovered: {result.text}"]
     survivor.settings.pop("join", None)
-    survivor.settings |= {"data_dir": str(folder), "peers": {survivor.member: survivor.peer}}
+    survivor.settings |= {"data_dir": str(directory), "peers": {survivor.member: survivor.peer}}
     survivor.start()
-    if not await _leads(survivor):
+    if not await _wait_until_leader(survivor):
         return [f"{survivor.name} does not lead after it was recovered"]
     for replica in lost:
-        replica.excuse()
+        replica.allow_exit()
         replica.start()
-    await _within_limit(lambda: _are_down(lost))
+    await _poll_until(lambda: _are_down(lost))
     running = [replica.name for replica in lost if replica.pid]
     if running:
-        return [f"{', '.join(running)} ran on for {LIMIT_S:g} s beside the cluster that was recovered"]
-    return [] if await _leads(survivor) else [f"{survivor.name} does not lead after the others came back"]
+        return [f"{', '.join(running)} ran on for {TIMEOUT_S:g} s beside the cluster that was recovered"]
+    return (
+        []
+        if await _wait_until_leader(survivor)
+        else [f"{survivor.name} does not lead after the others came back"]
+    )
 
 
-def _release_of(replica: Replica) -> AbstractContextManager[object]:
+def _use_release_of(replica: Replica) -> AbstractContextManager[object]:
     """Let `recover` be that of the release which a replica runs: no older one reads its folder."""
     if NEXT_RELEASE not in replica.launch.options:
         return nullcontext()
@@ -53,18 +57,18 @@ async def _are_down(replicas: Iterable[Replica]) -> bool:
     return not any(replica.pid for replica in replicas)
 
 
-async def _leads(replica: Replica) -> bool:
-    async def does() -> bool:
+async def _wait_until_leader(replica: Replica) -> bool:
+    async def is_leader() -> bool:
         status = await replica.status()
         return status is not None and status["role"] == "leader" and bool(status["ready"])
 
-    return await _within_limit(does)
+    return await _poll_until(is_leader)
 
 
-async def _within_limit(holds: Callable[[], Awaitable[bool]]) -> bool:
-    deadline = time.monotonic() + LIMIT_S
+async def _poll_until(condition: Callable[[], Awaitable[bool]]) -> bool:
+    deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
-        if await holds():
+        if await condition():
             return True
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     return False

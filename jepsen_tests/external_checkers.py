@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from jepsen_tests.history import Event
 from jepsen_tests.workloads.lists import TRANSACTION
-from jepsen_tests.workloads.workload import Question
+from jepsen_tests.workloads.workload import LinearizabilityCheck
 from raftcoord.testing.linearizability import UNKNOWN
 
 OPERATIONS: Final = "operations.jsonl"
@@ -28,62 +28,69 @@ ELLE: Final = "elle-cli"
 HOLDS: Final = "holds"
 REFUTED: Final = ": false"  # after the name of a history
 NOT_INSTALLED: Final = "not installed"
-JUDGE_WAIT_S: Final = 600
+CHECKER_TIMEOUT_S: Final = 600
 
 
-def write_files(folder: Path, events: Iterable[Event], questions: Iterable[Question]) -> None:
+def write_checker_inputs(
+    directory: Path, events: Iterable[Event], problems: Iterable[LinearizabilityCheck]
+) -> None:
     """Write what the other checkers read; a file without contents is left out."""
-    for name, lines in ((OPERATIONS, operations(questions)), (TRANSACTIONS, transactions(events))):
+    for name, lines in (
+        (OPERATIONS, porcupine_operations(problems)),
+        (TRANSACTIONS, elle_transactions(events)),
+    ):
         text = "".join(f"{line}\n" for line in lines)
         if text:
-            (folder / name).write_text(text, encoding="utf-8")
+            (directory / name).write_text(text, encoding="utf-8")
 
 
-def ask_judges(folder: Path) -> dict[str, str]:
+def run_external_checkers(directory: Path) -> dict[str, str]:
     """Return what each checker says of the files of a run that are for it."""
     commands = {
         PORCUPINE: (OPERATIONS, []),
         ELLE: (TRANSACTIONS, ["--model", "list-append", "--consistency-models", "strict-serializable"]),
     }
     return {
-        program: _ask(program, options, folder / name)
+        program: _run_checker(program, options, directory / name)
         for program, (name, options) in commands.items()
-        if (folder / name).exists()
+        if (directory / name).exists()
     }
 
 
-def _ask(program: str, options: list[str], path: Path) -> str:
+def _run_checker(program: str, options: list[str], path: Path) -> str:
     """Both programs print the name of a history, a tab, and true, false or unknown."""
-    found = shutil.which(program)
-    if found is None:
+    executable = shutil.which(program)
+    if executable is None:
         return NOT_INSTALLED
     try:
-        ended = subprocess.run(
-            [found, *options, str(path)], capture_output=True, text=True, timeout=JUDGE_WAIT_S
+        completed = subprocess.run(
+            [executable, *options, str(path)], capture_output=True, text=True, timeout=CHECKER_TIMEOUT_S
         )
     except subprocess.TimeoutExpired:
-        return f"no answer in {JUDGE_WAIT_S} s"
-    verdicts = [line.split("\t") for line in ended.stdout.splitlines() if "\t" in line]
-    wrong = [f"{name.strip()}: {said.strip()}" for name, said in verdicts if said.strip() != "true"]
+        return f"no answer in {CHECKER_TIMEOUT_S} s"
+    verdicts = [line.split("\t") for line in completed.stdout.splitlines() if "\t" in line]
+    wrong = [f"{name.strip()}: {verdict.strip()}" for name, verdict in verdicts if verdict.strip() != "true"]
     if verdicts and not wrong:
         return HOLDS
-    return "; ".join(wrong) or f"exit code {ended.returncode}: {ended.stderr.strip()[-500:]}"
+    return "; ".join(wrong) or f"exit code {completed.returncode}: {completed.stderr.strip()[-500:]}"
 
 
-def operations(questions: Iterable[Question]) -> Iterator[str]:
+def porcupine_operations(problems: Iterable[LinearizabilityCheck]) -> Iterator[str]:
     """Yield a line of JSON for each operation."""
-    for question in questions:
-        for operation in question.operations:
-            made = operation.input
+    for problem in problems:
+        for operation in problem.operations:
+            operation_input = operation.input
             is_known = operation.output is not UNKNOWN
             line = {
-                "history": question.what,
-                "first": _plain(question.model.initial()),  # what a latch begins with
+                "history": problem.what,
+                "first": _plain(problem.model.initial()),  # what a latch begins with
                 "client": operation.client,
                 "call": round(operation.call_at * 1e9),
                 "return": None if operation.return_at == math.inf else round(operation.return_at * 1e9),
-                "f": type(made).__name__,
-                "arguments": [_plain(getattr(made, field.name)) for field in fields(made)],
+                "f": type(operation_input).__name__,
+                "arguments": [
+                    _plain(getattr(operation_input, field.name)) for field in fields(operation_input)
+                ],
                 "known": is_known,
                 "answer": _plain(operation.output) if is_known else None,
             }
@@ -95,19 +102,19 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, int | float) else None
 
 
-def transactions(events: Iterable[Event]) -> Iterator[str]:
+def elle_transactions(events: Iterable[Event]) -> Iterator[str]:
     """Yield a map of EDN for each event of a transaction, as `elle-cli --model list-append` reads them.
 
     A transaction of a client that was killed ends with `:info` when all others have ended.
     """
-    known = [event for event in events if event["f"] == TRANSACTION]
-    last = {event["process"]: event for event in known}
+    transaction_events = [event for event in events if event["f"] == TRANSACTION]
+    last = {event["process"]: event for event in transaction_events}
     ends = [
-        {**event, "type": "info", "time": known[-1]["time"]}
+        {**event, "type": "info", "time": transaction_events[-1]["time"]}
         for event in last.values()
         if event["type"] == "invoke"
     ]
-    for index, event in enumerate([*known, *ends]):
+    for index, event in enumerate([*transaction_events, *ends]):
         yield _edn({**event, "index": index})
 
 

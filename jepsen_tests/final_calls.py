@@ -15,26 +15,26 @@ from jepsen_tests.workloads.workload import Problem
 _MAY_BE_REFUSED: Final = frozenset({"cas", "read"})
 
 
-def check_still_held(calls: Iterable[Call]) -> Iterator[Problem]:
+def check_locks_released(calls: Iterable[Call]) -> Iterator[Problem]:
     """Nobody holds a lock whose holders have all gone."""
     for call in calls:
-        if _shows_a_holder(call):
+        if _shows_lock_held(call):
             text = f"{call.key} is still held, and no other session is left: {call.error}"
             yield Problem(what="locks are released", text=text, calls=[call])
 
 
-def unanswered(calls: Iterable[Call]) -> Iterator[str]:
+def final_read_failures(calls: Iterable[Call]) -> Iterator[str]:
     """Yield for each function how many of the last calls failed: what is left is not known there."""
     failed: dict[str, list[Call]] = {}
     for call in calls:
-        is_answer = call.type == "ok" or (call.is_refused and call.f in _MAY_BE_REFUSED)
-        if call.is_final and not is_answer and not _shows_a_holder(call):
+        is_conclusive = call.type == "ok" or (call.is_refused and call.f in _MAY_BE_REFUSED)
+        if call.is_final and not is_conclusive and not _shows_lock_held(call):
             failed.setdefault(call.f, []).append(call)
-    for f, some in failed.items():
-        first = some[0]
-        yield f"{len(some)} of the last calls failed, which read what is left: {f} {first.key}: {first.error}"
+    for f, failed_calls in failed.items():
+        first = failed_calls[0]
+        yield f"{len(failed_calls)} of the last calls failed, which read what is left: {f} {first.key}: {first.error}"
 
 
-def _shows_a_holder(call: Call) -> bool:
+def _shows_lock_held(call: Call) -> bool:
     """Whether a call that did not wait was refused a lock."""
     return call.is_final and call.f.startswith("acquire") and call.is_refused and not call.value

@@ -73,8 +73,8 @@ class Call:
     value: Any
     called_at: int
     type: str = "info"
-    answer: Any = None
-    answered_at: int | None = None
+    result: Any = None
+    returned_at: int | None = None
     session: int | None = None
     error: str | None = None
     session_before: int | None = None
@@ -90,23 +90,25 @@ class Call:
         """Whether the answer was no, which tells something."""
         return self.type == "fail" and (self.error or "").startswith(REFUSED)
 
-    def operation(self, made: Any, answer: Any = None) -> Operation:
+    def to_operation(self, operation_input: Any, output: Any = None) -> Operation:
         """Return the call as the search for an order takes it.
 
         Args:
             answer: what the model calls the answer.
         """
-        if self.type == "info" or self.answered_at is None:
-            return Operation(client=self.process, call_at=self.called_at / 1e9, input=made, output=UNKNOWN)
+        if self.type == "info" or self.returned_at is None:
+            return Operation(
+                client=self.process, call_at=self.called_at / 1e9, input=operation_input, output=UNKNOWN
+            )
         return Operation(
             client=self.process,
             call_at=self.called_at / 1e9,
-            return_at=self.answered_at / 1e9,
-            input=made,
-            output=answer,
+            return_at=self.returned_at / 1e9,
+            input=operation_input,
+            output=output,
         )
 
-    def record(self, argument: Any = None, result: Any = None) -> Record:
+    def to_record(self, argument: Any = None, result: Any = None) -> Record:
         """Return the call as the checks of `raftcoord.testing` take it; the answer no is the result False."""
         return Record(
             client=self.client,
@@ -117,7 +119,7 @@ class Call:
             argument=argument,
             call_at=self.called_at / 1e9,
             session=self.session,
-            return_at=float("inf") if self.answered_at is None else self.answered_at / 1e9,
+            return_at=float("inf") if self.returned_at is None else self.returned_at / 1e9,
             outcome=Outcome.OK if self.is_refused else _OUTCOMES[self.type],
             result=False if self.is_refused else result,
         )
@@ -161,9 +163,9 @@ def calls_of(events: Iterable[Event]) -> list[Call]:
             open_calls[process] = call
             continue
         call = open_calls.pop(process)
-        call.type, call.answer = event["type"], event["value"]
+        call.type, call.result = event["type"], event["value"]
         call.session, call.error = event.get("session"), event.get("error")
         call.ended_at = event["time"]
         if call.type != "info":
-            call.answered_at = event["time"]
+            call.returned_at = event["time"]
     return calls

@@ -24,40 +24,43 @@ _HEAD: Final = (
 
 
 def run_all(
-    runs: Sequence[Settings], store: Path, tell: Callable[[str], None], expected: str = VALID
+    runs: Sequence[Settings], runs_dir: Path, report_progress: Callable[[str], None], expected: str = VALID
 ) -> bool:
     """Make all runs, each in a process of its own; return whether all have the expected verdict.
 
     The table is also in `matrix.md`, and the pages are linked in `index.html`.
     """
-    store.mkdir(parents=True, exist_ok=True)
+    runs_dir.mkdir(parents=True, exist_ok=True)
     lines = [*_HEAD]
     for line in _HEAD:
-        tell(line)
+        report_progress(line)
     results: list[dict[str, Any]] = []
     for settings in runs:
-        folder = store / f"{time.strftime('%Y%m%dT%H%M%S')}-{settings.name}"
+        directory = runs_dir / f"{time.strftime('%Y%m%dT%H%M%S')}-{settings.name}"
         arguments = settings.command.split()[1:]
-        with (store / "output.log").open("ab") as log:
+        with (runs_dir / "output.log").open("ab") as log:
             subprocess.run(
-                [sys.executable, *arguments, "--folder", str(folder)], stdout=log, stderr=log, env=os.environ
+                [sys.executable, *arguments, "--folder", str(directory)],
+                stdout=log,
+                stderr=log,
+                env=os.environ,
             )
-        path = folder / "results.json"
+        path = directory / "results.json"
         result: dict[str, Any] = {}
         if path.exists():
             result = json.loads(path.read_text(encoding="utf-8"))
         result.setdefault("verdict", "no result")
         results.append(result)
         lines.append(_row(settings, result))
-        tell(lines[-1])
-        (store / TABLE).write_text("\n".join(lines) + "\n", encoding="utf-8")
-        write_index(store)
+        report_progress(lines[-1])
+        (runs_dir / TABLE).write_text("\n".join(lines) + "\n", encoding="utf-8")
+        write_index(runs_dir)
     calls = sum(result.get("operations", 0) for result in results)
-    right = [result["verdict"] for result in results].count(expected)
-    tell(
-        f"{right} of {len(results)} runs are {expected}; {calls:,} calls were checked: {store / 'index.html'}"
+    matching = [result["verdict"] for result in results].count(expected)
+    report_progress(
+        f"{matching} of {len(results)} runs are {expected}; {calls:,} calls were checked: {runs_dir / 'index.html'}"
     )
-    return right == len(results)
+    return matching == len(results)
 
 
 def _row(settings: Settings, result: dict[str, Any]) -> str:

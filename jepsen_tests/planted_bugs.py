@@ -15,7 +15,7 @@ from typing import Final
 from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.settings import Settings
 
-CAUGHT: Final = (  # (mistake, workload, families of faults, seconds, seed)
+DETECTED_BUGS: Final = (  # (mistake, workload, families of faults, seconds, seed)
     ("no_dedupe", "register", ("partition",), 10, 23),
     ("fsync_skipped", "register", ("power",), 10, 1),
     ("lock_released_twice", "lock", (), 8, 1),
@@ -40,15 +40,15 @@ CAUGHT: Final = (  # (mistake, workload, families of faults, seconds, seed)
 def planted_runs() -> list[Settings]:
     """Return runs that must all be INVALID: one or more for each workload."""
     return [
-        Settings(workload=workload, nemesis=nemesis, time_limit_s=seconds, seed=seed, variant=mistake)
-        for mistake, workload, nemesis, seconds, seed in CAUGHT
+        Settings(workload=workload, nemesis=nemesis, time_limit_s=seconds, seed=seed, variant=bug)
+        for bug, workload, nemesis, seconds, seed in DETECTED_BUGS
     ]
 
 
-def planted(name: str) -> AbstractContextManager[None]:
+def plant_bug(name: str) -> AbstractContextManager[None]:
     """Plant a mistake while a block runs: one of tests/simulation/broken, or none for an empty name."""
     if not name:
         return nullcontext()
     sys.path.insert(0, str(ROOT / "tests" / "simulation"))
-    made: AbstractContextManager[None] = import_module("broken").VARIANTS[name].apply()
-    return made
+    patch: AbstractContextManager[None] = import_module("broken").VARIANTS[name].apply()
+    return patch

@@ -14,20 +14,20 @@ from raftcoord.machine import Machine
 from raftcoord.protocol.errors import Code, RaftcoordError
 from raftcoord.protocol.values import pack_name, pack_value
 
-ANSWER_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 10.0
 NEXT_RELEASE: Final = "--next-release"  # the option of `hosts/launcher.py`
 PUBLISHED: Final = {"0.1.0": "d775e5939333b322016d91706570721d1f639a0c"}  # the oldest one first
 
 
-def is_here(release: str) -> bool:
+def is_in_git_history(release: str) -> bool:
     """Tell whether the history of this folder has a release."""
     command = ["git", "-C", str(ROOT), "cat-file", "-e", PUBLISHED[release]]
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
-def unpack(release: str, folder: Path) -> Path:
+def unpack(release: str, directory: Path) -> Path:
     """Write the package as it was published into a folder, unless it is there; return where it is."""
-    code = folder / f"raftcoord-{release}"
+    code = directory / f"raftcoord-{release}"
     if not code.exists():
         code.mkdir()
         command = ["git", "-C", str(ROOT), "archive", PUBLISHED[release], "raftcoord"]
@@ -42,23 +42,23 @@ def next_machine() -> Machine:
     return machine
 
 
-def ask_for_news(address: str) -> Code:
+def call_new_operation(address: str) -> Code:
     """Ask the leader at an address for the new operation, and return its answer.
 
     Raises:
         OSError: there was none.
     """
-    news = _module("next_release").Exchange(pack_name("news"), pack_value(1))
+    operation = _module("next_release").Exchange(pack_name("news"), pack_value(1))
     try:
         with Client(address, set_as_default=False) as client:
-            code, _ = client.run(client.aio.request(news, ANSWER_S))
+            code, _ = client.run(client.aio.request(operation, RESPONSE_TIMEOUT_S))
     except RaftcoordError as error:
         raise OSError(str(error)) from error
     return Code(code)
 
 
 def _module(name: str) -> Any:
-    folder = str(ROOT / "tests" / "integration")
-    if folder not in sys.path:
-        sys.path.insert(0, folder)
+    directory = str(ROOT / "tests" / "integration")
+    if directory not in sys.path:
+        sys.path.insert(0, directory)
     return import_module(name)

@@ -6,11 +6,11 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
-from jepsen_tests.clients.pool import Crowd
+from jepsen_tests.clients.pool import ClientPool
 from jepsen_tests.command_line import run_command
 from jepsen_tests.history import HISTORY, merge
 from jepsen_tests.hosts.cluster import Cluster
-from jepsen_tests.planted_bugs import planted
+from jepsen_tests.planted_bugs import plant_bug
 from jepsen_tests.settings import Settings
 from raftcoord.local.lifeline import Lifeline
 
@@ -22,7 +22,7 @@ def read_restored(
     backup: Path,
     number: int,
     keys: dict[str, list[str]],
-    folder: Path,
+    directory: Path,
     scratch: Path,
     lifeline: Lifeline,
 ) -> list[str]:
@@ -30,32 +30,34 @@ def read_restored(
 
     Args:
         number: of the backup.
-        keys: see `Workload.read_finally`.
+        keys: see `Workload.final_read`.
         folder: for the history and the logs.
         scratch: of the run.
     """
-    folder.mkdir()
-    data = scratch / folder.name
+    directory.mkdir()
+    data = scratch / directory.name
     data.mkdir()
     options = ["--variant", settings.variant] if settings.variant else []
-    cluster = Cluster(1, None, data, folder, lifeline, options=options)
-    crowd = Crowd(settings, None, cluster, folder, scratch, lifeline, first=FIRST_CLIENT + number)
+    cluster = Cluster(1, None, data, directory, lifeline, options=options)
+    client_pool = ClientPool(
+        settings, None, cluster, directory, scratch, lifeline, first=FIRST_CLIENT + number
+    )
     [replica] = cluster.replicas
-    with planted(settings.variant):
+    with plant_bug(settings.variant):
         ended = run_command("restore", str(backup), "--data-dir", str(replica.data), "--name", replica.member)
     if ended.code:
-        return [f"{folder.name} cannot be restored: {ended.text}"]
-    asyncio.run(_read(cluster, crowd, keys))
-    merge(crowd.histories(), folder / HISTORY)
-    for part in folder.glob("client-*.json*"):
+        return [f"{directory.name} cannot be restored: {ended.text}"]
+    asyncio.run(_read(cluster, client_pool, keys))
+    merge(client_pool.histories(), directory / HISTORY)
+    for part in directory.glob("client-*.json*"):
         part.unlink()
-    return [*crowd.failures, *(f"{folder.name}: {crash}" for crash in cluster.crashes())]
+    return [*client_pool.failures, *(f"{directory.name}: {crash}" for crash in cluster.crashes())]
 
 
-async def _read(cluster: Cluster, crowd: Crowd, keys: dict[str, list[str]]) -> None:
+async def _read(cluster: Cluster, client_pool: ClientPool, keys: dict[str, list[str]]) -> None:
     try:
         await cluster.heal(without_sessions=True)  # those of the old cluster have ended
-        await crowd.read_finally(keys)
+        await client_pool.final_read(keys)
     finally:
-        crowd.close()
+        client_pool.close()
         cluster.close()

@@ -21,36 +21,36 @@ from random import Random
 from typing import Any, Final
 
 from jepsen_tests.backups import Backup
-from jepsen_tests.clients.pool import Crowd, NotConnected
-from jepsen_tests.disaster_recovery import bring_back_the_lost
-from jepsen_tests.external_checkers import ask_judges, write_files
+from jepsen_tests.clients.pool import ClientPool, NotConnected
+from jepsen_tests.disaster_recovery import check_disaster_recovery
+from jepsen_tests.external_checkers import run_external_checkers, write_checker_inputs
 from jepsen_tests.history import HISTORY, Recorder, calls_of, merge, read_events
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.network import Network
 from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.nemesis import FAMILIES
-from jepsen_tests.nemesis.family import Broken, NoEffect, Scene
+from jepsen_tests.nemesis.family import FaultContext, InvariantViolated, NoEffect
 from jepsen_tests.nemesis.operator import verify
-from jepsen_tests.releases import is_here, unpack
+from jepsen_tests.releases import is_in_git_history, unpack
 from jepsen_tests.report.page import write_page
 from jepsen_tests.restore_check import read_restored
-from jepsen_tests.schedule import OWN_FAMILY, carry_out, plan, too_few
+from jepsen_tests.schedule import CLIENT_FAMILY, check_fault_coverage, inject_faults, plan_faults
 from jepsen_tests.settings import RAFTCOORD, Settings
-from jepsen_tests.snapshots import differences
+from jepsen_tests.snapshots import compare_states
 from jepsen_tests.stores import STORES
-from jepsen_tests.verdict import Judgement, judge, summary
+from jepsen_tests.verdict import Analysis, check_history, summary
 from jepsen_tests.workloads import WORKLOADS
-from jepsen_tests.workloads.workload import Question
+from jepsen_tests.workloads.workload import LinearizabilityCheck
 from raftcoord.local.lifeline import Lifeline
 
 RESULTS: Final = "results.json"
-LOOK_EVERY_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 
-Tell = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 @dataclass(slots=True)
-class Notes:
+class RunNotes:
     """What a run saw beside its history.
 
     Attributes:
@@ -67,57 +67,65 @@ class Notes:
     backups: list[dict[str, Any]] = field(default_factory=list)
 
 
-def run(settings: Settings, folder: Path, *, with_network: bool, tell: Tell) -> Judgement:
+def run(
+    settings: Settings, directory: Path, *, with_network: bool, report_progress: ProgressCallback
+) -> Analysis:
     """Make a run; its history, logs and results are in `folder` afterwards.
 
     Args:
         with_network: whether this process is in namespaces of its own (see `hosts/network.py`).
         tell: called with a line of progress.
     """
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     scratch = Path(tempfile.gettempdir()) / f"jepsen-tests-{secrets.token_hex(8)}"
     lifeline = Lifeline(scratch)  # removes the folder, and ends what is left, however this process ends
-    notes = Notes()
+    notes = RunNotes()
     try:
         scratch.mkdir()
-        asyncio.run(_Run(settings, folder, scratch, lifeline, notes, tell, with_network).go())
+        asyncio.run(
+            _Run(settings, directory, scratch, lifeline, notes, report_progress, with_network).execute()
+        )
     finally:
         lifeline.close()
         shutil.rmtree(scratch, ignore_errors=True)
-    merge([*sorted(folder.glob("client-*.jsonl")), folder / "faults.jsonl"], folder / HISTORY)
-    for part in (*folder.glob("client-*.json*"), folder / "faults.jsonl"):
+    merge([*sorted(directory.glob("client-*.jsonl")), directory / "faults.jsonl"], directory / HISTORY)
+    for part in (*directory.glob("client-*.json*"), directory / "faults.jsonl"):
         part.unlink()
-    (folder / RESULTS).write_text(
+    (directory / RESULTS).write_text(
         json.dumps({"settings": asdict(settings), "notes": asdict(notes)}), encoding="utf-8"
     )
-    return analyze(folder)
+    return analyze(directory)
 
 
-def analyze(folder: Path) -> Judgement:
+def analyze(directory: Path) -> Analysis:
     """Judge the history of a run (again), and write its results and its page."""
-    stored = json.loads((folder / RESULTS).read_text(encoding="utf-8"))
-    settings = Settings.restored(stored["settings"])
-    notes = Notes(**stored["notes"])
-    events = list(read_events(folder / HISTORY))
+    stored = json.loads((directory / RESULTS).read_text(encoding="utf-8"))
+    settings = Settings.from_dict(stored["settings"])
+    notes = RunNotes(**stored["notes"])
+    events = list(read_events(directory / HISTORY))
     restored = [
-        (Backup(**fields), calls_of(read_events(folder / fields["name"] / HISTORY)))
+        (Backup(**fields), calls_of(read_events(directory / fields["name"] / HISTORY)))
         for fields in notes.backups
     ]
     findings = WORKLOADS[settings.workload].check(calls_of(events))
-    write_files(folder, events, (one for one in findings if isinstance(one, Question)))
-    judgement = judge(
+    write_checker_inputs(
+        directory, events, (one for one in findings if isinstance(one, LinearizabilityCheck))
+    )
+    analysis = check_history(
         settings.workload,
         events,
         notes.findings,
         notes.doubts,
         settings.time_limit_s,
         restored,
-        ask_judges(folder),
+        run_external_checkers(directory),
     )
-    results = {**stored, "command": settings.command, **summary(judgement)}
-    (folder / RESULTS).write_text(json.dumps(results, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
-    write_page(folder, settings, notes.left_out, judgement)
-    return judgement
+    results = {**stored, "command": settings.command, **summary(analysis)}
+    (directory / RESULTS).write_text(
+        json.dumps(results, indent=1, ensure_ascii=False) + "\n", encoding="utf-8"
+    )
+    write_page(directory, settings, notes.left_out, analysis)
+    return analysis
 
 
 class _Run:
@@ -126,17 +134,22 @@ class _Run:
     def __init__(
         self,
         settings: Settings,
-        folder: Path,
+        directory: Path,
         scratch: Path,
         lifeline: Lifeline,
-        notes: Notes,
-        tell: Tell,
+        notes: RunNotes,
+        report_progress: ProgressCallback,
         with_network: bool,
     ) -> None:
-        self.settings, self.folder, self.notes, self.tell = settings, folder, notes, tell
+        self.settings, self.directory, self.notes, self.report_progress = (
+            settings,
+            directory,
+            notes,
+            report_progress,
+        )
         self._scratch, self._lifeline = scratch, lifeline
         self.network = Network(scratch, lifeline) if with_network else None
-        self._leave_out()
+        self._skip_unsupported_families()
         options = [option for family in self.families for option in FAMILIES[family].launch]
         if settings.variant:
             options += ["--variant", settings.variant]
@@ -144,42 +157,42 @@ class _Run:
             settings.replicas,
             self.network,
             scratch,
-            folder,
+            directory,
             lifeline,
             options=options,
-            in_rooms=any(FAMILIES[family].fills_disks for family in self.families),
+            with_small_disks=any(FAMILIES[family].fills_disks for family in self.families),
             code=self._first_release(),
         )
-        self.recorder = Recorder(folder / "faults.jsonl")
-        self.crowd = Crowd(settings, self.network, self.cluster, folder, scratch, lifeline)
+        self.recorder = Recorder(directory / "faults.jsonl")
+        self.client_pool = ClientPool(settings, self.network, self.cluster, directory, scratch, lifeline)
 
-    async def go(self) -> None:
+    async def execute(self) -> None:
         try:
             self._start()
             await self.cluster.heal()
             if self.network is not None and self.settings.store == RAFTCOORD:
-                await asyncio.to_thread(self.cluster.admit, self.crowd.places)
-            await self._disturb()
-            self.tell("healed; reading what is left")
+                await asyncio.to_thread(self.cluster.issue_tokens, self.client_pool.slots)
+            await self._run_faults()
+            self.report_progress("healed; reading what is left")
             await self.cluster.heal(without_sessions=True)
-            await self.crowd.read_finally(self._keys())
-            await self._compare()
-            await self._lose()
-            await self._restore()
-        except (TimeoutError, Broken) as error:
+            await self.client_pool.final_read(self._keys())
+            await self._compare_states()
+            await self._check_disaster_recovery()
+            await self._check_backups()
+        except (TimeoutError, InvariantViolated) as error:
             self.notes.findings.append(str(error))
         except NotConnected as error:
             self.notes.doubts.append(str(error))
         finally:
-            self.crowd.close()
+            self.client_pool.close()
             self.cluster.close()
             self.recorder.close()
             self.notes.findings += self.cluster.crashes()
-            self.notes.doubts += self.crowd.failures
+            self.notes.doubts += self.client_pool.failures
 
-    def _leave_out(self) -> None:
+    def _skip_unsupported_families(self) -> None:
         for family in self.settings.nemesis:
-            reason = self._why_not(family)
+            reason = self._skip_reason(family)
             if reason:
                 self.notes.left_out[family] = reason
                 self.notes.doubts.append(f"no {family}: {reason}")
@@ -196,17 +209,17 @@ class _Run:
 
     def _first_release(self) -> Path:
         """Return where the package is that all replicas run at first."""
-        named = [release for name in self.families if (release := FAMILIES[name].begins_with)]
+        named = [release for name in self.families if (release := FAMILIES[name].initial_release)]
         return unpack(named[0], self._scratch) if named else ROOT
 
-    def _why_not(self, name: str) -> str:
+    def _skip_reason(self, name: str) -> str:
         family = FAMILIES[name]
         if family.needs_network and self.network is None:
             return "no network namespaces here"
-        if family.is_alone and len(self.settings.nemesis) > 1:
+        if family.is_exclusive and len(self.settings.nemesis) > 1:
             return "it goes with no other family"
-        if family.begins_with and not is_here(family.begins_with):
-            return f"the history of this folder does not have release {family.begins_with}"
+        if family.initial_release and not is_in_git_history(family.initial_release):
+            return f"the history of this folder does not have release {family.initial_release}"
         missing = [one for one in family.needs if not (shutil.which(one) or glob.glob(one))]
         return f"not installed: {', '.join(missing)}" if missing else ""
 
@@ -215,57 +228,59 @@ class _Run:
         """The families that can run here."""
         return [family for family in self.settings.nemesis if family not in self.notes.left_out]
 
-    async def _disturb(self) -> None:
+    async def _run_faults(self) -> None:
         """Let clients call and faults happen until the time is over."""
         settings = self.settings
-        families = [*self.families, *([OWN_FAMILY] if settings.nemesis else [])]
-        planned = plan(settings.seed, families, settings.time_limit_s)
-        self.recorder.start_ns = await self.crowd.start()
-        self.tell(f"{settings.clients} clients, {len(planned)} faults, {settings.time_limit_s:g} s")
-        watching = asyncio.create_task(self._watch())
+        families = [*self.families, *([CLIENT_FAMILY] if settings.nemesis else [])]
+        planned = plan_faults(settings.seed, families, settings.time_limit_s)
+        self.recorder.start_ns = await self.client_pool.start()
+        self.report_progress(
+            f"{settings.clients} clients, {len(planned)} faults, {settings.time_limit_s:g} s"
+        )
+        supervisor = asyncio.create_task(self._restart_crashed_replicas())
         try:
-            scene = Scene(self.cluster, self.crowd, Random(0), 0)
-            left_out = await carry_out(planned, scene, self.recorder)
+            context = FaultContext(self.cluster, self.client_pool, Random(0), 0)
+            left_out = await inject_faults(planned, context, self.recorder)
             for fault in left_out:
                 self.notes.left_out[f"{fault.family}: {fault.name}"] = "others took longer than planned"
-            self.notes.doubts += too_few(self.families, planned, left_out)
-            await self.crowd.wait()
+            self.notes.doubts += check_fault_coverage(self.families, planned, left_out)
+            await self.client_pool.wait()
         finally:
-            watching.cancel()
+            supervisor.cancel()
 
-    async def _watch(self) -> None:
+    async def _restart_crashed_replicas(self) -> None:
         """Start each replica again that ends by itself. The cluster counts these ends."""
         while True:
             for replica in self.cluster.replicas:
-                if replica.look():
+                if replica.poll_exit():
                     replica.start()
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _keys(self, until_ns: float = math.inf) -> dict[str, list[str]]:
         """Return the names that were used before a time of the run, by the functions that were called."""
         keys: dict[str, set[str]] = {}
-        for path in self.crowd.histories():
+        for path in self.client_pool.histories():
             for call in calls_of(read_events(path)):
                 if call.called_at < until_ns:
                     keys.setdefault(call.f, set()).add(call.key)
         return {f: sorted(some) for f, some in keys.items()}
 
-    async def _restore(self) -> None:
+    async def _check_backups(self) -> None:
         """Begin a new cluster with each backup, and read what is in it."""
         start_ns = self.recorder.start_ns
-        for number, taken in enumerate(self.cluster.backups):
+        for number, record in enumerate(self.cluster.backups):
             backup = Backup(
                 name=f"restored-{number}",
-                begun_at=taken.begun_ns - start_ns,
-                ended_at=taken.ended_ns - start_ns,
+                begun_at=record.started_ns - start_ns,
+                ended_at=record.ended_ns - start_ns,
             )
             findings = await asyncio.to_thread(
                 read_restored,
                 self.settings,
-                taken.path,
+                record.path,
                 number,
                 self._keys(backup.ended_at),
-                self.folder / backup.name,
+                self.directory / backup.name,
                 self._scratch,
                 self._lifeline,
             )
@@ -273,13 +288,13 @@ class _Run:
             if not findings:
                 self.notes.backups.append(asdict(backup))
 
-    async def _lose(self) -> None:
+    async def _check_disaster_recovery(self) -> None:
         if self.settings.store == RAFTCOORD and not self.settings.variant and len(self.cluster.replicas) > 1:
-            self.tell("all replicas but one are taken for lost, and come back")
-            self.notes.findings += await bring_back_the_lost(self.cluster)
+            self.report_progress("all replicas but one are taken for lost, and come back")
+            self.notes.findings += await check_disaster_recovery(self.cluster)
             self.cluster.close()
 
-    async def _compare(self) -> None:
+    async def _compare_states(self) -> None:
         if self.settings.store != RAFTCOORD:
             return
         try:
@@ -290,6 +305,6 @@ class _Run:
         statuses: dict[str, Any] = await self.cluster.statuses()
         index = min(status["applied_index"] for status in statuses.values())
         self.cluster.close()
-        difference = differences({one.name: one.data for one in self.cluster.replicas}, index)
+        difference = compare_states({one.name: one.data for one in self.cluster.replicas}, index)
         if difference:
             self.notes.findings.append(difference)

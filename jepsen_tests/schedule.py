@@ -16,46 +16,46 @@ from typing import Final
 
 from jepsen_tests.history import NEMESIS, Recorder
 from jepsen_tests.nemesis import FAMILIES
-from jepsen_tests.nemesis.family import Broken, NoEffect, Scene
+from jepsen_tests.nemesis.family import FaultContext, InvariantViolated, NoEffect
 
 FIRST_AT_S: Final = 1.0
 GAP_S: Final = (1.0, 3.5)
 HEALED_BEFORE_END_S: Final = 1.5
-OWN_FAMILY: Final = "clients"  # part of every run
+CLIENT_FAMILY: Final = "clients"  # part of every run
 
 
 @dataclass(frozen=True, slots=True)
-class Planned:
+class PlannedFault:
     """One fault of the schedule."""
 
     family: str
     name: str
     at_s: float
-    for_s: float
+    duration_s: float
     seed: int
 
 
-def plan(seed: int, families: Iterable[str], time_limit_s: float) -> list[Planned]:
+def plan_faults(seed: int, families: Iterable[str], time_limit_s: float) -> list[PlannedFault]:
     """Return the schedule of a run: the same for the same arguments."""
     planned = []
     families = [*families]
-    share = max(1, len(families) - (OWN_FAMILY in families))
+    share = max(1, len(families) - (CLIENT_FAMILY in families))
     for family in families:
         rng = Random(f"{seed} {family}")
-        if FAMILIES[family].story:
-            planned += _in_order(family, rng, time_limit_s)
+        if FAMILIES[family].script:
+            planned += _plan_script(family, rng, time_limit_s)
             continue
-        last = FAMILIES[family].last
+        last = FAMILIES[family].final_fault
         others = sorted(FAMILIES[family].faults.keys() - {last})
         names: list[str] = []
         at_s = FIRST_AT_S + rng.random()
         while True:
-            for_s = rng.uniform(*FAMILIES[family].seconds)
-            lasts_s = for_s + FAMILIES[family].heals_within_s
+            duration_s = rng.uniform(*FAMILIES[family].seconds)
+            lasts_s = duration_s + FAMILIES[family].heals_within_s
             if at_s + lasts_s > time_limit_s - HEALED_BEFORE_END_S:
                 break
             names = names or rng.sample(others, len(others)) or [last]
-            planned.append(Planned(family, names.pop(), at_s, for_s, rng.getrandbits(32)))
+            planned.append(PlannedFault(family, names.pop(), at_s, duration_s, rng.getrandbits(32)))
             if not others:
                 break
             at_s += lasts_s + rng.uniform(*GAP_S) * share
@@ -64,56 +64,70 @@ def plan(seed: int, families: Iterable[str], time_limit_s: float) -> list[Planne
     return sorted(planned, key=lambda one: one.at_s)
 
 
-def _in_order(family: str, rng: Random, time_limit_s: float) -> list[Planned]:
+def _plan_script(family: str, rng: Random, time_limit_s: float) -> list[PlannedFault]:
     """Give each fault the same time, and keep as much again behind the last one for those that are late."""
     faults, seconds = FAMILIES[family].faults, FAMILIES[family].seconds
     step_s = (time_limit_s - FIRST_AT_S) / (len(faults) + 1)
     return [
-        Planned(family, name, FIRST_AT_S + number * step_s, rng.uniform(*seconds), rng.getrandbits(32))
+        PlannedFault(family, name, FIRST_AT_S + number * step_s, rng.uniform(*seconds), rng.getrandbits(32))
         for number, name in enumerate(faults)
     ]
 
 
-def too_few(families: Iterable[str], planned: Iterable[Planned], left_out: Iterable[Planned]) -> list[str]:
+def check_fault_coverage(
+    families: Iterable[str], planned: Iterable[PlannedFault], skipped: Iterable[PlannedFault]
+) -> list[str]:
     """Return a doubt for each family of which fewer than half of the faults were made, or half a story."""
     doubts = []
-    all_planned, missing = (Counter(one.family for one in some) for some in (planned, left_out))
+    all_planned, missing = (Counter(one.family for one in some) for some in (planned, skipped))
     for family in families:
-        made = all_planned[family] - missing[family]
-        if not made or made * 2 < all_planned[family] or (missing[family] and FAMILIES[family].story):
-            doubts.append(f"{made} of {all_planned[family]} planned faults of {family} were made: no time")
+        injected = all_planned[family] - missing[family]
+        if (
+            not injected
+            or injected * 2 < all_planned[family]
+            or (missing[family] and FAMILIES[family].script)
+        ):
+            doubts.append(
+                f"{injected} of {all_planned[family]} planned faults of {family} were made: no time"
+            )
     return doubts
 
 
-async def carry_out(planned: Iterable[Planned], scene: Scene, recorder: Recorder) -> list[Planned]:
+async def inject_faults(
+    planned: Iterable[PlannedFault], context: FaultContext, recorder: Recorder
+) -> list[PlannedFault]:
     """Make all faults at their times; each is recorded when it begins and when it is healed.
 
     Return those that were left out, since others before them took longer than planned.
     """
-    by_family: dict[str, list[Planned]] = {}
+    by_family: dict[str, list[PlannedFault]] = {}
     for one in planned:
         by_family.setdefault(one.family, []).append(one)
     async with asyncio.TaskGroup() as tasks:
-        followed = [tasks.create_task(_follow(faults, scene, recorder)) for faults in by_family.values()]
-    return [fault for one in followed for fault in one.result()]
+        family_tasks = [
+            tasks.create_task(_inject_family(faults, context, recorder)) for faults in by_family.values()
+        ]
+    return [fault for one in family_tasks for fault in one.result()]
 
 
-async def _follow(faults: list[Planned], scene: Scene, recorder: Recorder) -> list[Planned]:
-    left_out = []
+async def _inject_family(
+    faults: list[PlannedFault], context: FaultContext, recorder: Recorder
+) -> list[PlannedFault]:
+    skipped = []
     for fault in faults:
         now_s = (time.monotonic_ns() - recorder.start_ns) / 1e9
         if now_s > faults[-1].at_s and fault is not faults[-1]:
-            left_out.append(fault)
+            skipped.append(fault)
             continue
         await asyncio.sleep(max(0.0, fault.at_s - now_s))
         name = f"{fault.family}: {fault.name}"
         recorder.write(process=NEMESIS, type="info", f=name, value="begins")
-        own = replace(scene, rng=Random(fault.seed), for_s=fault.for_s)
+        fault_context = replace(context, rng=Random(fault.seed), duration_s=fault.duration_s)
         try:
-            text = await FAMILIES[fault.family].faults[fault.name](own)
+            text = await FAMILIES[fault.family].faults[fault.name](fault_context)
             recorder.write(process=NEMESIS, type="info", f=name, value=text)
         except NoEffect as error:
             recorder.write(process=NEMESIS, type="info", f=name, value=str(error), error="no effect")
-        except Broken as error:
+        except InvariantViolated as error:
             recorder.write(process=NEMESIS, type="info", f=name, value=str(error), error="broken")
-    return left_out
+    return skipped

@@ -42,7 +42,7 @@ class Settings:
     store: str = RAFTCOORD
 
     @classmethod
-    def restored(cls, stored: dict[str, Any]) -> Settings:
+    def from_dict(cls, stored: dict[str, Any]) -> Settings:
         """Return settings that were JSON."""
         return cls(**{**stored, "nemesis": tuple(stored["nemesis"])})
 

@@ -18,39 +18,39 @@ _JOURNAL: Final = "journal"
 _SNAPSHOTS: Final = "snapshots"
 
 
-def snapshot_at(folder: Path, index: int) -> bytes:
+def snapshot_at(directory: Path, index: int) -> bytes:
     """Return the snapshot that a replica would write after an entry: from its newest one and its log.
 
     Raises:
         ValueError: the folder does not reach as far.
     """
     disk, machine = RealDisk(), next_machine()  # which also reads what this release wrote
-    store = SnapshotStore.open(disk=disk, directory=str(folder / _SNAPSHOTS))
+    store = SnapshotStore.open(disk=disk, directory=str(directory / _SNAPSHOTS))
     latest = store.latest
     if latest is not None:
         machine.restore(store.read())
     journal = Journal.open(
         disk=disk,
-        directory=str(folder / _JOURNAL),
+        directory=str(directory / _JOURNAL),
         segment_bytes=SEGMENT_BYTES_MIN,
         snapshot=None if latest is None else (latest.index, latest.term),
     )
     try:
-        begin = 0 if latest is None else latest.index
-        if not begin <= index <= journal.last_index:
-            raise ValueError(f"{folder.name} holds {begin} to {journal.last_index}, and not {index}")
+        first_index = 0 if latest is None else latest.index
+        if not first_index <= index <= journal.last_index:
+            raise ValueError(f"{directory.name} holds {first_index} to {journal.last_index}, and not {index}")
         for command, number, _ in journal[:]:
-            if begin < number <= index and command[0] == COMMAND[0]:
+            if first_index < number <= index and command[0] == COMMAND[0]:
                 machine.apply_entry(command[1:])
     finally:
         journal.close()
     return b"".join(machine.begin_snapshot())
 
 
-def differences(folders: Mapping[str, Path], index: int) -> str:
+def compare_states(data_dirs: Mapping[str, Path], index: int) -> str:
     """Compare the replicas' states after an entry; return what is wrong, or an empty text."""
     try:
-        snapshots = {name: snapshot_at(folder, index) for name, folder in folders.items()}
+        snapshots = {name: snapshot_at(directory, index) for name, directory in data_dirs.items()}
     except Exception as error:  # whatever a damaged folder leads to is a finding, not a failure of the run
         return f"a folder cannot be read: {type(error).__name__}: {error}"
     if len(set(snapshots.values())) == 1:

@@ -21,8 +21,8 @@ from typing import Final
 import pytest
 from hypothesis import Phase, settings
 
-from mutation.coverage_map import Bench
-from mutation.fork_pool import run_apart
+from mutation.coverage_map import CheckSuite
+from mutation.fork_pool import run_forked
 from mutation.functions import Function, Installer, Mutant, functions_in, mutants_of
 from mutation.report import (
     Results,
@@ -164,7 +164,7 @@ class Run:
         installer = Installer(sorted({function.file for function in self._functions}))
         project = self._project
         reached = project.folder / "reached"
-        bench = Bench(project.root, reached, session.items, project.seeds, project.with_processes)
+        bench = CheckSuite(project.root, reached, session.items, project.seeds, project.with_processes)
         self._record(bench)
         if self._options.errors:
             for each in select(project, self._functions, self._options):
@@ -176,15 +176,15 @@ class Run:
         print(f"{len(mutants)} mutants", flush=True)
         began = time.perf_counter()
         try:
-            for verdict in court.judge(mutants):
+            for verdict in court.run(mutants):
                 self.verdicts.append(verdict)
                 self._results.add(verdict)
-                _tell(verdict, len(self.verdicts), len(mutants), time.perf_counter() - began)
+                _print_line(verdict, len(self.verdicts), len(mutants), time.perf_counter() - began)
         finally:
             self._results.save()
         return True
 
-    def _record(self, bench: Bench) -> None:
+    def _record(self, bench: CheckSuite) -> None:
         files = bench.missing()
         if not files:
             return
@@ -192,7 +192,7 @@ class Run:
         tasks = (
             (file, lambda folder, file=file: bench.record(file, self._functions, folder)) for file in files
         )
-        for number, (file, folder) in enumerate(run_apart(tasks, self._options.jobs), start=1):
+        for number, (file, folder) in enumerate(run_forked(tasks, self._options.jobs), start=1):
             print(f"[{number}/{len(files)}] {file}", flush=True)
             if file in bench.missing():
                 raise RuntimeError(f"{file} could not be recorded:\n{(folder / 'output').read_text()}")
@@ -212,7 +212,7 @@ class Run:
         return [mutant for mutant in chosen if mutant.key not in self._marks]
 
 
-def _tell(verdict: Verdict, done: int, total: int, took_s: float) -> None:
+def _print_line(verdict: Verdict, done: int, total: int, took_s: float) -> None:
     left_min = took_s / done * (total - done) / 60
     finding = verdict.finding
     print(

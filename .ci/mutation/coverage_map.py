@@ -22,7 +22,7 @@ import msgspec
 import pytest
 
 from mutation.functions import Function, Mutant
-from mutation.subprocesses import CONTEXT, record_children, recorded
+from mutation.subprocesses import CONTEXT, record_subprocesses, recorded
 from raftcoord.testing.simulation.simulation import simulate
 
 SEEDS: Final = "seeds"  # stands where a file of tests would
@@ -37,11 +37,11 @@ class Failure(Exception):
     """What a judge objects to."""
 
 
-class TooLong(BaseException):
+class RecordingTimeout(BaseException):
     """Ends a judge that is recorded; no test, event loop or library takes it for an error of its own."""
 
 
-class Judge(msgspec.Struct, frozen=True):
+class Check(msgspec.Struct, frozen=True):
     """A test, by its node id, or a seed. `cpu_s` is what it took with its lines being recorded.
 
     If it starts processes, `wall_s` is what it took by the clock on the wall.
@@ -56,22 +56,22 @@ class Judge(msgspec.Struct, frozen=True):
         return int(self.name.removeprefix(SEED)) if self.name.startswith(SEED) else None
 
 
-class Reached(msgspec.Struct):
+class FunctionCoverage(msgspec.Struct):
     """What was reached of one function: the judges, by their indexes, for each line from its first one."""
 
     digest: str
     lines: dict[int, list[int]]
 
 
-class Record(msgspec.Struct):
+class FileCoverage(msgspec.Struct):
     """What the judges of one file reach."""
 
     digest: str
-    judges: list[Judge]
-    functions: dict[str, Reached]
+    judges: list[Check]
+    functions: dict[str, FunctionCoverage]
 
 
-class Bench:
+class CheckSuite:
     """All judges: the tests that pytest has collected, and seeds. `folder` keeps what they reach.
 
     The tests in files of `with_processes` start processes.
@@ -93,14 +93,14 @@ class Bench:
         self._files: dict[str, list[str]] = {SEEDS: [f"{SEED}{seed}" for seed in seeds]} if seeds else {}
         for name in self.items:
             self._files.setdefault(name.partition("::")[0], []).append(name)
-        self._records: dict[str, Record] = {}
+        self._records: dict[str, FileCoverage] = {}
 
     def missing(self) -> list[str]:
         """Load what is recorded, and return the files of which there is no record, or an old one."""
         for file in self._files:
             path = self._path(file)
             if file not in self._records and path.is_file():
-                record = msgspec.json.decode(path.read_bytes(), type=Record)
+                record = msgspec.json.decode(path.read_bytes(), type=FileCoverage)
                 if record.digest == self._digest(file):
                     self._records[file] = record
         return [file for file in self._files if file not in self._records]
@@ -111,7 +111,7 @@ class Bench:
         tracer.set_option("run:disable_warnings", ["no-data-collected"])
         has_processes = file in self._with_processes
         if has_processes:
-            record_children(sorted({self.root / each.file for each in functions}), folder)
+            record_subprocesses(sorted({self.root / each.file for each in functions}), folder)
         judges = []
         tracer.start()
         end_cpu_s = time.process_time() + FILE_CPU_S_MAX
@@ -122,24 +122,24 @@ class Bench:
             os.environ[CONTEXT] = name
             began, began_cpu_s = time.monotonic(), time.process_time()
             try:
-                with _ended_after(PROCESSES_S_MAX) if has_processes else _short():
-                    self.ask(name)
-            except (Failure, TooLong):
+                with _time_limit(PROCESSES_S_MAX) if has_processes else _short():
+                    self.run_check(name)
+            except (Failure, RecordingTimeout):
                 continue  # it fails without any change, or takes too long
             took_s = time.monotonic() - began if has_processes else 0.0
-            judges.append(Judge(name, time.process_time() - began_cpu_s, took_s))
+            judges.append(Check(name, time.process_time() - began_cpu_s, took_s))
         tracer.stop()
         data = [tracer.get_data(), *recorded(folder)]
-        record = Record(self._digest(file), judges, _reached(data, judges, functions))
+        record = FileCoverage(self._digest(file), judges, _reached(data, judges, functions))
         self._folder.mkdir(parents=True, exist_ok=True)
         self._path(file).write_bytes(msgspec.json.encode(record))
 
-    def ask(self, name: str) -> None:
+    def run_check(self, name: str) -> None:
         """Run a test or a seed. Raises Failure."""
         if name.startswith(SEED):
-            ask_seed(int(name.removeprefix(SEED)))
+            run_seed(int(name.removeprefix(SEED)))
         else:
-            ask_test(self.items[name])
+            run_test(self.items[name])
 
     def reached_lines(self, function: Function) -> set[int] | None:
         """Return the lines that any judge reaches; None if the function has changed since."""
@@ -157,7 +157,7 @@ class Bench:
             if judges
         }
 
-    def choose(self, mutant: Mutant, seeds: int) -> list[Judge]:
+    def choose(self, mutant: Mutant, seeds: int) -> list[Check]:
         """Return those who reach the changed lines: tests, the fastest first, so many seeds, and processes.
 
         If more seeds are wanted than were recorded, and some of these reach the lines, others are taken, too.
@@ -165,7 +165,7 @@ class Bench:
         function = mutant.function
         digest, first = function.digest(), function.first_line
         lines = range(mutant.change.lines[0] - first, mutant.change.lines[1] - first + 1)
-        chosen: dict[str, Judge] = {}
+        chosen: dict[str, Check] = {}
         for record in self._records.values():
             reached = record.functions.get(function.key)
             if reached is None:
@@ -181,7 +181,7 @@ class Bench:
         if reaching and seeds > self._seeds.stop - self._seeds.start:
             slowest_s = max(judge.cpu_s for judge in reaching)
             more = range(self._seeds.stop, self._seeds.start + seeds)
-            reaching += [Judge(f"{SEED}{seed}", slowest_s) for seed in more]
+            reaching += [Check(f"{SEED}{seed}", slowest_s) for seed in more]
         return tests + reaching[:seeds] + slow
 
     def _path(self, file: str) -> Path:
@@ -199,13 +199,13 @@ class Bench:
         return hashlib.sha256(b"".join(path.read_bytes() for path in paths)).hexdigest()
 
 
-def _cost(judge: Judge) -> float:
+def _cost(judge: Check) -> float:
     return judge.wall_s or judge.cpu_s
 
 
 def _reached(
-    all_data: Iterable[coverage.CoverageData], judges: Sequence[Judge], functions: Sequence[Function]
-) -> dict[str, Reached]:
+    all_data: Iterable[coverage.CoverageData], judges: Sequence[Check], functions: Sequence[Function]
+) -> dict[str, FunctionCoverage]:
     indexes = {judge.name: index for index, judge in enumerate(judges)}
     by_file: dict[str, dict[int, set[str]]] = {}
     for data in all_data:
@@ -223,12 +223,12 @@ def _reached(
             if line in contexts
         }
         if lines:
-            found[function.key] = Reached(function.digest(), lines)
+            found[function.key] = FunctionCoverage(function.digest(), lines)
     return found
 
 
 def _end(number: int, frame: object) -> None:
-    raise TooLong
+    raise RecordingTimeout
 
 
 @contextlib.contextmanager
@@ -242,7 +242,7 @@ def _short() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _ended_after(limit_s: float) -> Iterator[None]:
+def _time_limit(limit_s: float) -> Iterator[None]:
     signal.signal(signal.SIGALRM, _end)
     signal.setitimer(signal.ITIMER_REAL, limit_s, 10)
     try:
@@ -251,7 +251,7 @@ def _ended_after(limit_s: float) -> Iterator[None]:
         signal.setitimer(signal.ITIMER_REAL, 0)
 
 
-def ask_seed(seed: int) -> None:
+def run_seed(seed: int) -> None:
     """Run a seed of the simulation. Raises Failure."""
     try:
         violation = simulate(seed).violation
@@ -261,7 +261,7 @@ def ask_seed(seed: int) -> None:
         raise Failure(f"{violation.invariant}: {violation.text}")
 
 
-class _Ear:
+class _ReportCollector:
     """Hears the reports of one test."""
 
     def __init__(self) -> None:
@@ -277,9 +277,9 @@ def _reason(report: pytest.TestReport) -> str:
     return lines[0].removeprefix("E").strip() if lines else report.longreprtext[-200:]
 
 
-def ask_test(item: pytest.Item) -> None:
+def run_test(item: pytest.Item) -> None:
     """Run a test with its fixtures, set up and taken down for it alone. Raises Failure."""
-    ear = _Ear()
+    ear = _ReportCollector()
     item.config.pluginmanager.register(ear)
     try:
         item.ihook.pytest_runtest_protocol(item=item, nextitem=None)

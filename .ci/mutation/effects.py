@@ -34,10 +34,10 @@ def may_swap(first: ast.stmt, second: ast.stmt) -> bool:
         (reads, writes), (other_reads, other_writes) = _effects(first), _effects(second)
     except _Unknown:
         return False
-    return not (_meet(writes, other_reads | other_writes) or _meet(other_writes, reads))
+    return not (_overlap(writes, other_reads | other_writes) or _overlap(other_writes, reads))
 
 
-def _meet(some: Places, others: Places) -> bool:
+def _overlap(some: Places, others: Places) -> bool:
     return any(
         f"{one}.".startswith(f"{two}.") or f"{two}.".startswith(f"{one}.") for one in some for two in others
     )

@@ -25,7 +25,7 @@ OUTPUT: Final = "output"
 Task: TypeAlias = Callable[[Path], None]  # takes a folder of its own, in which it leaves what it found
 
 
-def run_apart(tasks: Iterable[tuple[_T, Task]], jobs: int) -> Iterator[tuple[_T, Path]]:
+def run_forked(tasks: Iterable[tuple[_T, Task]], jobs: int) -> Iterator[tuple[_T, Path]]:
     """Yield each name with the folder of its task, when that has ended; the folder is removed afterwards.
 
     At most `jobs` run at a time. Closing the iterator ends all of them.

@@ -14,7 +14,7 @@ from mutation.functions import Function, mutants_of
 from mutation.runner import CAUGHT, MISSED, Verdict
 
 
-class Mark(msgspec.Struct, frozen=True):
+class EquivalentMutant(msgspec.Struct, frozen=True):
     """A mutant that does the same as the original, and why."""
 
     function: str
@@ -26,13 +26,15 @@ class Mark(msgspec.Struct, frozen=True):
         return f"{self.function}\n{self.change.strip()}"
 
 
-def read_marks(path: Path) -> dict[str, Mark]:
+def read_marks(path: Path) -> dict[str, EquivalentMutant]:
     """Return the marks of a file by the keys of their mutants."""
-    marks = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), dict[str, list[Mark]])
+    marks = msgspec.convert(
+        tomllib.loads(path.read_text(encoding="utf-8")), dict[str, list[EquivalentMutant]]
+    )
     return {mark.key: mark for mark in marks.get("equal", [])}
 
 
-def stale_marks(marks: Iterable[Mark], functions: Iterable[Function]) -> list[Mark]:
+def stale_marks(marks: Iterable[EquivalentMutant], functions: Iterable[Function]) -> list[EquivalentMutant]:
     """Return the marks of changes that cannot be made any more."""
     by_key = {function.key: function for function in functions}
     return [
@@ -59,7 +61,7 @@ class Results:
         ordered = sorted(self.verdicts.values(), key=lambda verdict: (verdict.function, verdict.line))
         self._path.write_bytes(msgspec.json.format(msgspec.json.encode(ordered), indent=1))
 
-    def missed(self, marks: dict[str, Mark]) -> set[str]:
+    def missed(self, marks: dict[str, EquivalentMutant]) -> set[str]:
         """Return the keys of the mutants that survived and are not marked."""
         return {
             key
@@ -74,7 +76,7 @@ def module_of(function: str) -> str:
     return "/".join(folders) or "top level"
 
 
-def score_table(verdicts: Iterable[Verdict], marks: dict[str, Mark]) -> str:
+def score_table(verdicts: Iterable[Verdict], marks: dict[str, EquivalentMutant]) -> str:
     """Return a row for each module, in Markdown."""
     columns = ("test", "seed", "time limit", "missed", "equal")
     counts: dict[str, dict[str, int]] = defaultdict(lambda: dict.fromkeys(columns, 0))
@@ -111,7 +113,7 @@ def unreached_errors(function: Function, reached: Collection[int] | None) -> Ite
                 yield f"{function.file}:{first.lineno}: {text}"
 
 
-def run_report(verdicts: Sequence[Verdict], marks: dict[str, Mark]) -> str:
+def run_report(verdicts: Sequence[Verdict], marks: dict[str, EquivalentMutant]) -> str:
     """Return what a run found, in Markdown: the score, each verdict, and the survivors with their changes."""
     lines = ["# Mutants", "", score_table(verdicts, marks), "", "| mutant | change | outcome | by | CPU s |"]
     lines.append("|---|---|---|---|---:|")

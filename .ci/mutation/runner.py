@@ -15,10 +15,10 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from mutation.coverage_map import Bench, Failure, Judge
-from mutation.fork_pool import run_apart
+from mutation.coverage_map import Check, CheckSuite, Failure
+from mutation.fork_pool import run_forked
 from mutation.functions import Installer, Mutant
-from mutation.subprocesses import change_children
+from mutation.subprocesses import mutate_subprocesses
 
 TESTS_CPU_S_MAX: Final = 10.0  # for one mutant, as recorded
 PROCESSES_S_MAX: Final = 30.0  # the same for tests that start processes, by the clock on the wall
@@ -59,44 +59,46 @@ class Verdict(msgspec.Struct, frozen=True):
 class MutantRunner:
     """Judges mutants with `jobs` processes at a time and at most `seeds` seeds for each."""
 
-    def __init__(self, bench: Bench, installer: Installer, *, jobs: int, seeds: int) -> None:
+    def __init__(self, bench: CheckSuite, installer: Installer, *, jobs: int, seeds: int) -> None:
         self._bench = bench
         self._installer = installer
         self._jobs = jobs
         self._seeds = seeds
 
-    def judge(self, mutants: Iterable[Mutant]) -> Iterator[Verdict]:
+    def run(self, mutants: Iterable[Mutant]) -> Iterator[Verdict]:
         """Yield the verdicts as they come; closing the iterator ends what still runs."""
-        tasks = ((mutant, lambda folder, mutant=mutant: self._judge(mutant, folder)) for mutant in mutants)
-        for mutant, folder in run_apart(tasks, self._jobs):
+        tasks = (
+            (mutant, lambda folder, mutant=mutant: self._run_mutant(mutant, folder)) for mutant in mutants
+        )
+        for mutant, folder in run_forked(tasks, self._jobs):
             yield verdict_on(mutant, _finding(folder))
 
-    def _judge(self, mutant: Mutant, folder: Path) -> None:
+    def _run_mutant(self, mutant: Mutant, folder: Path) -> None:
         (folder / FINDING).write_bytes(msgspec.json.encode(self._find(mutant, folder)))
 
     def _find(self, mutant: Mutant, folder: Path) -> Finding:
-        judges = self._judges_for(mutant)
+        judges = self._checks_for(mutant)
         if not judges:
             return Finding("not reached")
         if not self._installer.install(mutant):
             return Finding("invalid")
         if any(judge.wall_s for judge in judges):
-            change_children(mutant, self._bench.root, folder)
-        _end_when_idle()
+            mutate_subprocesses(mutant, self._bench.root, folder)
+        _exit_when_idle()
         began = time.process_time()
         with (folder / BEGUN).open("w", buffering=1, encoding="utf-8") as begun:
             for judge in judges:
                 begun.write(judge.name + "\n")
-                _limit(judge)
+                _set_limits(judge)
                 try:
-                    self._bench.ask(judge.name)
+                    self._bench.run_check(judge.name)
                 except Failure as failure:
                     cpu_s = time.process_time() - began
                     outcome: Outcome = "test" if judge.seed is None else "seed"
                     return Finding(outcome, judge.name, str(failure)[:TEXT_MAX], cpu_s)
         return Finding("survived", cpu_s=time.process_time() - began)
 
-    def _judges_for(self, mutant: Mutant) -> list[Judge]:
+    def _checks_for(self, mutant: Mutant) -> list[Check]:
         chosen, tests_cpu_s, processes_s = [], 0.0, 0.0
         for judge in self._bench.choose(mutant, self._seeds):
             if judge.wall_s:
@@ -109,14 +111,14 @@ class MutantRunner:
         return chosen
 
 
-def _limit(judge: Judge) -> None:
+def _set_limits(judge: Check) -> None:
     signal.setitimer(signal.ITIMER_PROF, SPARE_CPU_S + 5 * judge.cpu_s)
     if judge.wall_s:  # it waits for processes: what it does itself says nothing
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.setitimer(signal.ITIMER_REAL, 10 + 5 * judge.wall_s)
 
 
-def _end_when_idle() -> None:
+def _exit_when_idle() -> None:
     """End this process when it waits for what never comes: no test waits for real time to pass.
 
     What counts is what it does and not how long it takes, since a busy machine may give it little time.

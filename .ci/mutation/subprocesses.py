@@ -47,7 +47,7 @@ context = ${{{context}}}
 """
 
 
-def change_children(mutant: Mutant, root: Path, folder: Path) -> None:
+def mutate_subprocesses(mutant: Mutant, root: Path, folder: Path) -> None:
     """Let all Python processes that are started from now on run the mutant."""
     file = mutant.function.file
     text = SITE.format(text=mutant.changed_text(), name=module_name(file), path=str(root / file))
@@ -56,7 +56,7 @@ def change_children(mutant: Mutant, root: Path, folder: Path) -> None:
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(folder), known)))
 
 
-def record_children(files: Iterable[Path], folder: Path) -> None:
+def record_subprocesses(files: Iterable[Path], folder: Path) -> None:
     """Let all Python processes that are started from now on record what they reach, in files of a folder."""
     settings = folder / "recording.ini"
     names = ",".join(map(str, files))

@@ -31,7 +31,7 @@ from benchmarks.dask import comparison
 from benchmarks.dask.comparison import Comparison
 from benchmarks.dask.processes import DaskProcesses
 from benchmarks.dask.sections import SECTIONS, Samples, Section
-from benchmarks.host import busy_s, describe
+from benchmarks.host import busy_s, describe_host
 from benchmarks.side_by_side import OTHERS_CPU_MAX
 from raftcoord.version import __version__
 
@@ -151,7 +151,7 @@ def main() -> int:
     options = _arguments()
     options.data_dir.mkdir(parents=True, exist_ok=True)
     dask = importlib.metadata.version("distributed")
-    about: dict[str, Any] = describe(options.data_dir) | {"raftcoord": __version__, "dask": dask}
+    about: dict[str, Any] = describe_host(options.data_dir) | {"raftcoord": __version__, "dask": dask}
     if about["file_system"] == "tmpfs":
         print(f"{options.data_dir} is in memory, where fsync costs nothing: choose a disk with --data-dir")
         return 2

@@ -117,7 +117,7 @@ class EtcdDriver:
 
         return set_anywhere
 
-    async def tell(self, measure: str, key: str, value: bytes) -> None:
+    async def notify(self, measure: str, key: str, value: bytes) -> None:
         await self._connection.set(key.encode(), value)
 
     async def listen(self, measure: str, key: str, heard: Callable[[bytes], None]) -> None:

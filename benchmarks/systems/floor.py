@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.systems.floor_server import HEADER_BYTES
-from benchmarks.systems.servers import HOST, Servers, free_ports, listens
+from benchmarks.systems.servers import HOST, Servers, free_ports, is_listening
 from benchmarks.systems.system import Step, System
 
 _ROOT: Final = Path(__file__).resolve().parents[2]
@@ -23,7 +23,7 @@ def _start(folder: Path) -> Iterator[Servers]:
         for ports in ([leader, *followers], *([port] for port in followers)):
             command = [sys.executable, "-m", "benchmarks.systems.floor_server", *map(str, ports)]
             servers.run(*command, environment={"PYTHONPATH": str(_ROOT)})
-        servers.wait_for(lambda: f"{HOST}:{leader}" if listens(leader) else None)
+        servers.wait_for(lambda: f"{HOST}:{leader}" if is_listening(leader) else None)
         yield servers
 
 

@@ -12,8 +12,8 @@ from benchmarks.systems.servers import Servers
 from benchmarks.systems.system import Step, System
 from benchmarks.systems.zones import Addresses, Members, in_zones
 from raftcoord import aio
-from raftcoord.admin.clusters import leader_in
-from raftcoord.admin.observer import ObserveError, observe
+from raftcoord.admin.clusters import find_leader
+from raftcoord.admin.observer import ObserveError, fetch_status
 from raftcoord.local.toml_text import toml_text
 from raftcoord.version import __version__
 
@@ -40,10 +40,10 @@ def _run_replicas(servers: Servers, clients: Addresses, peers: Addresses, far: A
 def _leader_of(clients: Addresses) -> str | None:
     """Return the replica that leads, once all follow it."""
     try:
-        statuses = {number: observe(address, 1.0) for number, address in enumerate(clients)}
+        statuses = {number: fetch_status(address, 1.0) for number, address in enumerate(clients)}
     except ObserveError:
         return None
-    leader = leader_in(statuses)
+    leader = find_leader(statuses)
     if leader is None or any(status["leader"] != statuses[leader]["name"] for status in statuses.values()):
         return None
     return clients[leader]
@@ -86,7 +86,7 @@ class RaftcoordDriver:
             measure
         ]
 
-    async def tell(self, measure: str, key: str, value: bytes) -> None:
+    async def notify(self, measure: str, key: str, value: bytes) -> None:
         if measure == "watch":
             await aio.Variable(key, client=self._client).set(value)
         else:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.systems.servers import HOST, Servers, ask, free_ports
+from benchmarks.systems.servers import HOST, Servers, free_ports, send_probe
 from benchmarks.systems.system import Step, System
 
 LOCK_TTL_S: Final = 30
@@ -51,7 +51,7 @@ def run_redis(folder: Path, appendfsync: str = "always") -> Iterator[Servers]:
         }
         arguments = [part for name, value in settings.items() for part in (f"--{name}", value)]
         servers.run("redis-server", *arguments)
-        servers.wait_for(lambda: f"{HOST}:{port}" if "PONG" in ask(port, b"PING\r\n") else None)
+        servers.wait_for(lambda: f"{HOST}:{port}" if "PONG" in send_probe(port, b"PING\r\n") else None)
         yield servers
 
 
@@ -96,7 +96,7 @@ class RedisDriver:
 
         return {"lock": lock, "update": update, "queue": queue, "claim": claim}[measure]
 
-    async def tell(self, measure: str, key: str, value: bytes) -> None:
+    async def notify(self, measure: str, key: str, value: bytes) -> None:
         """Publish in a stream: the messages of `PUBLISH` are neither stored nor repeated."""
         await self._client.xadd(key, {"message": value})
 

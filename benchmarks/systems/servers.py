@@ -30,7 +30,7 @@ def free_ports(count: int) -> list[int]:
         return [sock.getsockname()[1] for sock in sockets]
 
 
-def ask(port: int, question: bytes) -> str:
+def send_probe(port: int, question: bytes) -> str:
     """Send a few bytes to a server, and return what it answers first; empty if it does not answer."""
     try:
         with socket.create_connection((HOST, port), timeout=1) as connection:
@@ -40,7 +40,7 @@ def ask(port: int, question: bytes) -> str:
         return ""
 
 
-def listens(port: int) -> bool:
+def is_listening(port: int) -> bool:
     """Whether a server accepts connections."""
     try:
         socket.create_connection((HOST, port), timeout=1).close()

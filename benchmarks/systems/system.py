@@ -39,10 +39,10 @@ class Driver(Protocol):
     async def close(self) -> None: ...
 
 
-class Messenger(Driver, Protocol):
+class NotifyingDriver(Driver, Protocol):
     """A driver of a system that tells its clients what others have changed or published."""
 
-    async def tell(self, measure: str, key: str, value: bytes) -> None:
+    async def notify(self, measure: str, key: str, value: bytes) -> None:
         """Tell those who listen a value: `measure` is "watch" or "publish"."""
 
     async def listen(self, measure: str, key: str, heard: Callable[[bytes], None]) -> None:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from benchmarks.systems.servers import HOST, Servers, free_ports, listens
+from benchmarks.systems.servers import HOST, Servers, free_ports, is_listening
 from raftcoord.protocol.addresses import parse_address
 
 ZONES: Final = 3
@@ -82,10 +82,10 @@ def _round_trip_ms(dialled: str, target: str) -> float:
     return statistics.median(times)
 
 
-def pass_on(relay: Servers, round_trip_ms: float, ways: Mapping[str, str]) -> None:
+def run_relay(relay: Servers, round_trip_ms: float, ways: Mapping[str, str]) -> None:
     """Pass on what comes to the keys of `ways` to their values, and return when that has begun."""
     relay.run(sys.executable, DISTANCE, str(round_trip_ms / 2), *map("=".join, ways.items()))
-    relay.wait_until(lambda: listens(parse_address([*ways][-1])[1]) or None)
+    relay.wait_until(lambda: is_listening(parse_address([*ways][-1])[1]) or None)
 
 
 @contextlib.contextmanager
@@ -95,7 +95,7 @@ def in_zones(name: str, members: Members, folder: Path, round_trip_ms: float = 0
     clients, peers, far = free[0::3], free[1::3], free[2::3] if round_trip_ms else free[1::3]
     with Servers("distance", folder) as relay, Servers(name, folder) as servers:
         if round_trip_ms:
-            pass_on(relay, round_trip_ms, dict(zip(far, peers, strict=True)))
+            run_relay(relay, round_trip_ms, dict(zip(far, peers, strict=True)))
         real_ms = _round_trip_ms(far[0], peers[0])
         members.run(servers, clients, peers, far)
 

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.systems.servers import HOST, Servers, ask, free_ports
+from benchmarks.systems.servers import HOST, Servers, free_ports, send_probe
 from benchmarks.systems.system import Step, System
 
 SERVERS: Final = 3
@@ -60,7 +60,7 @@ def _start(folder: Path) -> Iterator[Servers]:
 
 
 def _leader(ports: list[int]) -> str | None:
-    modes = [ask(port, b"srvr") for port in ports]
+    modes = [send_probe(port, b"srvr") for port in ports]
     if not all("Mode: " in mode for mode in modes):
         return None
     return next((f"{HOST}:{port}" for port, mode in zip(ports, modes, strict=True) if "leader" in mode), None)
@@ -133,7 +133,7 @@ class ZookeeperDriver:
             return lambda: self._in_thread(blocking[measure])
         return {"set": set_value, "get": get, "update": update}[measure]
 
-    async def tell(self, measure: str, key: str, value: bytes) -> None:
+    async def notify(self, measure: str, key: str, value: bytes) -> None:
         from kazoo.exceptions import NoNodeError
 
         path = f"/{key}"

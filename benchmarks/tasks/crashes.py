@@ -51,7 +51,7 @@ class Plan(NamedTuple):
     seed: int = 0
 
 
-class Note(NamedTuple):
+class TaskRun(NamedTuple):
     """One run of a task that came to its end."""
 
     task_id: str
@@ -60,13 +60,13 @@ class Note(NamedTuple):
     time_s: float
 
 
-def read_notes(file: Path) -> list[Note]:
+def read_task_runs(file: Path) -> list[TaskRun]:
     """Return what the tasks have noted."""
     lines = (line.split() for line in file.read_text().splitlines(keepends=True) if line.endswith("\n"))
-    return [Note(task_id, what, due, float(time_s)) for task_id, what, due, time_s in lines]
+    return [TaskRun(task_id, what, due, float(time_s)) for task_id, what, due, time_s in lines]
 
 
-def faults_in(notes: list[Note], expected: dict[str, str]) -> list[str]:
+def find_anomalies(notes: list[TaskRun], expected: dict[str, str]) -> list[str]:
     """Return what is lost or wrong.
 
     Args:
@@ -107,7 +107,7 @@ def publish(app: Any, per_s: float, end: threading.Event, expected: dict[str, st
             return
 
 
-def strike(
+def kill_and_restart(
     victim: str, rng: random.Random, cluster: LocalCluster, workers: list[Program], beats: list[Program]
 ) -> None:
     """Kill something, and start it again."""
@@ -152,7 +152,7 @@ def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
         began_s, kills = time.monotonic(), Counter[str]()
         for victim in itertools.islice(itertools.cycle(VICTIMS), plan.kills):
             time.sleep(rng.uniform(0, 2 * plan.pause_s))
-            strike(victim, rng, broker.cluster.local, workers, beats)
+            kill_and_restart(victim, rng, broker.cluster.local, workers, beats)
             kills[victim] += 1
         minutes = (time.monotonic() - began_s) / 60
         end.set()
@@ -162,7 +162,7 @@ def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
         client = stack.enter_context(contextlib.closing(app.backend.client))
         Schedule("beat/measured/tick", client=client).stop()
         Queue[Any]("queues/celery", client=client).join(SETTLES_S_MAX)  # nothing waits, is delayed or claimed
-    found = read_notes(notes)
+    found = read_task_runs(notes)
     again = len(found) - len({note.task_id for note in found})
     print(
         f"killed in {minutes:.1f} minutes:",
@@ -171,13 +171,13 @@ def run(broker: Broker, folder: Path, plan: Plan) -> list[str]:
     print(
         f"{len(expected):,} tasks, chains and chords were sent; of {len(found):,} runs, {again} were repeats"
     )
-    return faults_in(found, expected)
+    return find_anomalies(found, expected)
 
 
 def _wait_for_beat(notes: Path) -> None:
     """Wait until both entries have run: then beats and workers have started."""
     end_s = time.monotonic() + SETTLES_S_MAX
-    while {"tick", "often"} - {note.what for note in read_notes(notes)} and time.monotonic() < end_s:
+    while {"tick", "often"} - {note.what for note in read_task_runs(notes)} and time.monotonic() < end_s:
         time.sleep(0.2)
 
 

@@ -21,17 +21,19 @@ class Objects(Protocol):
     def session(self) -> int | None:
         """The number of the present session."""
 
-    async def make(self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any) -> Any:
+    async def make_handle(
+        self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
+    ) -> Any:
         """Return a new handle: `make("Lock", "door")`.
 
         Args:
             needs: methods that it must have; Dask's objects have fewer than those of raftcoord.
         """
 
-    async def ask(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    async def invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         """Call a method of a handle and return its answer."""
 
-    async def look(self, handle: Any, attribute: str) -> Any:
+    async def get_attribute(self, handle: Any, attribute: str) -> Any:
         """Return an attribute of a handle, as it is for this caller."""
 
     async def transact(self, function: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
@@ -49,13 +51,15 @@ class AioObjects:
         session: int | None = self._client.session_id
         return session
 
-    async def make(self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any) -> Any:
+    async def make_handle(
+        self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
+    ) -> Any:
         return getattr(raftcoord.aio, kind)(*arguments, client=self._client, **options)
 
-    async def ask(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    async def invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         return await method(*arguments, **options)
 
-    async def look(self, handle: Any, attribute: str) -> Any:
+    async def get_attribute(self, handle: Any, attribute: str) -> Any:
         return getattr(handle, attribute)
 
     async def transact(self, function: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
@@ -73,21 +77,26 @@ class SyncObjects:
     def session(self) -> int | None:
         return self._client.session_id
 
-    async def make(self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any) -> Any:
-        return await self.ask(getattr(raftcoord, kind), *arguments, client=self._client, **options)
+    async def make_handle(
+        self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
+    ) -> Any:
+        return await self.invoke(getattr(raftcoord, kind), *arguments, client=self._client, **options)
 
-    async def ask(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    async def invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         call = functools.partial(method, *arguments, **options)
         return await asyncio.get_running_loop().run_in_executor(self._thread, call)
 
-    async def look(self, handle: Any, attribute: str) -> Any:
-        return await self.ask(getattr, handle, attribute)
+    async def get_attribute(self, handle: Any, attribute: str) -> Any:
+        return await self.invoke(getattr, handle, attribute)
 
     async def transact(self, function: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
-        return await self.ask(self._client.transact, lambda made: _run_at_once(function(_Awaited(made))))
+        return await self.invoke(
+            self._client.transact,
+            lambda transaction: _run_synchronously(function(_AwaitableTransaction(transaction))),
+        )
 
 
-class _Awaited:
+class _AwaitableTransaction:
     """A synchronous transaction, whose answers can be awaited."""
 
     def __init__(self, transaction: Any) -> None:
@@ -98,7 +107,7 @@ class _Awaited:
         return self._transaction.get(variable, default)
 
 
-def _run_at_once(coroutine: Coroutine[Any, Any, Any]) -> Any:
+def _run_synchronously(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Run a coroutine that never has to wait."""
     try:
         coroutine.send(None)
@@ -112,28 +121,30 @@ class DaskObjects(SyncObjects):
 
     KINDS: Final = frozenset({"Lock", "Queue", "Semaphore", "Variable"})  # others answer less than is checked
 
-    async def make(self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any) -> Any:
+    async def make_handle(
+        self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
+    ) -> Any:
         import raftcoord.dask
 
         found = getattr(raftcoord.dask, kind) if kind in self.KINDS and not options else None
         if found is None or not all(hasattr(found, method) for method in needs):
-            return await super().make(kind, *arguments, needs=needs, **options)
-        return await self.ask(found, *arguments, address=self._client.address)
+            return await super().make_handle(kind, *arguments, needs=needs, **options)
+        return await self.invoke(found, *arguments, address=self._client.address)
 
-    async def look(self, handle: Any, attribute: str) -> Any:
+    async def get_attribute(self, handle: Any, attribute: str) -> Any:
         if not hasattr(type(handle), attribute):
             handle = handle._object  # Dask's locks have no fences; those behind them do
-        return await super().look(handle, attribute)
+        return await super().get_attribute(handle, attribute)
 
 
-class Connected(NamedTuple):
+class ClientSession(NamedTuple):
     """A session of this process: `objects` makes those of one thread of calls."""
 
     objects: Callable[[], Objects]
     close: Callable[[], Coroutine[Any, Any, None]]
 
 
-async def connect(flavour: str, address: str, name: str, ttl_s: float, timeout_s: float) -> Connected:
+async def connect(flavour: str, address: str, name: str, ttl_s: float, timeout_s: float) -> ClientSession:
     """Open a session.
 
     Args:
@@ -148,17 +159,19 @@ async def connect(flavour: str, address: str, name: str, ttl_s: float, timeout_s
             address, name=name, session_ttl=ttl_s, timeout=timeout_s, set_as_default=False
         )
         await client.connect(CONNECT_WAIT_S)
-        return Connected(lambda: AioObjects(client), client.close)
+        return ClientSession(lambda: AioObjects(client), client.close)
     make = DaskObjects if flavour == "dask" else SyncObjects
     if flavour == "dask":
-        own = _client_of_dask(address, ttl_s, timeout_s)
+        sync_client = _shared_dask_client(address, ttl_s, timeout_s)
     else:
-        own = raftcoord.Client(address, name=name, session_ttl=ttl_s, timeout=timeout_s, set_as_default=False)
-    await asyncio.to_thread(own.connect, CONNECT_WAIT_S)
-    return Connected(lambda: make(own), functools.partial(asyncio.to_thread, own.close))
+        sync_client = raftcoord.Client(
+            address, name=name, session_ttl=ttl_s, timeout=timeout_s, set_as_default=False
+        )
+    await asyncio.to_thread(sync_client.connect, CONNECT_WAIT_S)
+    return ClientSession(lambda: make(sync_client), functools.partial(asyncio.to_thread, sync_client.close))
 
 
-def _client_of_dask(address: str, ttl_s: float, timeout_s: float) -> raftcoord.Client:
+def _shared_dask_client(address: str, ttl_s: float, timeout_s: float) -> raftcoord.Client:
     """Return the client that the objects of `raftcoord.dask` share in this process."""
     import dask
 

@@ -14,17 +14,17 @@ from typing import Any
 from jepsen_tests.clients.objects import FLAVOURS, connect
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import FINAL, Recorder
-from jepsen_tests.planted_bugs import planted
+from jepsen_tests.planted_bugs import plant_bug
 from jepsen_tests.settings import CALL_TIMEOUT_S, FINAL_TIMEOUT_S, RAFTCOORD, SESSION_TTLS_S, Settings
 from jepsen_tests.stores import STORES
-from jepsen_tests.stores.store import connected_to
+from jepsen_tests.stores.store import connect_to_store
 from jepsen_tests.workloads import WORKLOADS
 from jepsen_tests.workloads.workload import Workload
 
 
 async def main(plan: dict[str, Any]) -> None:
     """Make the calls that the plan tells."""
-    settings = Settings.restored(plan["settings"])
+    settings = Settings.from_dict(plan["settings"])
     workload, number, is_final = WORKLOADS[settings.workload], plan["number"], plan["phase"] == FINAL
     rng = Random(f"{settings.seed} {number}")
     flavour, ttl_s, timeout_s = rng.choice(FLAVOURS), rng.choice(SESSION_TTLS_S), CALL_TIMEOUT_S
@@ -34,41 +34,41 @@ async def main(plan: dict[str, Any]) -> None:
     if settings.store == RAFTCOORD:
         connected = await connect(flavour, plan["address"], client, ttl_s, timeout_s)
     else:
-        connected = connected_to(STORES[settings.store], plan["address"], number)
+        connected = connect_to_store(STORES[settings.store], plan["address"], number)
     recorder = Recorder(Path(plan["history"]))  # whose file says that this client is ready
-    recorder.start_ns = await asyncio.to_thread(_wait_for_begin, Path(plan["begin"]))
-    outside = Path(plan["outside"])
+    recorder.start_ns = await asyncio.to_thread(_wait_for_start, Path(plan["begin"]))
+    shared_dir = Path(plan["outside"])
     workers = [
-        Worker(settings, client, number, thread, connected.objects(), recorder, outside)
+        Worker(settings, client, number, thread, connected.objects(), recorder, shared_dir)
         for thread in range(settings.groups)
     ]
     if is_final:
-        await workload.read_finally(workers[0], {f: set(keys) for f, keys in plan["keys"].items()})
+        await workload.final_read(workers[0], {f: set(keys) for f, keys in plan["keys"].items()})
     else:
         async with asyncio.TaskGroup() as tasks:
             for worker in workers:
-                tasks.create_task(_work(workload, worker))
+                tasks.create_task(_run_worker(workload, worker))
     await connected.close()
 
 
-def _wait_for_begin(path: Path) -> int:
+def _wait_for_start(path: Path) -> int:
     """Return when the run began, once it has."""
     while not path.exists():
         time.sleep(0.002)
     return int(path.read_text(encoding="utf-8"))
 
 
-async def _work(workload: Workload, worker: Worker) -> None:
+async def _run_worker(workload: Workload, worker: Worker) -> None:
     settings = worker.settings
     pause_s = settings.clients * settings.groups / settings.rate
     while worker.elapsed_s < settings.time_limit_s:
-        await workload.turn(worker)
+        await workload.step(worker)
         await asyncio.sleep(worker.rng.expovariate(1 / pause_s))
 
 
 if __name__ == "__main__":
     told = json.loads(Path(sys.argv[1]).read_text(encoding="utf-8"))
-    with planted("" if told["phase"] == FINAL else told["settings"]["variant"]):
+    with plant_bug("" if told["phase"] == FINAL else told["settings"]["variant"]):
         asyncio.run(main(told))
     sys.stderr.flush()
     os._exit(0)  # whatever threads are left

@@ -27,7 +27,7 @@ class Outcome:
     """How a call ended for its client: `type` is "ok", "fail" or "info"."""
 
     type: str
-    answer: Any = None
+    result: Any = None
 
     @property
     def is_ok(self) -> bool:
@@ -52,16 +52,16 @@ class Worker:
         thread: int,
         objects: Objects,
         recorder: Recorder,
-        outside: Path,
+        shared_dir: Path,
     ) -> None:
         self.settings, self.client, self.thread, self.objects = settings, client, thread, objects
-        self.outside = outside
+        self.shared_dir = shared_dir
         self.rng = Random(f"{settings.seed} {number} {thread}")
-        self.notes: dict[Any, Any] = {}
+        self.state: dict[Any, Any] = {}
         self._recorder = recorder
         self._process = number * 100 + thread
         self._values = 0
-        self._made: dict[str, int] = {}
+        self._call_counts: dict[str, int] = {}
 
     @property
     def elapsed_s(self) -> float:
@@ -85,10 +85,10 @@ class Worker:
         period = int(self.elapsed_s / (0.8 * CALLS_PER_OBJECT / per_s))
         return f"{prefix}{self.thread}.{period}"
 
-    def may_call(self, key: str) -> bool:
+    def take_call_budget(self, key: str) -> bool:
         """Count a call on an object; False if this worker has had its share of them."""
-        self._made[key] = self._made.get(key, 0) + 1
-        return self._made[key] <= CALLS_PER_OBJECT // self.settings.clients
+        self._call_counts[key] = self._call_counts.get(key, 0) + 1
+        return self._call_counts[key] <= CALLS_PER_OBJECT // self.settings.clients
 
     async def call(self, f: str, key: str, value: Any, work: Awaitable[Any]) -> Outcome:
         """Make one call and record it.
@@ -99,16 +99,16 @@ class Worker:
         """
         self._write("invoke", f, key, value)
         try:
-            answer = await work
+            result = await work
         except (Refused, NotApplied, Rejected) as error:
-            self._write("fail", f, key, value, error=_text(error))
+            self._write("fail", f, key, value, error=_format_error(error))
             return Outcome("fail", error)
         except (RaftcoordError, TimeoutError, asyncio.CancelledError) as error:
-            self._write("info", f, key, value, error=_text(error))
+            self._write("info", f, key, value, error=_format_error(error))
             self._process += THREADS_MAX  # this one may still be at it
             return Outcome("info", error)
-        self._write("ok", f, key, answer)
-        return Outcome("ok", answer)
+        self._write("ok", f, key, result)
+        return Outcome("ok", result)
 
     def _write(self, kind: str, f: str, key: str, value: Any, **more: Any) -> None:
         self._recorder.write(
@@ -123,5 +123,5 @@ class Worker:
         )
 
 
-def _text(error: BaseException) -> str:
+def _format_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"[:200]

@@ -14,30 +14,30 @@ from typing import Any, Final, NamedTuple
 
 from jepsen_tests.hosts.network import Host, Network
 from jepsen_tests.hosts.replica import ROOT, Replica
-from jepsen_tests.hosts.small_disks import make_rooms
+from jepsen_tests.hosts.small_disks import make_small_disks
 from raftcoord import Admin
-from raftcoord.admin.observer import RequestRefused, observe
+from raftcoord.admin.observer import RequestRefused, fetch_status
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.ports import ReservedPort, reserve
 from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.authorization import AddToken
-from raftcoord.protocol.tokens import SECRET_BEARER
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 
 CLIENT_PORT: Final = 7400
 PEER_PORT: Final = 7401
 READY_WAIT_S: Final = 60.0
-ENDS_MAX: Final = 5
+EXITS_MAX: Final = 5
 _SECRET: Final = secrets.token_hex(16)  # also of clusters that are restored: their tokens need it
 # Small files and frequent snapshots, so that a short run gets to all of it.
-_SMALL: Final = {"segment_bytes": 64 * 1024, "snapshot_log_entries": 2000}
+_SMALL_LOG_SETTINGS: Final = {"segment_bytes": 64 * 1024, "snapshot_log_entries": 2000}
 
 
-class Taken(NamedTuple):
+class BackupRecord(NamedTuple):
     """A backup that was taken, and the monotonic times at which its command began and ended."""
 
     path: Path
-    begun_ns: int
+    started_ns: int
     ended_ns: int
 
 
@@ -54,32 +54,32 @@ class Cluster:
         replicas: those that are members, or are to become members; the oldest ones first.
         removed: those that were members.
         backups: to be restored after the run.
-        code, options: see `Launch`; new replicas get these.
+        code, options: see `LaunchOptions`; new replicas get these.
     """
 
     def __init__(
         self,
         count: int,
         network: Network | None,
-        folder: Path,
+        directory: Path,
         logs: Path,
         lifeline: Lifeline,
         *,
         options: Sequence[str] = (),
-        in_rooms: bool = False,
+        with_small_disks: bool = False,
         code: Path = ROOT,
     ) -> None:
         self.network = network
-        self.folder, self._logs, self._lifeline = folder, logs, lifeline
-        self.code, self.options, self._in_rooms = code, [*options], in_rooms
+        self.directory, self._logs, self._lifeline = directory, logs, lifeline
+        self.code, self.options, self._with_small_disks = code, [*options], with_small_disks
         self._ports: list[ReservedPort] = []
-        self._hosts = self._moves = self._folders = 0
-        self.backups: list[Taken] = []
+        self._hosts = self._moves = self._data_dir_count = 0
+        self.backups: list[BackupRecord] = []
         self.removed: list[Replica] = []
         self.replicas: list[Replica] = []
         for _ in range(count):
-            self.replicas.append(self._new())
-        self.introduce()
+            self.replicas.append(self._new_replica())
+        self.update_peer_lists()
 
     @property
     def address(self) -> str:
@@ -97,14 +97,14 @@ class Cluster:
         Args:
             member: whose place it takes.
         """
-        replica = self._new(member)
+        replica = self._new_replica(member)
         replica.settings["join"] = ",".join(self.peers.values())
         self.replicas.append(replica)
         return replica
 
     def remove(self, replica: Replica) -> None:
         """Count a replica no more, and take it for right that it ends."""
-        replica.excuse()
+        replica.allow_exit()
         self.replicas.remove(replica)
         self.removed.append(replica)
 
@@ -116,15 +116,15 @@ class Cluster:
         if with_clients:
             replica.settings["listen"] = client
 
-    def empty(self, replica: Replica) -> None:
+    def reset_data_dir(self, replica: Replica) -> None:
         """Give a replica that is down a new and empty folder, with which it joins; remove the old one."""
         shutil.rmtree(replica.data, ignore_errors=True)
-        self._folders += 1
-        replica.settings["data_dir"] = f"{replica.data.parent / replica.name}-{self._folders}"
+        self._data_dir_count += 1
+        replica.settings["data_dir"] = f"{replica.data.parent / replica.name}-{self._data_dir_count}"
         others = [other.peer for other in self.replicas if other is not replica]
         replica.settings |= {"join": ",".join(others), "peers": {replica.member: replica.peer}}
 
-    def introduce(self) -> None:
+    def update_peer_lists(self) -> None:
         """Write into all configurations where the replicas are now."""
         for replica in self.replicas:
             replica.settings["peers"] = {**self.peers, replica.member: replica.peer}
@@ -132,22 +132,24 @@ class Cluster:
                 others = [other.peer for other in self.replicas if other is not replica]
                 replica.settings["join"] = ",".join(others)
 
-    def _new(self, member: str = "") -> Replica:
+    def _new_replica(self, member: str = "") -> Replica:
         self._hosts += 1
         name = f"n{self._hosts}"
         host = Host(name) if self.network is None else self.network.host(name, self._hosts)
         client, peer = self._addresses(host, 0)
-        [room] = make_rooms([name]) if self.network and self._in_rooms else [None]
+        [small_disk] = make_small_disks([name]) if self.network and self._with_small_disks else [None]
         settings = {
             "name": member or name,
-            "data_dir": str((self.folder if room is None else room.path) / name),
+            "data_dir": str((self.directory if small_disk is None else small_disk.path) / name),
             "listen": client,
             "ops_listen": "",
             "secret": _SECRET,
-            **_SMALL,
+            **_SMALL_LOG_SETTINGS,
             "peers": {member or name: peer},
         }
-        replica = Replica(host, settings, self.folder, self._logs / f"{name}.log", self._lifeline, room)
+        replica = Replica(
+            host, settings, self.directory, self._logs / f"{name}.log", self._lifeline, small_disk
+        )
         replica.launch.code, replica.launch.options = self.code, [*self.options]
         replica.launch.observe = _observe
         return replica
@@ -160,19 +162,19 @@ class Cluster:
             return ports[0].address, ports[1].address
         return f"{host.address}:{CLIENT_PORT + 2 * move}", f"{host.address}:{PEER_PORT + 2 * move}"
 
-    def admit(self, clients: Iterable[str]) -> None:
+    def issue_tokens(self, clients: Iterable[str]) -> None:
         """Give this process and each client a token, which a cluster on a network asks for."""
         admin = Admin(self.address, secret=_SECRET)
         if all(_version_at(replica.address) >= AddToken.since for replica in self.replicas):
             os.environ[TOKEN_ENVIRONMENT] = admin.add_token("tests", write=["*"], admin=True)
             for client in clients:
-                self.hand_over(client, admin.add_token(client, write=["*"]))
+                self.write_token_file(client, admin.add_token(client, write=["*"]))
 
-    def hand_over(self, client: str, token: str) -> None:
+    def write_token_file(self, client: str, token: str) -> None:
         """Give a client another token, which it finds for its next connection."""
-        draft = self.folder / f"{client}.new"
-        draft.write_text(token, encoding="utf-8")
-        draft.rename(self._token_file(client))
+        temp_file = self.directory / f"{client}.new"
+        temp_file.write_text(token, encoding="utf-8")
+        temp_file.rename(self._token_file(client))
 
     def environment_for(self, client: str) -> dict[str, str]:
         """Return the variables that a client gets: with its own token, if it has one."""
@@ -183,15 +185,15 @@ class Cluster:
         return {**others, TOKEN_FILE_ENVIRONMENT: str(file)}
 
     def _token_file(self, client: str) -> Path:
-        return self.folder / f"{client}.token"
+        return self.directory / f"{client}.token"
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
         """Return what each replica says of itself; those that do not answer are left out."""
-        answers = await asyncio.gather(*(replica.status() for replica in self.replicas))
+        responses = await asyncio.gather(*(replica.status() for replica in self.replicas))
         return {
-            replica.name: answer
-            for replica, answer in zip(self.replicas, answers, strict=True)
-            if answer is not None
+            replica.name: response
+            for replica, response in zip(self.replicas, responses, strict=True)
+            if response is not None
         }
 
     async def leader(self) -> Replica | None:
@@ -204,7 +206,7 @@ class Cluster:
                 return replica
         return None
 
-    async def ranked(self, rng: Random) -> list[Replica]:
+    async def leader_first(self, rng: Random) -> list[Replica]:
         """Return all replicas, the leader first, the others as the seed says."""
         others = rng.sample(self.replicas, len(self.replicas))
         leader = await self.leader()
@@ -213,7 +215,7 @@ class Cluster:
             others.insert(0, leader)
         return others
 
-    def is_complete(self, status: dict[str, Any]) -> bool:
+    def is_membership_stable(self, status: dict[str, Any]) -> bool:
         """Whether a replica knows of as many members as there are, all with a vote, and of no open order."""
         if "standing" not in status:
             return True  # another store
@@ -229,19 +231,19 @@ class Cluster:
         Raises:
             TimeoutError: that did not happen in time.
         """
-        deadline, ends = time.monotonic() + READY_WAIT_S, 0
+        deadline, exits = time.monotonic() + READY_WAIT_S, 0
         while True:
             for replica in self.replicas:
-                ends += replica.look()
-                if ends > ENDS_MAX:
+                exits += replica.poll_exit()
+                if exits > EXITS_MAX:
                     raise TimeoutError(f"{replica.name} ends by itself again and again")
                 replica.resume()
                 replica.start()
             statuses = await self.statuses()
-            is_whole = len(statuses) == len(self.replicas) and _are_equal(statuses.values())
-            is_whole = is_whole and all(self.is_complete(status) for status in statuses.values())
+            is_healthy = len(statuses) == len(self.replicas) and _have_converged(statuses.values())
+            is_healthy = is_healthy and all(self.is_membership_stable(status) for status in statuses.values())
             sessions = sum(status["sessions"] for status in statuses.values())
-            if is_whole and await self.leader() and not (without_sessions and sessions):
+            if is_healthy and await self.leader() and not (without_sessions and sessions):
                 return
             if time.monotonic() > deadline:
                 raise TimeoutError(f"the replicas did not come together: {_summary(statuses)}")
@@ -266,9 +268,9 @@ class Cluster:
 def _observe(address: str, timeout_s: float) -> dict[str, Any]:
     """Return the status of a replica, of which strangers may not know it."""
     try:
-        return observe(address, timeout_s)
+        return fetch_status(address, timeout_s)
     except RequestRefused:
-        return observe(address, timeout_s, credential=Credential(SECRET_BEARER, _SECRET.encode()))
+        return fetch_status(address, timeout_s, credential=Credential(SECRET_PRINCIPAL, _SECRET.encode()))
 
 
 def _version_at(address: str) -> int:
@@ -279,13 +281,13 @@ def _version_at(address: str) -> int:
     return int(status["cluster_version"])
 
 
-def _are_equal(statuses: Iterable[dict[str, Any]]) -> bool:
-    places = {
+def _have_converged(statuses: Iterable[dict[str, Any]]) -> bool:
+    positions = {
         (status["leader"], status["term"], status[index])
         for status in statuses
         for index in ("last_index", "applied_index")
     }
-    return len(places) == 1
+    return len(positions) == 1
 
 
 def _summary(statuses: dict[str, dict[str, Any]]) -> str:

@@ -43,18 +43,18 @@ class VolatileFile:
         with self._lock:
             self._writes.append((offset, copy))
             if self._rng.random() < _EARLY_SHARE:
-                begin = self._rng.randrange(len(copy) // _BLOCK_BYTES + 1) * _BLOCK_BYTES
-                if copy[begin:]:
-                    self._real.pwrite(copy[begin:], offset + begin)
+                start = self._rng.randrange(len(copy) // _BLOCK_BYTES + 1) * _BLOCK_BYTES
+                if copy[start:]:
+                    self._real.pwrite(copy[start:], offset + start)
 
     def pread(self, length: int, offset: int) -> bytes:
         with self._lock:
             data = bytearray(self._real.pread(length, offset))
-            for begin, written in self._writes:
-                first, last = max(begin, offset), min(begin + len(written), offset + length)
+            for start, written in self._writes:
+                first, last = max(start, offset), min(start + len(written), offset + length)
                 if first < last:
                     data.extend(bytes(max(0, last - offset - len(data))))
-                    data[first - offset : last - offset] = written[first - begin : last - begin]
+                    data[first - offset : last - offset] = written[first - start : last - start]
         return bytes(data)
 
     def sync(self) -> None:
@@ -75,7 +75,7 @@ class VolatileFile:
         self._real.close()
 
 
-class _Names:
+class _DirectoryEntries:
     """The names in a folder, as the process sees them, and what was done to them since the last sync."""
 
     def __init__(self, path: str) -> None:
@@ -114,35 +114,35 @@ class VolatileDisk:
     def __init__(self) -> None:
         self._disk = RealDisk()
         self._lock = threading.RLock()
-        self._folders: dict[str, _Names] = {}
+        self._directories: dict[str, _DirectoryEntries] = {}
         self._writes: dict[int, _Writes] = {}  # by inode
         self._rng = Random()
-        self._made = 0
+        self._unsynced_count = 0
 
-    def _names(self, path: str) -> tuple[_Names, str]:
-        folder, name = os.path.split(path)
-        if folder not in self._folders:
-            self._folders[folder] = _Names(folder)
-        return self._folders[folder], name
+    def _entries_for(self, path: str) -> tuple[_DirectoryEntries, str]:
+        directory, name = os.path.split(path)
+        if directory not in self._directories:
+            self._directories[directory] = _DirectoryEntries(directory)
+        return self._directories[directory], name
 
     def open(self, path: str, *, create: bool = False) -> VolatileFile:
         with self._lock:
-            names, name = self._names(path)
+            names, name = self._entries_for(path)
             if name not in names.real:
                 if not create:
                     raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-                names.link(name, self._unsynced(name))
+                names.link(name, self._unsynced_name(name))
             real = self._disk.open(f"{names.path}/{names.real[name]}", create=create)
             inode = os.fstat(real.fileno()).st_ino
             if create:
                 self._writes[inode] = []
             return VolatileFile(real, self._writes.setdefault(inode, []), self._lock, self._rng)
 
-    def _unsynced(self, name: str) -> str:
-        self._made += 1
-        return f"{name}.{self._made}{UNSYNCED}"
+    def _unsynced_name(self, name: str) -> str:
+        self._unsynced_count += 1
+        return f"{name}.{self._unsynced_count}{UNSYNCED}"
 
-    def open_directly(self, path: str) -> VolatileFile:
+    def open_direct(self, path: str) -> VolatileFile:
         return self.open(path)
 
     def exists(self, path: str) -> bool:
@@ -151,43 +151,43 @@ class VolatileDisk:
                 return True
             if not os.path.isdir(os.path.dirname(path)):
                 return False
-            names, name = self._names(path)
+            names, name = self._entries_for(path)
             return name in names.real
 
     def list_directory(self, path: str) -> list[str]:
         with self._lock:
-            return sorted(self._names(f"{path}/")[0].real)
+            return sorted(self._entries_for(f"{path}/")[0].real)
 
     def make_directory(self, path: str) -> None:
         with self._lock:
             self._disk.make_directory(path)
-            folder, name = os.path.split(path)
-            if folder in self._folders:
-                self._folders[folder].real[name] = name
+            directory, name = os.path.split(path)
+            if directory in self._directories:
+                self._directories[directory].real[name] = name
 
     def remove(self, path: str) -> None:
         with self._lock:
-            names, name = self._names(path)
+            names, name = self._entries_for(path)
             if name not in names.real:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
             names.remove(name)
 
     def rename(self, source: str, target: str) -> None:
         with self._lock:
-            names, name = self._names(source)
-            others, new_name = self._names(target)
+            names, name = self._entries_for(source)
+            others, new_name = self._entries_for(target)
             if others is names:
                 names.rename(name, new_name)
                 return
             # Until both folders are synced, the next process finds the file where it was, or in both.
-            moved = self._unsynced(new_name)
+            moved = self._unsynced_name(new_name)
             os.link(f"{names.path}/{names.real[name]}", f"{others.path}/{moved}")
             others.link(new_name, moved)
             names.remove(name)
 
     def sync_directory(self, path: str) -> None:
         with self._lock:
-            self._names(f"{path}/")[0].sync()
+            self._entries_for(f"{path}/")[0].sync()
 
     def place(self, path: str) -> str:
         return self._disk.place(path)
@@ -195,7 +195,7 @@ class VolatileDisk:
     def lock(self, path: str) -> File:
         with self._lock:
             file = self._disk.lock(path)
-            names, name = self._names(path)
+            names, name = self._entries_for(path)
             names.real[name] = name
             return file
 
@@ -211,8 +211,8 @@ class FaultyDisk:
         told: the file, which need not exist.
     """
 
-    def __init__(self, inner: Disk, told: Path) -> None:
-        self._inner, self._told = inner, told
+    def __init__(self, inner: Disk, control_file: Path) -> None:
+        self._inner, self._control_file = inner, control_file
         self._last = ""
 
     def __getattr__(self, name: str) -> Any:
@@ -220,32 +220,32 @@ class FaultyDisk:
 
     def open(self, path: str, *, create: bool = False) -> File:
         if create:
-            self.meet(path)
+            self.inject_fault(path)
         return _FaultyFile(self._inner.open(path, create=create), path, self)
 
-    def meet(self, path: str) -> None:
+    def inject_fault(self, path: str) -> None:
         """Do to a sync, or to a new file, what the file says."""
-        told = self._read()
-        if told == "slow":
+        fault = self._read_fault()
+        if fault == "slow":
             time.sleep(SLOW_S)
-        elif told:
-            number = errno.ENOSPC if told == "full" else errno.EIO
+        elif fault:
+            number = errno.ENOSPC if fault == "full" else errno.EIO
             raise OSError(number, os.strerror(number), path)
 
     def refuse_if_full(self, path: str) -> None:
         """Refuse what takes room."""
-        if self._read() == "full":
+        if self._read_fault() == "full":
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 
-    def _read(self) -> str:
+    def _read_fault(self) -> str:
         try:
-            told = self._told.read_text(encoding="utf-8")
+            fault = self._control_file.read_text(encoding="utf-8")
         except FileNotFoundError:
-            told = ""
-        if told != self._last:
-            self._last = told
-            logger.warning("disk_fault kind=%s", told or "none")
-        return told
+            fault = ""
+        if fault != self._last:
+            self._last = fault
+            logger.warning("disk_fault kind=%s", fault or "none")
+        return fault
 
 
 class _FaultyFile:
@@ -265,5 +265,5 @@ class _FaultyFile:
         return bool(self._inner.resize(size_bytes))
 
     def sync(self) -> None:
-        self._disk.meet(self._path)
+        self._disk.inject_fault(self._path)
         self._inner.sync()

@@ -12,7 +12,7 @@ from typing import Any, cast
 from unittest import mock
 
 from jepsen_tests.hosts.disks import FaultyDisk, VolatileDisk
-from jepsen_tests.planted_bugs import planted
+from jepsen_tests.planted_bugs import plant_bug
 from jepsen_tests.releases import next_machine
 from raftcoord.runtime import Disk, RealDisk, Runtime
 from raftcoord.server import __main__ as server
@@ -31,17 +31,17 @@ def main() -> int:
     parser.add_argument(
         "--next-release", action="store_true", help="a release to come, with one more operation"
     )
-    own, rest = parser.parse_known_args()
-    disk: Disk = VolatileDisk() if own.volatile else RealDisk()
-    if own.faults:
-        disk = cast(Disk, FaultyDisk(disk, own.faults))
+    launch_options, server_args = parser.parse_known_args()
+    disk: Disk = VolatileDisk() if launch_options.volatile else RealDisk()
+    if launch_options.faults:
+        disk = cast(Disk, FaultyDisk(disk, launch_options.faults))
 
     def make(config: ServerConfig, **options: Any) -> ReplicaServer:
-        machine = next_machine() if own.next_release else None
+        machine = next_machine() if launch_options.next_release else None
         return ReplicaServer(config, Runtime(disk=disk), machine, **options)
 
-    with mock.patch.object(server, "ReplicaServer", make), planted(own.variant):
-        return server.main(rest)
+    with mock.patch.object(server, "ReplicaServer", make), plant_bug(launch_options.variant):
+        return server.main(server_args)
 
 
 if __name__ == "__main__":

@@ -30,11 +30,11 @@ _TOOLS: Final = ("unshare", "nsenter", "ip", "nft", "tc")
 _INSIDE: Final = "JEPSEN_TESTS_NAMESPACE"
 _SUBNET: Final = "10.77.0"
 _OWN_NUMBER: Final = 254
-_MAKING: Final = ("unshare", "--net", "--mount")
-_MAKING_AS_USER: Final = ("unshare", "--user", "--map-root-user", "--net", "--mount")
+_UNSHARE: Final = ("unshare", "--net", "--mount")
+_UNSHARE_AS_USER: Final = ("unshare", "--user", "--map-root-user", "--net", "--mount")
 
 
-def enter() -> bool:
+def enter_namespaces() -> bool:
     """Start this program again in namespaces of its own; return whether it is in them now.
 
     That takes root, or a kernel that lets users make namespaces. Otherwise the run goes on where it is.
@@ -44,10 +44,10 @@ def enter() -> bool:
         return True
     if missing_tools():
         return False
-    for making in (_MAKING, _MAKING_AS_USER):
-        if subprocess.run([*making, "ip", "link", "set", "lo", "up"], capture_output=True).returncode == 0:
+    for unshare in (_UNSHARE, _UNSHARE_AS_USER):
+        if subprocess.run([*unshare, "ip", "link", "set", "lo", "up"], capture_output=True).returncode == 0:
             os.environ[_INSIDE] = "1"
-            os.execvp(making[0], [*making, sys.executable, *sys.orig_argv[1:]])
+            os.execvp(unshare[0], [*unshare, sys.executable, *sys.orig_argv[1:]])
     return False
 
 
@@ -66,11 +66,11 @@ class Host:
 
     name: str
     address: str = "127.0.0.1"
-    holder: int = 0
+    holder_pid: int = 0
 
-    def inside(self, command: Sequence[str]) -> list[str]:
+    def wrap_command(self, command: Sequence[str]) -> list[str]:
         """Return the command that runs a command on this host; it keeps its process id."""
-        prefix = ["nsenter", f"--target={self.holder}", "--net"] if self.holder else []
+        prefix = ["nsenter", f"--target={self.holder_pid}", "--net"] if self.holder_pid else []
         return [*prefix, *command]
 
 
@@ -102,7 +102,7 @@ class Network:
             "nft add table ip faults",
             "nft add chain ip faults arriving { type filter hook input priority 0 ; }",
         ):
-            _run(*host.inside(command.split()))
+            _run(*host.wrap_command(command.split()))
         self._hosts[name] = host
         return host
 
@@ -115,28 +115,30 @@ class Network:
                     chance = "" if percent >= 100 else f"numgen random mod 100 < {percent} "
                     source = self._hosts[sender].address
                     rules.append(f"add rule ip faults arriving ip saddr {source} {chance}counter drop")
-            _run(*host.inside(["nft", "\n".join(rules)]))
+            _run(*host.wrap_command(["nft", "\n".join(rules)]))
 
     def dropped(self) -> int:
         """Return how many packets the present rules have dropped."""
         count = 0
         for host in self._hosts.values():
-            listing = json.loads(_run(*host.inside(["nft", "--json", "list", "ruleset"])))
+            listing = json.loads(_run(*host.wrap_command(["nft", "--json", "list", "ruleset"])))
             rules = [item["rule"] for item in listing["nftables"] if "rule" in item]
             counters = [part["counter"] for rule in rules for part in rule["expr"] if "counter" in part]
             count += sum(counter["packets"] for counter in counters)
         return count
 
-    def narrow(self, name: str, kbit_per_s: int) -> None:
+    def limit_bandwidth(self, name: str, kbit_per_s: int) -> None:
         """Bound what a host can send."""
         rule = f"tc qdisc replace dev eth0 root tbf rate {kbit_per_s}kbit burst 4kb latency 400ms"
-        _run(*self._hosts[name].inside(rule.split()))
+        _run(*self._hosts[name].wrap_command(rule.split()))
 
-    def widen(self, name: str) -> int:
+    def unlimit_bandwidth(self, name: str) -> int:
         """Undo `narrow`; return how many packets had to wait or were dropped."""
         host = self._hosts[name]
-        (shown,) = json.loads(_run(*host.inside(["tc", "-s", "-j", "qdisc", "show", "dev", "eth0", "root"])))
-        _run(*host.inside(["tc", "qdisc", "del", "dev", "eth0", "root"]))
+        (shown,) = json.loads(
+            _run(*host.wrap_command(["tc", "-s", "-j", "qdisc", "show", "dev", "eth0", "root"]))
+        )
+        _run(*host.wrap_command(["tc", "qdisc", "del", "dev", "eth0", "root"]))
         return int(shown["overlimits"] + shown["drops"])
 
     def delay(self, name: str, delay_ms: int, jitter_ms: int) -> Callable[[], None]:
@@ -145,23 +147,23 @@ class Network:
         The host's link leaves the bridge, and goes on through a switch of VDE in user space, since not every
         kernel has netem.
         """
-        folder = tempfile.mkdtemp(prefix="vde-", dir=self._scratch)
+        directory = tempfile.mkdtemp(prefix="vde-", dir=self._scratch)
         near, far, between = f"near-{name}", f"far-{name}", f"slow-{name}"
         for tap in (near, far):
             _run("ip", "tuntap", "add", "dev", tap, "mode", "tap")
         _run("ip", "link", "add", between, "type", "bridge")
         options: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         switch = self._lifeline.start(
-            ["vde_switch", "--hub", "--tap", near, "--sock", f"{folder}/switch"],
+            ["vde_switch", "--hub", "--tap", near, "--sock", f"{directory}/switch"],
             stdin=subprocess.PIPE,
             **options,
         )
-        while not os.path.exists(f"{folder}/switch/ctl"):
+        while not os.path.exists(f"{directory}/switch/ctl"):
             if switch.poll() is not None:
                 raise RuntimeError(f"vde_switch ended with exit code {switch.returncode}")
             time.sleep(0.01)
         wire = self._lifeline.start(
-            ["wirefilter", "-v", f"{folder}/switch:tap://{far}", "-d", f"{delay_ms}+{jitter_ms}"],
+            ["wirefilter", "-v", f"{directory}/switch:tap://{far}", "-d", f"{delay_ms}+{jitter_ms}"],
             stdin=subprocess.PIPE,
             **options,
         )

@@ -22,20 +22,20 @@ from pathlib import Path
 from typing import Any, Final
 
 from jepsen_tests.hosts.network import Host
-from jepsen_tests.hosts.small_disks import Room
-from raftcoord.admin.observer import observe
+from jepsen_tests.hosts.small_disks import SmallDisk
+from raftcoord.admin.observer import fetch_status
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.toml_text import toml_text
 from raftcoord.protocol.errors import RaftcoordError
 
 STOP_WAIT_S: Final = 15.0
 JOIN_WAIT_S: Final = 10.0
-LOOK_EVERY_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 @dataclass(slots=True, kw_only=True)
-class Launch:
+class LaunchOptions:
     """How the process is started, beside its settings; a change counts from the next start on.
 
     Attributes:
@@ -51,7 +51,7 @@ class Launch:
     environment: dict[str, str] = field(default_factory=dict)
     code: Path = ROOT
     command: list[str] = field(default_factory=list)
-    observe: Callable[[str, float], dict[str, Any]] = observe
+    observe: Callable[[str, float], dict[str, Any]] = fetch_status
 
 
 class Replica:
@@ -73,19 +73,19 @@ class Replica:
         self,
         host: Host,
         settings: dict[str, Any],
-        folder: Path,
+        directory: Path,
         log: Path,
         lifeline: Lifeline,
-        room: Room | None = None,
+        small_disk: SmallDisk | None = None,
     ) -> None:
-        self.host, self.name, self.room, self.settings = host, host.name, room, settings
-        self.launch = Launch()
-        self.disk_faults = folder / f"{self.name}.faults"
+        self.host, self.name, self.small_disk, self.settings = host, host.name, small_disk, settings
+        self.launch = LaunchOptions()
+        self.disk_faults = directory / f"{self.name}.faults"
         self.crashes: list[int] = []
-        self._excused_until = 0.0
-        self._is_struck = self._is_excused = False  # the present process: why it may have ended
+        self._exit_allowed_until = 0.0
+        self._was_killed = self._is_exit_allowed = False  # the present process: why it may have ended
         self._lifeline, self._log = lifeline, log
-        self._config = folder / f"{self.name}.toml"
+        self._config = directory / f"{self.name}.toml"
         self._process: subprocess.Popen[bytes] | None = None
 
     def __repr__(self) -> str:
@@ -118,7 +118,7 @@ class Replica:
 
     def start(self) -> None:
         """Start the process if it does not run."""
-        self._meet_end()
+        self._reap()
         if self._process is not None:
             return
         self._config.write_text(toml_text(self.settings), encoding="utf-8")
@@ -132,7 +132,7 @@ class Replica:
         path = os.pathsep.join(filter(None, (str(self.launch.code), environment.get("PYTHONPATH"))))
         with self._log.open("ab") as log:
             self._process = self._lifeline.start(
-                self.host.inside(command),
+                self.host.wrap_command(command),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -141,20 +141,20 @@ class Replica:
                 start_new_session=True,
             )
 
-    def look(self) -> bool:
+    def poll_exit(self) -> bool:
         """Tell whether the process has ended by itself and is to be started again: never while excused."""
         if self._process is None or self._process.poll() is None:
             return False
-        if time.monotonic() < self._excused_until:
-            self._is_excused = True
+        if time.monotonic() < self._exit_allowed_until:
+            self._is_exit_allowed = True
             return False
-        self._meet_end()
+        self._reap()
         return True
 
-    def excuse(self, for_s: float = math.inf) -> None:
+    def allow_exit(self, for_s: float = math.inf) -> None:
         """Take it for right that the process ends by itself from now on: its disk fails."""
-        self.look()
-        self._excused_until = time.monotonic() + for_s
+        self.poll_exit()
+        self._exit_allowed_until = time.monotonic() + for_s
 
     def log_text(self) -> str:
         """Return all that the process has printed."""
@@ -162,8 +162,8 @@ class Replica:
 
     def kill(self) -> bool:
         """End the process with SIGKILL; tell whether there was one."""
-        if not self._is_struck:
-            self._meet_end()
+        if not self._was_killed:
+            self._reap()
         process = self._process
         if process is None:
             return False
@@ -172,13 +172,13 @@ class Replica:
         self._forget(process)
         return True
 
-    def strike(self) -> None:
+    def send_sigkill(self) -> None:
         """Send SIGKILL without waiting, so that several can be hit at once; `kill` must follow."""
-        self._is_struck = self._signal(signal.SIGKILL)
+        self._was_killed = self._signal(signal.SIGKILL)
 
     async def stop(self) -> int | None:
         """Ask the process to stop (SIGTERM), and wait; return its exit code, None if it did not run."""
-        self._meet_end()
+        self._reap()
         process = self._process
         if process is None:
             return None
@@ -210,14 +210,14 @@ class Replica:
         except (OSError, RaftcoordError):
             return None
 
-    async def join(self) -> bool:
+    async def wait_for_leader(self) -> bool:
         """Wait until the replica knows a leader; tell whether it did in time."""
         deadline = time.monotonic() + JOIN_WAIT_S
         while time.monotonic() < deadline:
             status = await self.status()
             if status is not None and status["leader"]:
                 return True
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return False
 
     def _signal(self, number: signal.Signals) -> bool:
@@ -226,16 +226,16 @@ class Replica:
         self._process.send_signal(number)
         return True
 
-    def _meet_end(self) -> None:
+    def _reap(self) -> None:
         """Forget the process if it has ended, and note a crash unless there was a reason."""
         process = self._process
         if process is None or process.poll() is None:
             return
-        is_right = self._is_struck or self._is_excused or time.monotonic() < self._excused_until
-        if not is_right:
+        is_expected = self._was_killed or self._is_exit_allowed or time.monotonic() < self._exit_allowed_until
+        if not is_expected:
             self.crashes.append(process.returncode)
         self._forget(process)
 
     def _forget(self, process: subprocess.Popen[bytes]) -> None:
         self._lifeline.forget(process.pid)
-        self._process, self._is_struck, self._is_excused = None, False, False
+        self._process, self._was_killed, self._is_exit_allowed = None, False, False

@@ -11,11 +11,11 @@ from typing import Final
 
 SIZE_MIB: Final = 64
 _FILL_TRIES: Final = 100
-_PLACE: Final = Path("/mnt")  # exists everywhere; what is mounted there is seen by this run only
-_OURS: Final = ".rooms"
+_MOUNT_ROOT: Final = Path("/mnt")  # exists everywhere; what is mounted there is seen by this run only
+_MARKER_FILE: Final = ".rooms"
 
 
-class Room:
+class SmallDisk:
     """One file system in memory, mounted in the namespace of the run."""
 
     def __init__(self, path: Path) -> None:
@@ -40,12 +40,12 @@ class Room:
         self._filler.unlink(missing_ok=True)
 
 
-def make_rooms(names: Iterable[str]) -> list[Room]:
+def make_small_disks(names: Iterable[str]) -> list[SmallDisk]:
     """Return a room for each name, which no other room of the run has."""
-    if not (_PLACE / _OURS).exists():
-        _mount(_PLACE, 1)
-        (_PLACE / _OURS).touch()
-    return [Room(_PLACE / name) for name in names]
+    if not (_MOUNT_ROOT / _MARKER_FILE).exists():
+        _mount(_MOUNT_ROOT, 1)
+        (_MOUNT_ROOT / _MARKER_FILE).touch()
+    return [SmallDisk(_MOUNT_ROOT / name) for name in names]
 
 
 def _mount(path: Path, size_mib: int) -> None:

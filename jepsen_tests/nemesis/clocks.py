@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
 
 LIBRARY: Final = "/usr/lib/*/faketime/libfaketimeMT.so.1"
 FAST: Final = 1.05
@@ -30,17 +30,17 @@ async def _rate(replica: Replica, for_s: float) -> float | None:
     return float((end["uptime_s"] - begin["uptime_s"]) / (ended_at - begun_at))
 
 
-def _run_at(rates: Sequence[float]) -> Work:
-    async def work(scene: Scene) -> str:
-        victims = await scene.victims(0, len(rates))
+def _run_at(rates: Sequence[float]) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        victims = await context.victims(0, len(rates))
         library = glob.glob(LIBRARY)[0]
         try:
             for victim, rate in zip(victims, rates, strict=True):
                 await victim.stop()
                 victim.launch.environment = {"LD_PRELOAD": library, "FAKETIME": f"+0 x{rate}"}
                 victim.start()
-            await asyncio.gather(*(victim.join() for victim in victims))
-            seen = await asyncio.gather(*(_rate(victim, scene.for_s) for victim in victims))
+            await asyncio.gather(*(victim.wait_for_leader() for victim in victims))
+            seen = await asyncio.gather(*(_rate(victim, context.duration_s) for victim in victims))
         finally:
             for victim in victims:
                 victim.launch.environment = {}
@@ -54,11 +54,11 @@ def _run_at(rates: Sequence[float]) -> Work:
             raise NoEffect(text)
         return text
 
-    return work
+    return inject
 
 
-FAMILY: Final = Family(
-    about="clocks of replicas go 5 % too fast or too slow",
+FAMILY: Final = FaultFamily(
+    description="clocks of replicas go 5 % too fast or too slow",
     faults={
         "fast leader": _run_at([FAST]),
         "slow leader": _run_at([SLOW]),

@@ -12,8 +12,13 @@ from random import Random
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
-from jepsen_tests.nemesis.operator import all_up, renew, settled, until
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
+from jepsen_tests.nemesis.operator import (
+    replace_data_dir,
+    wait_for_all_up,
+    wait_for_stable_membership,
+    wait_until,
+)
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal.batch_format import PLAIN
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_number
@@ -22,7 +27,7 @@ _NOTICED: Final = "damage"  # in all that a replica says of it
 _REFUSED: Final = "replace this replica"
 
 
-def _flip(*, newest: bool, late: bool = False) -> Work:
+def _flip(*, newest: bool, late: bool = False) -> FaultAction:
     """Return a fault that flips a bit in the log.
 
     Args:
@@ -30,49 +35,49 @@ def _flip(*, newest: bool, late: bool = False) -> Work:
         late: one of the other replicas starts later.
     """
 
-    async def work(scene: Scene) -> str:
-        replicas = [*scene.cluster.replicas]
-        await all_up(scene.cluster)
+    async def inject(context: FaultContext) -> str:
+        replicas = [*context.cluster.replicas]
+        await wait_for_all_up(context.cluster)
         for replica in replicas:
-            replica.strike()
+            replica.send_sigkill()
         for replica in replicas:
             replica.kill()
-        victim, *others = scene.rng.sample(replicas, len(replicas))
-        victim.excuse()
-        printed = len(victim.log_text())
+        victim, *others = context.rng.sample(replicas, len(replicas))
+        victim.allow_exit()
+        log_offset = len(victim.log_text())
         try:
-            place = flip_bit(victim.data, scene.rng, newest=newest)
+            location = flip_bit(victim.data, context.rng, newest=newest)
             victim.start()
             for other in others[late:]:
                 other.start()
-            await asyncio.sleep(scene.for_s)
+            await asyncio.sleep(context.duration_s)
             others[0].start()
-            refused = await _decides(scene, victim, printed)
+            refused = await _wait_for_repair_or_refusal(context, victim, log_offset)
             if refused:
-                await renew(scene.cluster, victim)
-            await settled(scene.cluster)
+                await replace_data_dir(context.cluster, victim)
+            await wait_for_stable_membership(context.cluster)
         finally:
             for replica in replicas:
                 replica.start()
-            victim.excuse(for_s=0)
-        if _NOTICED not in victim.log_text()[printed:]:
-            raise NoEffect(f"{victim.name} did not notice the damage in {place}")
-        return f"{victim.name} {'was replaced' if refused else 'healed'} after damage in {place}"
+            victim.allow_exit(for_s=0)
+        if _NOTICED not in victim.log_text()[log_offset:]:
+            raise NoEffect(f"{victim.name} did not notice the damage in {location}")
+        return f"{victim.name} {'was replaced' if refused else 'healed'} after damage in {location}"
 
-    return work
+    return inject
 
 
-async def _decides(scene: Scene, victim: Replica, printed: int) -> bool:
+async def _wait_for_repair_or_refusal(context: FaultContext, victim: Replica, log_offset: int) -> bool:
     """Wait until a damaged replica votes again, or refuses to; tell whether it refuses."""
 
     def refuses() -> bool:
-        return victim.pid is None and _REFUSED in victim.log_text()[printed:]
+        return victim.pid is None and _REFUSED in victim.log_text()[log_offset:]
 
     async def has_decided() -> bool:
         status = await victim.status()
-        return refuses() or (status is not None and scene.cluster.is_complete(status))
+        return refuses() or (status is not None and context.cluster.is_membership_stable(status))
 
-    await until(has_decided, f"{victim.name} heals, or says that it has to be replaced")
+    await wait_until(has_decided, f"{victim.name} heals, or says that it has to be replaced")
     return refuses()
 
 
@@ -82,26 +87,26 @@ def flip_bit(data: Path, rng: Random, *, newest: bool) -> str:
     Args:
         data: the folder of a replica that does not run.
     """
-    folder = data / "journal"
+    directory = data / "journal"
     writes: list[tuple[Path, int, int]] = []
     is_last_plain = False
-    for path in sorted(folder.iterdir()):
+    for path in sorted(directory.iterdir()):
         number = segment_number(path.name)
         if number is None:
             continue
         try:
-            stored = StoredSegment(disk=RealDisk(), directory=str(folder), number=number)
+            stored = StoredSegment(disk=RealDisk(), directory=str(directory), number=number)
         except ValueError:
             continue  # a file for later, of which nothing was synced
-        begin = HEADER_BYTES
-        while (batch := stored.batch_at(begin)) is not None:
-            writes.append((path, begin, batch.end))
-            begin, is_last_plain = batch.end, stored.format == PLAIN
+        start = HEADER_BYTES
+        while (batch := stored.batch_at(start)) is not None:
+            writes.append((path, start, batch.end))
+            start, is_last_plain = batch.end, stored.format == PLAIN
         stored.close()
     if is_last_plain:  # as while a cluster forms: in that format, a damaged last write looks like a torn one
         writes.pop()
-    path, begin, end = writes[-1] if newest else rng.choice(writes)
-    offset = rng.randrange(begin, end)
+    path, start, end = writes[-1] if newest else rng.choice(writes)
+    offset = rng.randrange(start, end)
     with path.open("r+b") as file:
         file.seek(offset)
         [byte] = file.read(1)
@@ -110,8 +115,8 @@ def flip_bit(data: Path, rng: Random, *, newest: bool) -> str:
     return f"{path.name}, at byte {offset}"
 
 
-FAMILY: Final = Family(
-    about="a bit of the log flips on one disk while all replicas lose their power; that one heals",
+FAMILY: Final = FaultFamily(
+    description="a bit of the log flips on one disk while all replicas lose their power; that one heals",
     faults={
         "last write": _flip(newest=True),
         "last write, one is late": _flip(newest=True, late=True),
@@ -119,6 +124,6 @@ FAMILY: Final = Family(
     },
     seconds=(0.3, 1.5),
     heals_within_s=3.0,
-    is_alone=True,
+    is_exclusive=True,
     launch=("--volatile",),
 )

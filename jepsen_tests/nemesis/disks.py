@@ -6,64 +6,64 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from jepsen_tests.hosts.replica import LOOK_EVERY_S
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
+from jepsen_tests.hosts.replica import POLL_INTERVAL_S
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
 
-PATIENCE_S: Final = 10.0
-_MET: Final = "disk_fault kind="
-_NO_ROOM: Final = "No space left"
+TIMEOUT_S: Final = 10.0
+_FAULT_LOG_MARKER: Final = "disk_fault kind="
+_NO_SPACE: Final = "No space left"
 
 
-async def _comes_true(condition: Callable[[], bool]) -> bool:
-    for _ in range(int(PATIENCE_S / LOOK_EVERY_S)):
+async def _poll_until(condition: Callable[[], bool]) -> bool:
+    for _ in range(int(TIMEOUT_S / POLL_INTERVAL_S)):
         if condition():
             return True
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     return condition()
 
 
-def _disturb(kind: str, first: int) -> Work:
-    async def work(scene: Scene) -> str:
-        victim = (await scene.cluster.ranked(scene.rng))[first]
-        fills = kind == "full" and victim.room is not None
-        sign = _NO_ROOM if fills else _MET + kind
-        before = victim.log_text().count(sign)
+def _disk_fault(kind: str, first: int) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        victim = (await context.cluster.leader_first(context.rng))[first]
+        fills = kind == "full" and victim.small_disk is not None
+        marker = _NO_SPACE if fills else _FAULT_LOG_MARKER + kind
+        before = victim.log_text().count(marker)
 
-        def has_met() -> bool:
-            return victim.pid is None or victim.log_text().count(sign) > before
+        def has_hit_fault() -> bool:
+            return victim.pid is None or victim.log_text().count(marker) > before
 
-        victim.excuse()
+        victim.allow_exit()
         try:
-            if fills and victim.room is not None:
-                victim.room.fill()
+            if fills and victim.small_disk is not None:
+                victim.small_disk.fill()
             else:
                 victim.disk_faults.write_text(kind, encoding="utf-8")
-            await asyncio.sleep(scene.for_s)
-            met = await _comes_true(has_met)  # it may have made its next file before
+            await asyncio.sleep(context.duration_s)
+            was_hit = await _poll_until(has_hit_fault)  # it may have made its next file before
             # Between the message and the end of the process there is a moment. On a full disk it only waits.
-            ended = met and kind == "error" and await _comes_true(lambda: victim.pid is None)
+            ended = was_hit and kind == "error" and await _poll_until(lambda: victim.pid is None)
         finally:
             victim.disk_faults.unlink(missing_ok=True)
-            if victim.room is not None:
-                victim.room.clear()
+            if victim.small_disk is not None:
+                victim.small_disk.clear()
             victim.start()
-            victim.excuse(for_s=1.0)  # it may have met the fault and not have ended yet
-        if not met:
+            victim.allow_exit(for_s=1.0)  # it may have met the fault and not have ended yet
+        if not was_hit:
             raise NoEffect(f"{victim.name} wrote nothing meanwhile")
         return f"{victim.name}{', which ended itself' if ended else ''}"
 
-    return work
+    return inject
 
 
-FAMILY: Final = Family(
-    about="the disk of one replica is full, slow, or returns errors",
+FAMILY: Final = FaultFamily(
+    description="the disk of one replica is full, slow, or returns errors",
     faults={
-        "full, leader": _disturb("full", 0),
-        "full, follower": _disturb("full", 1),
-        "slow, leader": _disturb("slow", 0),
-        "slow, follower": _disturb("slow", 1),
-        "errors, leader": _disturb("error", 0),
-        "errors, follower": _disturb("error", 1),
+        "full, leader": _disk_fault("full", 0),
+        "full, follower": _disk_fault("full", 1),
+        "slow, leader": _disk_fault("slow", 0),
+        "slow, follower": _disk_fault("slow", 1),
+        "errors, leader": _disk_fault("error", 0),
+        "errors, follower": _disk_fault("error", 1),
     },
     seconds=(2.0, 5.0),
     fills_disks=True,

@@ -11,19 +11,19 @@ from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import Replica
 
 if TYPE_CHECKING:
-    from jepsen_tests.clients.pool import Crowd
+    from jepsen_tests.clients.pool import ClientPool
 
 
 class NoEffect(Exception):
     """A fault had no effect. The run then proves less than it says, and cannot be VALID."""
 
 
-class Broken(Exception):
+class InvariantViolated(Exception):
     """A fault showed that a promise is broken."""
 
 
 @dataclass(frozen=True, slots=True)
-class Scene:
+class FaultContext:
     """What one fault works on.
 
     Attributes:
@@ -32,22 +32,22 @@ class Scene:
     """
 
     cluster: Cluster
-    crowd: Crowd
+    client_pool: ClientPool
     rng: Random
-    for_s: float
+    duration_s: float
 
     async def victims(self, first: int, count: int | None) -> list[Replica]:
         """Return `count` replicas, or a majority when None; without the `first` ones, the leader being 0."""
-        ranked = await self.cluster.ranked(self.rng)
+        ranked = await self.cluster.leader_first(self.rng)
         return ranked[first:][: len(ranked) // 2 + 1 if count is None else count]
 
 
 # Makes a fault, lasts for `for_s`, heals it also when cancelled, and returns what it did, for people to read.
-Work: TypeAlias = Callable[[Scene], Awaitable[str]]
+FaultAction: TypeAlias = Callable[[FaultContext], Awaitable[str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Story:
+class Script:
     """What a run needs whose faults come once each, in their order.
 
     Attributes:
@@ -60,7 +60,7 @@ class Story:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Family:
+class FaultFamily:
     """One family: the `FAMILY` of a file in this folder.
 
     Attributes:
@@ -78,15 +78,15 @@ class Family:
         launch: options of `hosts/launcher.py` that all replicas get; "{faults}" is the file for `--faults`.
     """
 
-    about: str
-    faults: dict[str, Work]
+    description: str
+    faults: dict[str, FaultAction]
     seconds: tuple[float, float] = (1.0, 4.0)
     heals_within_s: float = 0.0
     needs_network: bool = False
     needs: tuple[str, ...] = ()
-    is_alone: bool = False
+    is_exclusive: bool = False
     fills_disks: bool = False
-    last: str = ""
-    story: Story | None = None
-    begins_with: str = ""
+    final_fault: str = ""
+    script: Script | None = None
+    initial_release: str = ""
     launch: tuple[str, ...] = ()

@@ -9,52 +9,57 @@ from typing import Final
 
 import raftcoord
 from jepsen_tests.hosts.replica import Replica
-from jepsen_tests.nemesis.family import Broken, Family, NoEffect, Scene, Work
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, InvariantViolated, NoEffect
 from jepsen_tests.nemesis.kill import names_of
-from jepsen_tests.nemesis.operator import until
+from jepsen_tests.nemesis.operator import wait_until
 from raftcoord.protocol.errors import RaftcoordError
 
 FILLED_WITHIN_S: Final = 15.0
 _VALUE: Final = bytes(256 * 1024)
 _WRITE_EVERY_S: Final = 0.1
-_WAITS: Final = "waiting_for_room"
+_DISK_FULL_EVENT: Final = "waiting_for_room"
 
 
-def _fill(count: int | None, *, restarts: bool = False) -> Work:
-    async def work(scene: Scene) -> str:
-        victims = await scene.victims(0, count)
-        majority = len(scene.cluster.replicas) // 2 + 1
-        before = {victim: victim.log_text().count(_WAITS) for victim in victims}
+def _fill(count: int | None, *, restarts: bool = False) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        victims = await context.victims(0, count)
+        majority = len(context.cluster.replicas) // 2 + 1
+        before = {victim: victim.log_text().count(_DISK_FULL_EVENT) for victim in victims}
 
-        async def they_wait() -> bool:
+        async def is_quorum_blocked() -> bool:
             # The last of them may have room left for ever: without the others, nothing is written.
-            return sum(victim.log_text().count(_WAITS) > before[victim] for victim in victims) >= majority
+            return (
+                sum(victim.log_text().count(_DISK_FULL_EVENT) > before[victim] for victim in victims)
+                >= majority
+            )
 
-        rooms = [victim.room for victim in victims if victim.room is not None]
+        small_disks = [victim.small_disk for victim in victims if victim.small_disk is not None]
         try:
-            for room in rooms:
-                room.fill()
+            for small_disk in small_disks:
+                small_disk.fill()
             try:
-                async with _much_is_written(scene):
-                    await until(they_wait, f"{names_of(victims)} wait for room", patience_s=FILLED_WITHIN_S)
-            except Broken as error:  # nothing is broken: there was enough room for all
+                async with _heavy_writes(context):
+                    await wait_until(
+                        is_quorum_blocked, f"{names_of(victims)} wait for room", timeout_s=FILLED_WITHIN_S
+                    )
+            except InvariantViolated as error:  # nothing is broken: there was enough room for all
                 raise NoEffect(str(error)) from None
             if restarts:
                 for victim in victims:
                     victim.kill()
                     victim.start()
-            await asyncio.sleep(scene.for_s)
+            await asyncio.sleep(context.duration_s)
         finally:
-            for room in rooms:
-                room.clear()
-        await until(lambda: _lead_or_follow(victims), f"{names_of(victims)} are back by themselves")
+            for small_disk in small_disks:
+                small_disk.clear()
+        await wait_until(lambda: _are_ready(victims), f"{names_of(victims)} are back by themselves")
         return names_of(victims) + ", killed while they waited" * restarts
 
-    return work
+    return inject
 
 
 @contextlib.asynccontextmanager
-async def _much_is_written(scene: Scene) -> AsyncIterator[None]:
+async def _heavy_writes(context: FaultContext) -> AsyncIterator[None]:
     """Write large values while a block runs. The clients write so little that snapshots make room for it."""
 
     async def write() -> None:
@@ -64,7 +69,7 @@ async def _much_is_written(scene: Scene) -> AsyncIterator[None]:
                 await variable.set(_VALUE, timeout=_WRITE_EVERY_S)
             await asyncio.sleep(_WRITE_EVERY_S)
 
-    client = raftcoord.aio.Client(scene.cluster.address, set_as_default=False)
+    client = raftcoord.aio.Client(context.cluster.address, set_as_default=False)
     writing = asyncio.create_task(write())
     try:
         yield
@@ -74,13 +79,13 @@ async def _much_is_written(scene: Scene) -> AsyncIterator[None]:
         await client.close()
 
 
-async def _lead_or_follow(replicas: Sequence[Replica]) -> bool:
+async def _are_ready(replicas: Sequence[Replica]) -> bool:
     statuses = await asyncio.gather(*(replica.status() for replica in replicas))
     return all(status is not None and status["ready"] and status["disk_has_room"] for status in statuses)
 
 
-FAMILY: Final = Family(
-    about="the disks of a majority or of all replicas are full; they wait, and go on by themselves",
+FAMILY: Final = FaultFamily(
+    description="the disks of a majority or of all replicas are full; they wait, and go on by themselves",
     faults={
         "majority": _fill(None),
         "majority, killed meanwhile": _fill(None, restarts=True),

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
 
 
 def names_of(replicas: Sequence[Replica]) -> str:
@@ -15,13 +15,13 @@ def names_of(replicas: Sequence[Replica]) -> str:
     return ", ".join(replica.name for replica in replicas)
 
 
-async def kill(scene: Scene, victims: Sequence[Replica]) -> str:
+async def kill(context: FaultContext, victims: Sequence[Replica]) -> str:
     """Kill replicas at the same moment, and start them again after a while."""
     for victim in victims:
-        victim.strike()
+        victim.send_sigkill()
     killed = [victim for victim in victims if victim.kill()]
     try:
-        await asyncio.sleep(scene.for_s)
+        await asyncio.sleep(context.duration_s)
     finally:
         for victim in victims:
             victim.start()
@@ -30,15 +30,15 @@ async def kill(scene: Scene, victims: Sequence[Replica]) -> str:
     return names_of(killed)
 
 
-def _kill(first: int, count: int | None) -> Work:
-    async def work(scene: Scene) -> str:
-        return await kill(scene, await scene.victims(first, count))
+def _kill(first: int, count: int | None) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        return await kill(context, await context.victims(first, count))
 
-    return work
+    return inject
 
 
-FAMILY: Final = Family(
-    about="replicas are killed with SIGKILL",
+FAMILY: Final = FaultFamily(
+    description="replicas are killed with SIGKILL",
     faults={"leader": _kill(0, 1), "follower": _kill(1, 1), "majority": _kill(0, None), "all": _kill(0, 99)},
     seconds=(0.2, 3.0),
 )

@@ -10,90 +10,90 @@ import asyncio
 from typing import Final
 
 from jepsen_tests.hosts.replica import Replica
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene
+from jepsen_tests.nemesis.family import FaultContext, FaultFamily, NoEffect
 from jepsen_tests.nemesis.kill import names_of
-from jepsen_tests.nemesis.operator import add, has_left, remove, replace, settled
+from jepsen_tests.nemesis.operator import add, remove, replace, wait_for_exit, wait_for_stable_membership
 
 
-async def _more_and_less(scene: Scene) -> str:
+async def _add_then_remove(context: FaultContext) -> str:
     """One more, and then one less."""
-    newcomer = await add(scene.cluster)
-    await asyncio.sleep(scene.for_s)
-    oldest = scene.cluster.replicas[0]
-    await remove(scene.cluster, oldest)
-    return f"{newcomer.name} came, {oldest.name} went"
+    new_member = await add(context.cluster)
+    await asyncio.sleep(context.duration_s)
+    oldest = context.cluster.replicas[0]
+    await remove(context.cluster, oldest)
+    return f"{new_member.name} came, {oldest.name} went"
 
 
-async def _five(scene: Scene) -> str:
+async def _grow_to_five(context: FaultContext) -> str:
     """Five members for a while; the leader goes first."""
-    cluster = scene.cluster
-    newcomers = [await add(cluster), await add(cluster)]
-    await asyncio.sleep(scene.for_s)
-    gone = []
-    for _ in newcomers:
-        gone.append(await cluster.leader() or cluster.replicas[0])
-        await remove(cluster, gone[-1])
-    return f"{names_of(newcomers)} came, {names_of(gone)} went"
+    cluster = context.cluster
+    new_members = [await add(cluster), await add(cluster)]
+    await asyncio.sleep(context.duration_s)
+    removed = []
+    for _ in new_members:
+        removed.append(await cluster.leader() or cluster.replicas[0])
+        await remove(cluster, removed[-1])
+    return f"{names_of(new_members)} came, {names_of(removed)} went"
 
 
-async def _less_and_more(scene: Scene) -> str:
+async def _remove_then_add(context: FaultContext) -> str:
     """One less, and then one more."""
-    oldest = scene.cluster.replicas[0]
-    await remove(scene.cluster, oldest)
-    await asyncio.sleep(scene.for_s)
-    newcomer = await add(scene.cluster)
-    return f"{oldest.name} went, {newcomer.name} came"
+    oldest = context.cluster.replicas[0]
+    await remove(context.cluster, oldest)
+    await asyncio.sleep(context.duration_s)
+    new_member = await add(context.cluster)
+    return f"{oldest.name} went, {new_member.name} came"
 
 
-async def _replace(scene: Scene) -> str:
+async def _replace(context: FaultContext) -> str:
     """Another machine takes the name and the place of a member that runs."""
-    old = scene.cluster.replicas[0]
-    newcomer = await replace(scene.cluster, old)
-    await has_left(old)
-    return f"{newcomer.name} took the place of {old.name}"
+    old = context.cluster.replicas[0]
+    new_member = await replace(context.cluster, old)
+    await wait_for_exit(old)
+    return f"{new_member.name} took the place of {old.name}"
 
 
-async def _replace_lost(scene: Scene) -> str:
+async def _replace_lost(context: FaultContext) -> str:
     """The leader's machine is lost for good, and another one takes its place."""
-    old = await scene.cluster.leader() or scene.cluster.replicas[0]
+    old = await context.cluster.leader() or context.cluster.replicas[0]
     if not old.kill():
         raise NoEffect(f"{old.name} did not run")
-    newcomer = await replace(scene.cluster, old)
-    return f"{old.name} was lost, {newcomer.name} took its place"
+    new_member = await replace(context.cluster, old)
+    return f"{old.name} was lost, {new_member.name} took its place"
 
 
-async def move(scene: Scene, mover: Replica | None = None) -> str:
+async def move(context: FaultContext, mover: Replica | None = None) -> str:
     """One replica is restarted at other addresses."""
-    mover = mover or scene.rng.choice(scene.cluster.replicas)
+    mover = mover or context.rng.choice(context.cluster.replicas)
     before = mover.address
     await mover.stop()
-    scene.cluster.move(mover, with_clients=True)
-    scene.cluster.introduce()
+    context.cluster.move(mover, with_clients=True)
+    context.cluster.update_peer_lists()
     mover.start()
-    await settled(scene.cluster)
-    await mover.join()
+    await wait_for_stable_membership(context.cluster)
+    await mover.wait_for_leader()
     return f"{mover.name} went from {before} to {mover.address}"
 
 
-async def _move_all(scene: Scene) -> str:
+async def _move_all(context: FaultContext) -> str:
     """All replicas are restarted at once, and reach each other at other addresses."""
-    replicas = [*scene.cluster.replicas]
+    replicas = [*context.cluster.replicas]
     await asyncio.gather(*(replica.stop() for replica in replicas))
     for replica in replicas:
-        scene.cluster.move(replica, with_clients=False)
-    scene.cluster.introduce()
+        context.cluster.move(replica, with_clients=False)
+    context.cluster.update_peer_lists()
     for replica in replicas:
         replica.start()
-    await settled(scene.cluster)
+    await wait_for_stable_membership(context.cluster)
     return f"{names_of(replicas)} are at {', '.join(replica.peer for replica in replicas)}"
 
 
-FAMILY: Final = Family(
-    about="members are added, removed, replaced by other machines, and moved to other addresses",
+FAMILY: Final = FaultFamily(
+    description="members are added, removed, replaced by other machines, and moved to other addresses",
     faults={
-        "one more, one less": _more_and_less,
-        "one less, one more": _less_and_more,
-        "five": _five,
+        "one more, one less": _add_then_remove,
+        "one less, one more": _remove_then_add,
+        "five": _grow_to_five,
         "replaced": _replace,
         "lost and replaced": _replace_lost,
         "moved": move,

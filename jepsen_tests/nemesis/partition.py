@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from jepsen_tests.hosts.network import links
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
 
 FLAP_S: Final = 0.4
 LOST_PERCENT: Final = 30
@@ -15,25 +15,25 @@ LOST_PERCENT: Final = 30
 Links = Iterable[tuple[str, str]]
 
 
-def _both(some: list[str], others: list[str]) -> Links:
+def _both_directions(some: list[str], others: list[str]) -> Links:
     return [*links(some, others), *links(others, some)]
 
 
 def _isolated(names: list[str]) -> Links:
-    return _both(names[:1], names[1:])
+    return _both_directions(names[:1], names[1:])
 
 
 def _halves(names: list[str]) -> Links:
     """The leader is on the smaller side."""
     half = len(names) // 2
-    return _both(names[:half], names[half:])
+    return _both_directions(names[:half], names[half:])
 
 
 def _bridge(names: list[str]) -> Links:
     """Two sides that hear only one replica in common, which does not lead."""
     others = [*names[:1], *names[2:]]
     half = len(others) // 2
-    return _both(others[:half], others[half:])
+    return _both_directions(others[:half], others[half:])
 
 
 def _ring(names: list[str]) -> Links:
@@ -50,13 +50,13 @@ def _mute(names: list[str]) -> Links:
     return links(names[:1], names[1:])
 
 
-def _cut(choose: Callable[[list[str]], Links], percent: int = 100, flaps: bool = False) -> Work:
-    async def work(scene: Scene) -> str:
-        network = scene.cluster.network
+def _partition(choose: Callable[[list[str]], Links], percent: int = 100, flaps: bool = False) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        network = context.cluster.network
         assert network is not None
-        names = [replica.name for replica in await scene.cluster.ranked(scene.rng)]
+        names = [replica.name for replica in await context.cluster.leader_first(context.rng)]
         losses = dict.fromkeys(choose(names), percent)
-        dropped, left_s = 0, scene.for_s
+        dropped, left_s = 0, context.duration_s
         try:
             while left_s > 0:
                 network.drop(losses)
@@ -74,20 +74,20 @@ def _cut(choose: Callable[[list[str]], Links], percent: int = 100, flaps: bool =
             raise NoEffect(text)
         return text
 
-    return work
+    return inject
 
 
-FAMILY: Final = Family(
-    about="replicas do not hear each other, in part or not at all",
+FAMILY: Final = FaultFamily(
+    description="replicas do not hear each other, in part or not at all",
     faults={
-        "isolated leader": _cut(_isolated),
-        "halves": _cut(_halves),
-        "bridge": _cut(_bridge),
-        "ring": _cut(_ring),
-        "deaf leader": _cut(_deaf),
-        "mute leader": _cut(_mute),
-        "flapping": _cut(_isolated, flaps=True),
-        "lost packets": _cut(lambda names: links(names, names), LOST_PERCENT),
+        "isolated leader": _partition(_isolated),
+        "halves": _partition(_halves),
+        "bridge": _partition(_bridge),
+        "ring": _partition(_ring),
+        "deaf leader": _partition(_deaf),
+        "mute leader": _partition(_mute),
+        "flapping": _partition(_isolated, flaps=True),
+        "lost packets": _partition(lambda names: links(names, names), LOST_PERCENT),
     },
     seconds=(1.5, 5.0),
     needs_network=True,

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
 from jepsen_tests.nemesis.kill import names_of
 
 
-def _pause(first: int, count: int | None) -> Work:
-    async def work(scene: Scene) -> str:
-        victims = await scene.victims(first, count)
+def _pause(first: int, count: int | None) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        victims = await context.victims(first, count)
         paused = [victim for victim in victims if victim.pause()]
         try:
-            await asyncio.sleep(scene.for_s)
+            await asyncio.sleep(context.duration_s)
         finally:
             for victim in victims:
                 victim.resume()
@@ -22,11 +22,11 @@ def _pause(first: int, count: int | None) -> Work:
             raise NoEffect(f"{names_of(victims)} did not run")
         return names_of(paused)
 
-    return work
+    return inject
 
 
-FAMILY: Final = Family(
-    about="replicas are paused with SIGSTOP, also for longer than sessions live",
+FAMILY: Final = FaultFamily(
+    description="replicas are paused with SIGSTOP, also for longer than sessions live",
     faults={
         "leader": _pause(0, 1),
         "follower": _pause(1, 1),

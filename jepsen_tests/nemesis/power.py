@@ -4,20 +4,25 @@ from __future__ import annotations
 
 from typing import Final
 
-from jepsen_tests.nemesis.family import Family, Scene, Work
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily
 from jepsen_tests.nemesis.kill import kill
 
 
-def _lose(count: int | None) -> Work:
-    async def work(scene: Scene) -> str:
-        return await kill(scene, await scene.victims(0, count))
+def _lose_power(count: int | None) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        return await kill(context, await context.victims(0, count))
 
-    return work
+    return inject
 
 
-FAMILY: Final = Family(
-    about="replicas lose their power, and all that was not synced",
-    faults={"leader": _lose(1), "majority": _lose(None), "all": _lose(99), "all again": _lose(99)},
+FAMILY: Final = FaultFamily(
+    description="replicas lose their power, and all that was not synced",
+    faults={
+        "leader": _lose_power(1),
+        "majority": _lose_power(None),
+        "all": _lose_power(99),
+        "all again": _lose_power(99),
+    },
     seconds=(0.1, 1.5),
     launch=("--volatile",),
 )

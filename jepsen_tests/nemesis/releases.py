@@ -9,49 +9,58 @@ from typing import Any, Final, NamedTuple
 
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import ROOT, Replica
-from jepsen_tests.nemesis.family import Broken, Family, Scene
-from jepsen_tests.nemesis.operator import add, has_left, order, remove, replace, settled, until, verify
+from jepsen_tests.nemesis.family import FaultContext, FaultFamily, InvariantViolated
+from jepsen_tests.nemesis.operator import (
+    add,
+    remove,
+    replace,
+    retry_command,
+    verify,
+    wait_for_exit,
+    wait_for_stable_membership,
+    wait_until,
+)
 from jepsen_tests.releases import PUBLISHED, unpack
 
 _FIRST, *_LATER = PUBLISHED
 
 
 class Release(NamedTuple):
-    """What runs a replica of a release: see `Launch`."""
+    """What runs a replica of a release: see `LaunchOptions`."""
 
     code: Path
     options: tuple[str, ...] = ()
 
 
-def _later(folder: Path) -> Iterator[Release]:
+def _later_releases(directory: Path) -> Iterator[Release]:
     """Yield all releases after the first one: the published ones, this one, and one to come."""
-    yield from (Release(unpack(release, folder)) for release in _LATER)
+    yield from (Release(unpack(release, directory)) for release in _LATER)
     yield Release(ROOT)
     yield Release(ROOT, ("--next-release",))
 
 
-async def _one_after_the_other(scene: Scene) -> str:
+async def _upgrade_through_releases(context: FaultContext) -> str:
     """Each release is installed, with members added, removed and replaced while two releases run."""
-    cluster, versions = scene.cluster, []
-    for release in _later(cluster.folder):
-        await _install((await cluster.ranked(scene.rng))[-1], release)
-        newcomer = await add(cluster)  # which has the old release
+    cluster, versions = context.cluster, []
+    for release in _later_releases(cluster.directory):
+        await _install((await cluster.leader_first(context.rng))[-1], release)
+        new_member = await add(cluster)  # which has the old release
         cluster.code, cluster.options = release.code, [*release.options]
         await remove(cluster, cluster.replicas[0])
         old = cluster.replicas[0]
         await replace(cluster, old)
-        await has_left(old)
-        await asyncio.sleep(scene.for_s)
-        await _install(newcomer, release)
-        for replica in reversed(await cluster.ranked(scene.rng)):
+        await wait_for_exit(old)
+        await asyncio.sleep(context.duration_s)
+        await _install(new_member, release)
+        for replica in reversed(await cluster.leader_first(context.rng)):
             if replica.launch.code != release.code or replica.launch.options != cluster.options:
                 await _install(replica, release)
-        await settled(cluster)
-        versions.append(await order(cluster, "upgrade"))
+        await wait_for_stable_membership(cluster)
+        versions.append(await retry_command(cluster, "upgrade"))
         await verify(cluster)
-        await until(lambda: _have_same_members(cluster), "all replicas know the same members")
+        await wait_until(lambda: _have_same_members(cluster), "all replicas know the same members")
     if len(set(versions)) < len(versions):
-        raise Broken(f"the version did not rise with each release: {versions}")
+        raise InvariantViolated(f"the version did not rise with each release: {versions}")
     return " ".join(versions)
 
 
@@ -59,7 +68,7 @@ async def _install(replica: Replica, release: Release) -> None:
     replica.launch.code, replica.launch.options = release.code, [*release.options]
     await replica.stop()
     replica.start()
-    await replica.join()
+    await replica.wait_for_leader()
 
 
 async def _have_same_members(cluster: Cluster) -> bool:
@@ -72,12 +81,12 @@ def _member(status: dict[str, Any]) -> tuple[str, str, str]:
     return status["name"], str(status["id"]), status["standing"]
 
 
-FAMILY: Final = Family(
-    about="replicas of the first release get each later one, while members are added, removed and replaced",
-    faults={"one after the other": _one_after_the_other},
+FAMILY: Final = FaultFamily(
+    description="replicas of the first release get each later one, while members are added, removed and replaced",
+    faults={"one after the other": _upgrade_through_releases},
     seconds=(0.5, 1.0),
     heals_within_s=25.0,
-    is_alone=True,
-    last="one after the other",
-    begins_with=_FIRST,
+    is_exclusive=True,
+    final_fault="one after the other",
+    initial_release=_FIRST,
 )

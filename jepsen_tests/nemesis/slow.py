@@ -6,43 +6,43 @@ import asyncio
 from contextlib import ExitStack
 from typing import Final
 
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Work
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect
 
-NARROW_KBIT_PER_S: Final = 64
+THROTTLED_KBIT_PER_S: Final = 64
 DELAY_MS: Final = 60
 JITTER_MS: Final = 30
 
 
-def _narrow(first: int) -> Work:
-    async def work(scene: Scene) -> str:
-        network = scene.cluster.network
+def _throttle(first: int) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        network = context.cluster.network
         assert network is not None
-        victim = (await scene.cluster.ranked(scene.rng))[first]
-        network.narrow(victim.name, NARROW_KBIT_PER_S)
+        victim = (await context.cluster.leader_first(context.rng))[first]
+        network.limit_bandwidth(victim.name, THROTTLED_KBIT_PER_S)
         try:
-            await asyncio.sleep(scene.for_s)
+            await asyncio.sleep(context.duration_s)
         finally:
-            held_up = network.widen(victim.name)
-        text = f"{victim.name} sends {NARROW_KBIT_PER_S} kbit/s: {held_up} packets were held up or lost"
+            held_up = network.unlimit_bandwidth(victim.name)
+        text = f"{victim.name} sends {THROTTLED_KBIT_PER_S} kbit/s: {held_up} packets were held up or lost"
         if not held_up:
             raise NoEffect(text)
         return text
 
-    return work
+    return inject
 
 
-def _delay(first: int, count: int) -> Work:
-    async def work(scene: Scene) -> str:
-        network = scene.cluster.network
+def _delay(first: int, count: int) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        network = context.cluster.network
         assert network is not None
-        victims = await scene.victims(first, count)
+        victims = await context.victims(first, count)
         with ExitStack() as healing:
             for victim in victims:
                 healing.callback(network.delay(victim.name, DELAY_MS, JITTER_MS))
             for victim in victims:
-                await _trip_ms(scene, victim.address)  # hosts ask for each other's new place first
-            trips = [await _trip_ms(scene, victim.address) for victim in victims]
-            await asyncio.sleep(scene.for_s)
+                await _round_trip_ms(context, victim.address)  # hosts ask for each other's new place first
+            trips = [await _round_trip_ms(context, victim.address) for victim in victims]
+            await asyncio.sleep(context.duration_s)
         text = ", ".join(
             f"{victim.name}: {'no answer' if trip is None else f'{trip:.0f} ms'} to connect"
             for victim, trip in zip(victims, trips, strict=True)
@@ -51,27 +51,27 @@ def _delay(first: int, count: int) -> Work:
             raise NoEffect(text)
         return text
 
-    return work
+    return inject
 
 
-async def _trip_ms(scene: Scene, address: str) -> float | None:
+async def _round_trip_ms(context: FaultContext, address: str) -> float | None:
     """Return how long it takes to connect, which is one round trip."""
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
-    begin = loop.time()
+    start = loop.time()
     try:
-        _, writer = await asyncio.wait_for(asyncio.open_connection(host, int(port)), scene.for_s)
+        _, writer = await asyncio.wait_for(asyncio.open_connection(host, int(port)), context.duration_s)
     except OSError:
         return None
     writer.close()
-    return (loop.time() - begin) * 1000
+    return (loop.time() - start) * 1000
 
 
-FAMILY: Final = Family(
-    about="links are narrow, or have delay and jitter",
+FAMILY: Final = FaultFamily(
+    description="links are narrow, or have delay and jitter",
     faults={
-        "narrow leader": _narrow(0),
-        "narrow follower": _narrow(1),
+        "narrow leader": _throttle(0),
+        "narrow follower": _throttle(1),
         "delayed leader": _delay(0, 1),
         "delayed followers": _delay(1, 99),
     },

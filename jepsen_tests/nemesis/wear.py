@@ -7,20 +7,20 @@ from typing import Final
 
 from jepsen_tests.nemesis import folders
 from jepsen_tests.nemesis.damage import flip_bit
-from jepsen_tests.nemesis.family import Family, Scene
+from jepsen_tests.nemesis.family import FaultContext, FaultFamily
 
 
-async def _flip(scene: Scene, *, newest: bool) -> str:
-    victim = scene.rng.choice(scene.cluster.replicas)
+async def _flip(context: FaultContext, *, newest: bool) -> str:
+    victim = context.rng.choice(context.cluster.replicas)
 
     def damage() -> str:
-        return f"a flipped bit in {flip_bit(victim.data, scene.rng, newest=newest)}"
+        return f"a flipped bit in {flip_bit(victim.data, context.rng, newest=newest)}"
 
-    return await folders.harmed(scene, victim, damage)
+    return await folders.corrupt_and_recover(context, victim, damage)
 
 
-FAMILY: Final = Family(
-    about="one replica after the other crashes with a damaged disk, and heals while the others serve",
+FAMILY: Final = FaultFamily(
+    description="one replica after the other crashes with a damaged disk, and heals while the others serve",
     faults={
         "last write": partial(_flip, newest=True),
         "any write": partial(_flip, newest=False),
@@ -28,5 +28,5 @@ FAMILY: Final = Family(
     },
     seconds=(0.0, 0.1),
     heals_within_s=2.0,
-    is_alone=True,
+    is_exclusive=True,
 )

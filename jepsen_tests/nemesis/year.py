@@ -8,36 +8,36 @@ from __future__ import annotations
 from typing import Final
 
 from jepsen_tests.nemesis import backups, folders, full, members, upgrades, wear
-from jepsen_tests.nemesis.family import Family, NoEffect, Scene, Story, Work
+from jepsen_tests.nemesis.family import FaultAction, FaultContext, FaultFamily, NoEffect, Script
 from jepsen_tests.nemesis.kill import names_of
 from jepsen_tests.nemesis.operator import add, remove
 
 
-def _resize(count: int) -> Work:
-    async def work(scene: Scene) -> str:
-        cluster = scene.cluster
+def _resize(count: int) -> FaultAction:
+    async def inject(context: FaultContext) -> str:
+        cluster = context.cluster
         while len(cluster.replicas) < count:
             await add(cluster)
         while len(cluster.replicas) > count:
             await remove(cluster, cluster.replicas[0])
         return f"the members are {names_of(cluster.replicas)}"
 
-    return work
+    return inject
 
 
-async def _move(scene: Scene) -> str:
+async def _move(context: FaultContext) -> str:
     """One replica after the other gets other addresses. Nobody tells the clients."""
-    return ", ".join([await members.move(scene, replica) for replica in scene.cluster.replicas])
+    return ", ".join([await members.move(context, replica) for replica in context.cluster.replicas])
 
 
-async def _fill(scene: Scene) -> str:
-    if scene.cluster.network is None:
+async def _fill(context: FaultContext) -> str:
+    if context.cluster.network is None:
         raise NoEffect("without namespaces, replicas have no file systems of their own")
-    return await full.FAMILY.faults["majority"](scene)
+    return await full.FAMILY.faults["majority"](context)
 
 
-FAMILY: Final = Family(
-    about="a cluster grows from one replica, loses machines, moves, is damaged and full, and is upgraded",
+FAMILY: Final = FaultFamily(
+    description="a cluster grows from one replica, loses machines, moves, is damaged and full, and is upgraded",
     faults={
         "three": _resize(3),
         "five": _resize(5),
@@ -52,7 +52,7 @@ FAMILY: Final = Family(
         "upgrade": upgrades.FAMILY.faults["upgrade"],
     },
     seconds=(1.0, 2.0),
-    is_alone=True,
+    is_exclusive=True,
     fills_disks=True,
-    story=Story(replicas=1, seconds=150.0),
+    script=Script(replicas=1, seconds=150.0),
 )

@@ -23,19 +23,19 @@ _LATENCIES_MS: Final = (0.1, 10_000.0)
 _TYPES: Final = ("ok", "fail", "info")
 
 
-def over_time(calls: Sequence[Call], faults: Sequence[Fault]) -> str:
+def time_series_charts(calls: Sequence[Call], faults: Sequence[Fault]) -> str:
     """Return two charts, answers per second and latency, with the time of the faults shaded."""
     end_s = max([call.called_at / 1e9 for call in calls] + [fault.end_s for fault in faults] + [1.0])
     step_s = max(0.25, end_s / BUCKETS_MAX)
     counts = {kind: [0] * (int(end_s / step_s) + 1) for kind in _TYPES}
     latencies: list[list[float]] = [[] for _ in counts["ok"]]
     for call in calls:
-        at = call.answered_at if call.answered_at is not None else call.called_at
+        at = call.returned_at if call.returned_at is not None else call.called_at
         bucket = min(int(at / 1e9 / step_s), len(latencies) - 1)
         counts[call.type][bucket] += 1
-        if call.type == "ok" and call.answered_at is not None:
-            latencies[bucket].append((call.answered_at - call.called_at) / 1e6)
-    most = max(max(one) for one in counts.values()) / step_s or 1.0
+        if call.type == "ok" and call.returned_at is not None:
+            latencies[bucket].append((call.returned_at - call.called_at) / 1e6)
+    maximum = max(max(one) for one in counts.values()) / step_s or 1.0
     rates = [
         (kind, [(number * step_s, count / step_s) for number, count in enumerate(counts[kind])])
         for kind in _TYPES
@@ -46,32 +46,32 @@ def over_time(calls: Sequence[Call], faults: Sequence[Fault]) -> str:
         for name, share in ranks.items()
     ]
     answers = _chart(
-        "Answers per second", rates, faults, end_s, lambda rate: rate / most, _round_ticks(most), "{:g}"
+        "Answers per second", rates, faults, end_s, lambda rate: rate / maximum, _round_ticks(maximum), "{:g}"
     )
     return answers + _chart(
-        "Latency of answers, in milliseconds", lines, faults, end_s, _log_place, (1, 10, 100, 1000), "{:g}"
+        "Latency of answers, in milliseconds", lines, faults, end_s, _log_scale, (1, 10, 100, 1000), "{:g}"
     )
 
 
-def overlapping(calls: Iterable[Call]) -> str:
+def call_timeline(calls: Iterable[Call]) -> str:
     """Return calls as bars over time, one row for each process, with what was asked and answered."""
     shown = sorted(calls, key=lambda call: call.called_at)[-SHOWN_CALLS_MAX:]
     if not shown:
         return ""
-    begin = shown[0].called_at
-    ends = [call.answered_at for call in shown if call.answered_at is not None]
-    end = max([*ends, *(call.called_at for call in shown), begin + 1_000_000])
+    start = shown[0].called_at
+    ends = [call.returned_at for call in shown if call.returned_at is not None]
+    end = max([*ends, *(call.called_at for call in shown), start + 1_000_000])
     rows = {process: row for row, process in enumerate(sorted({call.process for call in shown}))}
-    scale = (WIDTH - LEFT) / (1.2 * (end - begin))
+    scale = (WIDTH - LEFT) / (1.2 * (end - start))
     parts = []
-    room_until: dict[int, float] = dict.fromkeys(rows, WIDTH)  # where the next call of a process begins
+    next_call_x: dict[int, float] = dict.fromkeys(rows, WIDTH)  # where the next call of a process begins
     for call in reversed(shown):
-        x, y = LEFT + (call.called_at - begin) * scale, rows[call.process] * ROW_PX
-        width = WIDTH - x if call.answered_at is None else (call.answered_at - call.called_at) * scale
-        answer = json.dumps(call.answer) if call.type == "ok" else call.type
+        x, y = LEFT + (call.called_at - start) * scale, rows[call.process] * ROW_PX
+        width = WIDTH - x if call.returned_at is None else (call.returned_at - call.called_at) * scale
+        answer = json.dumps(call.result) if call.type == "ok" else call.type
         text = f"{call.f} {'' if call.value is None else json.dumps(call.value)} → {answer}"
-        letters = max(0, int((room_until[call.process] - x - 3) / LETTER_PX))
-        room_until[call.process] = x
+        letters = max(0, int((next_call_x[call.process] - x - 3) / LETTER_PX))
+        next_call_x[call.process] = x
         parts.append(
             f'<g><title>{html.escape(text)}</title><rect class="{call.type}" x="{x:.1f}" y="{y + 2}" '
             f'width="{max(2.0, width):.1f}" height="{ROW_PX - 6}" rx="2"/>'
@@ -79,7 +79,7 @@ def overlapping(calls: Iterable[Call]) -> str:
         )
     parts += [f'<text x="0" y="{row * ROW_PX + 15}">{process}</text>' for process, row in rows.items()]
     height = len(rows) * ROW_PX
-    note = f"{(end - begin) / 1e6:.1f} ms; one row for each process"
+    note = f"{(end - start) / 1e6:.1f} ms; one row for each process"
     return f'<p>{note}</p><svg viewBox="0 0 {WIDTH} {height}" class="calls">{"".join(parts)}</svg>'
 
 
@@ -100,8 +100,8 @@ def _chart(
 
     parts = [
         f'<g><title>{html.escape(fault.name)}</title><rect class="fault" '
-        f'x="{LEFT + fault.begin_s * scale:.1f}" y="0" '
-        f'width="{(fault.end_s - fault.begin_s) * scale:.1f}" height="{bottom}"/></g>'
+        f'x="{LEFT + fault.start_s * scale:.1f}" y="0" '
+        f'width="{(fault.end_s - fault.start_s) * scale:.1f}" height="{bottom}"/></g>'
         for fault in faults
     ]
     for tick in ticks:
@@ -122,17 +122,17 @@ def _chart(
     return f'<h3>{title}</h3><p>{legend} <span class="key shade">a fault</span></p>{shape}'
 
 
-def _log_place(latency_ms: float) -> float:
+def _log_scale(latency_ms: float) -> float:
     low, high = map(math.log, _LATENCIES_MS)
     return min(1.0, max(0.0, (math.log(max(latency_ms, 1e-9)) - low) / (high - low)))
 
 
-def _round_ticks(most: float) -> list[float]:
+def _round_ticks(maximum: float) -> list[float]:
     """Return about four round numbers up to `most`."""
-    rough = most / 4
+    rough = maximum / 4
     power = 10 ** math.floor(math.log10(rough))
     step = next(power * factor for factor in (1, 2, 5, 10) if power * factor >= rough)
-    return [step * number for number in range(int(most / step) + 1)]
+    return [step * number for number in range(int(maximum / step) + 1)]
 
 
 def _quantile(values: Sequence[float], share: float) -> float:

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from jepsen_tests.nemesis import FAMILIES
-from jepsen_tests.report.charts import over_time, overlapping
+from jepsen_tests.report.charts import call_timeline, time_series_charts
 from jepsen_tests.settings import Settings
-from jepsen_tests.verdict import Judgement
+from jepsen_tests.verdict import Analysis
 from jepsen_tests.workloads import WORKLOADS
 
 PAGE: Final = "report.html"
@@ -38,42 +38,42 @@ rect.ok{fill:#a6d8b4}rect.fail{fill:#d8dee4}rect.info{fill:#f6c98a}
 """
 
 
-def write_page(folder: Path, settings: Settings, left_out: Mapping[str, str], judgement: Judgement) -> None:
+def write_page(directory: Path, settings: Settings, skipped: Mapping[str, str], analysis: Analysis) -> None:
     """Write the page of a run: the verdict first, then the grounds for it."""
-    families = {name: FAMILIES[name].about for name in settings.nemesis if name not in left_out}
+    families = {name: FAMILIES[name].description for name in settings.nemesis if name not in skipped}
     body = [
-        f'<h1 class="{judgement.verdict}">{judgement.verdict}</h1>',
-        f"<p><b>{_SENTENCES[judgement.verdict]}</b> {len(judgement.calls):,} calls on "
-        f"{html.escape(WORKLOADS[settings.workload].about)}; {len(judgement.faults)} faults in "
-        f"{settings.time_limit_s:g} s; checked in {judgement.checked_in_s:.1f} s.</p>",
+        f'<h1 class="{analysis.verdict}">{analysis.verdict}</h1>',
+        f"<p><b>{_SENTENCES[analysis.verdict]}</b> {len(analysis.calls):,} calls on "
+        f"{html.escape(WORKLOADS[settings.workload].description)}; {len(analysis.faults)} faults in "
+        f"{settings.time_limit_s:g} s; checked in {analysis.checked_in_s:.1f} s.</p>",
         f"<pre>{html.escape(settings.command)}</pre>",
-        _list("Why it proves too little", judgement.doubts),
-        *_problems(judgement),
-        _list("Other checkers", [f"{name}: {said}" for name, said in judgement.judges.items()]),
+        _list("Why it proves too little", analysis.doubts),
+        *_problems(analysis),
+        _list("Other checkers", [f"{name}: {output}" for name, output in analysis.external_verdicts.items()]),
         "<h2>Over time</h2>",
-        over_time(judgement.calls, judgement.faults),
+        time_series_charts(analysis.calls, analysis.faults),
         "<h2>Faults</h2>",
-        _list("", [f"{name}: {about}" for name, about in families.items()]),
-        _list("Left out", [f"{name}: {reason}" for name, reason in left_out.items()]),
-        _faults(judgement),
+        _list("", [f"{name}: {description}" for name, description in families.items()]),
+        _list("Left out", [f"{name}: {reason}" for name, reason in skipped.items()]),
+        _faults(analysis),
         "<h2>Calls</h2>",
         _table(
             ("function", "ok", "fail", "info"),
             [
                 (f, *(kinds.get(kind, 0) for kind in ("ok", "fail", "info")))
-                for f, kinds in judgement.counts.items()
+                for f, kinds in analysis.counts.items()
             ],
         ),
         "<p><b>ok</b>: done. <b>fail</b>: certainly not done. <b>info</b>: the client cannot know.</p>",
         '<p><a href="history.jsonl">history.jsonl</a> · <a href="results.json">results.json</a></p>',
     ]
-    _write(folder / PAGE, f"{judgement.verdict}: {settings.name}", body)
+    _write(directory / PAGE, f"{analysis.verdict}: {settings.name}", body)
 
 
-def write_index(store: Path) -> None:
+def write_index(runs_dir: Path) -> None:
     """Write the index of all runs in a folder, the newest first."""
     rows = []
-    for path in sorted(store.glob("*/results.json"), reverse=True):
+    for path in sorted(runs_dir.glob("*/results.json"), reverse=True):
         results: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
         if "verdict" not in results:
             continue  # it was stopped
@@ -86,27 +86,27 @@ def write_index(store: Path) -> None:
         )
     head = '<th>verdict</th><th>run</th><th class="number">calls</th><th class="number">faults</th>'
     head += '<th class="number">longest outage</th>'
-    _write(store / INDEX, "Runs", ["<h2>Runs</h2>", f"<table><tr>{head}</tr>{''.join(rows)}</table>"])
+    _write(runs_dir / INDEX, "Runs", ["<h2>Runs</h2>", f"<table><tr>{head}</tr>{''.join(rows)}</table>"])
 
 
-def _problems(judgement: Judgement) -> Iterable[str]:
-    if judgement.problems:
+def _problems(analysis: Analysis) -> Iterable[str]:
+    if analysis.problems:
         yield "<h2>What is wrong</h2>"
-    for problem in judgement.problems:
+    for problem in analysis.problems:
         yield f"<h3>{html.escape(problem.what)}{'' if problem.is_proven else ' (not decided)'}</h3>"
-        yield overlapping(problem.calls)
+        yield call_timeline(problem.calls)
         yield f"<pre>{html.escape(problem.text)}</pre>"
 
 
-def _faults(judgement: Judgement) -> str:
+def _faults(analysis: Analysis) -> str:
     rows = [
         (
-            f"{fault.begin_s:.1f} to {fault.end_s:.1f} s",
+            f"{fault.start_s:.1f} to {fault.end_s:.1f} s",
             fault.name,
             f"{fault.text} ({fault.error})" if fault.error else fault.text,
             f"{fault.outage_s:.2f} s",
         )
-        for fault in judgement.faults
+        for fault in analysis.faults
     ]
     return _table(("when", "fault", "what it did", "longest time without an answer"), rows)
 

@@ -37,8 +37,8 @@ class _Variable:
         else:
             condition |= {"target": "VALUE", "value": _text(json.dumps(expected))}
         put = {"requestPut": {"key": self._key, "value": _text(json.dumps(value))}}
-        answer = self._post("kv/txn", {"compare": [condition], "success": [put]})
-        return bool(answer.get("succeeded"))
+        body = self._post("kv/txn", {"compare": [condition], "success": [put]})
+        return bool(body.get("succeeded"))
 
     def _post(self, path: str, request: dict[str, Any]) -> dict[str, Any]:
         for address in self._addresses:
@@ -54,11 +54,11 @@ class EtcdStore:
 
     missing: Final = frozenset({"add"})
 
-    def command(self, name: str, listen: str, peers: Mapping[str, str], folder: Path) -> list[str]:
+    def command(self, name: str, listen: str, peers: Mapping[str, str], directory: Path) -> list[str]:
         members = ",".join(f"{peer}=http://{address}" for peer, address in peers.items())
         options = {
             "name": name,
-            "data-dir": str(folder),
+            "data-dir": str(directory),
             "listen-client-urls": f"http://{listen}",
             "advertise-client-urls": f"http://{listen}",
             "listen-peer-urls": f"http://{peers[name]}",
@@ -97,14 +97,14 @@ def _post(address: str, path: str, request: dict[str, Any], timeout_s: float) ->
     try:
         connection.request("POST", f"/v3/{path}", json.dumps(request))
         response = connection.getresponse()
-        answer: dict[str, Any] = json.loads(response.read())
+        body: dict[str, Any] = json.loads(response.read())
     except (OSError, http.client.HTTPException, ValueError) as error:
         raise OutcomeUnknown(str(error)) from None
     finally:
         connection.close()
     if response.status != http.HTTPStatus.OK:
-        raise OutcomeUnknown(f"{response.status}: {answer}")
-    return answer
+        raise OutcomeUnknown(f"{response.status}: {body}")
+    return body
 
 
 STORE: Final = EtcdStore()

@@ -27,13 +27,13 @@ class _Variable:
         self._address, self._key = address, key
 
     def get(self, timeout: float = 0) -> Any:
-        value = _ask(self._address, ["get", self._key], CALL_TIMEOUT_S)
+        value = _request(self._address, ["get", self._key], CALL_TIMEOUT_S)
         if value is None:
             raise Refused("it is unset")
         return value
 
     def set(self, value: Any) -> None:
-        if not _ask(self._address, ["set", self._key, value], CALL_TIMEOUT_S):
+        if not _request(self._address, ["set", self._key, value], CALL_TIMEOUT_S):
             raise OutcomeUnknown("it was not done in time")
 
 
@@ -42,19 +42,19 @@ class ReplDictStore:
 
     missing: Final = frozenset({"cas", "add"})
 
-    def command(self, name: str, listen: str, peers: Mapping[str, str], folder: Path) -> list[str]:
+    def command(self, name: str, listen: str, peers: Mapping[str, str], directory: Path) -> list[str]:
         others = [address for peer, address in peers.items() if peer != name]
-        return [sys.executable, "-m", __spec__.name, listen, str(folder), peers[name], *others]
+        return [sys.executable, "-m", __spec__.name, listen, str(directory), peers[name], *others]
 
     def observe(self, address: str, timeout_s: float) -> dict[str, Any]:
-        status: dict[str, Any] = _ask(address, ["status"], timeout_s)
+        status: dict[str, Any] = _request(address, ["status"], timeout_s)
         return status
 
     def variable(self, addresses: list[str], key: str) -> _Variable:
         return _Variable(addresses[0], key)
 
 
-def _ask(address: str, request: list[Any], timeout_s: float) -> Any:
+def _request(address: str, request: list[Any], timeout_s: float) -> Any:
     host, _, port = address.rpartition(":")
     try:
         connection = socket.create_connection((host, int(port)), timeout_s)
@@ -68,16 +68,16 @@ def _ask(address: str, request: list[Any], timeout_s: float) -> Any:
             raise OutcomeUnknown(str(error)) from None
 
 
-def _serve(listen: str, folder: str, own: str, *others: str) -> None:
+def _serve(listen: str, directory: str, own: str, *others: str) -> None:
     from pysyncobj import SyncObj, SyncObjConf, SyncObjException
     from pysyncobj.batteries import ReplDict
 
-    Path(folder).mkdir(exist_ok=True)
+    Path(directory).mkdir(exist_ok=True)
     table = ReplDict()
-    conf = SyncObjConf(journalFile=f"{folder}/journal", fullDumpFile=f"{folder}/dump")
+    conf = SyncObjConf(journalFile=f"{directory}/journal", fullDumpFile=f"{directory}/dump")
     replica = SyncObj(own, list(others), consumers=[table], conf=conf)
 
-    def answer(kind: str, *arguments: Any) -> Any:
+    def respond(kind: str, *arguments: Any) -> Any:
         if kind == "get":
             return table.get(arguments[0])
         if kind == "set":
@@ -100,7 +100,7 @@ def _serve(listen: str, folder: str, own: str, *others: str) -> None:
 
     class Handler(socketserver.StreamRequestHandler):
         def handle(self) -> None:
-            self.wfile.write(json.dumps(answer(*json.loads(self.rfile.readline()))).encode() + b"\n")
+            self.wfile.write(json.dumps(respond(*json.loads(self.rfile.readline()))).encode() + b"\n")
 
     class Server(socketserver.ThreadingTCPServer):
         allow_reuse_address = True

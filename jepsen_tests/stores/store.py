@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
-from jepsen_tests.clients.objects import Connected
+from jepsen_tests.clients.objects import ClientSession
 
 
 class Store(Protocol):
@@ -19,7 +19,7 @@ class Store(Protocol):
 
     missing: frozenset[str]
 
-    def command(self, name: str, listen: str, peers: Mapping[str, str], folder: Path) -> list[str]:
+    def command(self, name: str, listen: str, peers: Mapping[str, str], directory: Path) -> list[str]:
         """Return the command that runs one replica.
 
         Args:
@@ -45,22 +45,24 @@ class StoreObjects:
     def __init__(self, store: Store, addresses: list[str]) -> None:
         self._store, self._addresses = store, addresses
 
-    async def make(self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any) -> Any:
+    async def make_handle(
+        self, kind: str, *arguments: Any, needs: tuple[str, ...] = (), **options: Any
+    ) -> Any:
         if kind != "Variable":
             raise ValueError(f"only the register workload is for other stores, which have no {kind}")
         return self._store.variable(self._addresses, *arguments)
 
-    async def ask(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    async def invoke(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         return await asyncio.to_thread(method, *arguments, **options)
 
-    async def look(self, handle: Any, attribute: str) -> Any:
+    async def get_attribute(self, handle: Any, attribute: str) -> Any:
         return getattr(handle, attribute)
 
     async def transact(self, function: Callable[[Any], Any]) -> Any:
         raise ValueError("only the register workload is for other stores, which have no transactions")
 
 
-def connected_to(store: Store, address: str, number: int) -> Connected:
+def connect_to_store(store: Store, address: str, number: int) -> ClientSession:
     """Return what client processes work with; each prefers another replica."""
     addresses = address.split(",")
     first = number % len(addresses)
@@ -68,4 +70,4 @@ def connected_to(store: Store, address: str, number: int) -> Connected:
     async def close() -> None:
         """There is no session to end."""
 
-    return Connected(lambda: StoreObjects(store, addresses[first:] + addresses[:first]), close)
+    return ClientSession(lambda: StoreObjects(store, addresses[first:] + addresses[:first]), close)

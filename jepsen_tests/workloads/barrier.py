@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
-from jepsen_tests.workloads.workload import Finding, Question, by_key, judged
+from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, group_by_key, run_check
 from raftcoord.testing import models
 from raftcoord.testing.linearizability import Operation
 from raftcoord.testing.simulation.kinds import barrier as checks
@@ -24,70 +24,74 @@ _EVENT: Final = frozenset({"set_event", "clear_event", "is_set", "event_wait"})
 class Barrier:
     """Barriers of two parties, latches that begin at 8, and events."""
 
-    about = "barriers, latches and events"
+    description = "barriers, latches and events"
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         choice = worker.rng.random()
         if choice < 0.2:
-            await _meet(worker)
+            await _use_barrier(worker)
         elif choice < 0.6:
-            await _count(worker)
+            await _use_latch(worker)
         else:
-            await _tell(worker)
+            await _use_event(worker)
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Read what is left, and end all waiting."""
-        ask = worker.objects.ask
+        ask = worker.objects.invoke
         for key in sorted(set().union(*(keys.get(f, set()) for f in _LATCH))):
-            latch = await worker.objects.make("Latch", COUNT, key)
+            latch = await worker.objects.make_handle("Latch", COUNT, key)
             await worker.call("count", key, None, ask(latch.count))
             await worker.call("count_down", key, COUNT, ask(latch.count_down, COUNT))
             await worker.call("latch_wait", key, None, _wait(worker, latch.wait, FINAL_WAIT_S))
         for key in sorted(set().union(*(keys.get(f, set()) for f in _EVENT))):
-            event = await worker.objects.make("Event", key)
+            event = await worker.objects.make_handle("Event", key)
             await worker.call("is_set", key, None, ask(event.is_set))
             await worker.call("set_event", key, None, ask(event.set))
             await worker.call("event_wait", key, None, _wait(worker, event.wait, FINAL_WAIT_S))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
-        met = [call.record(None, call.answer) for call in calls if call.f == "barrier_wait"]
-        yield from judged(calls, checks.check_barriers, met)
-        for key, own in by_key(calls, _LATCH).items():
-            known = [call for call in own if call.type != "fail"]
-            operations = [_counted(call) for call in known]
-            yield Question(what=key, model=models.LatchModel(COUNT), operations=operations, calls=known)
-        for key, own in by_key(calls, _EVENT).items():
-            known = [call for call in own if call.type != "fail"]
-            operations = [_told(call) for call in known]
-            yield Question(what=key, model=models.EventModel(), operations=operations, calls=known)
+        barrier_records = [call.to_record(None, call.result) for call in calls if call.f == "barrier_wait"]
+        yield from run_check(calls, checks.check_barriers, barrier_records)
+        for key, key_calls in group_by_key(calls, _LATCH).items():
+            kept = [call for call in key_calls if call.type != "fail"]
+            operations = [_latch_operation(call) for call in kept]
+            yield LinearizabilityCheck(
+                what=key, model=models.LatchModel(COUNT), operations=operations, calls=kept
+            )
+        for key, key_calls in group_by_key(calls, _EVENT).items():
+            kept = [call for call in key_calls if call.type != "fail"]
+            operations = [_event_operation(call) for call in kept]
+            yield LinearizabilityCheck(what=key, model=models.EventModel(), operations=operations, calls=kept)
 
 
-async def _meet(worker: Worker) -> None:
-    barrier = await worker.objects.make("Barrier", PARTIES, BARRIER)
-    left = await worker.call("barrier_wait", BARRIER, None, worker.objects.ask(barrier.wait, timeout=WAIT_S))
+async def _use_barrier(worker: Worker) -> None:
+    barrier = await worker.objects.make_handle("Barrier", PARTIES, BARRIER)
+    left = await worker.call(
+        "barrier_wait", BARRIER, None, worker.objects.invoke(barrier.wait, timeout=WAIT_S)
+    )
     if not left.is_ok:  # it is broken now, for everybody
-        await worker.call("reset_barrier", BARRIER, None, worker.objects.ask(barrier.reset))
+        await worker.call("reset_barrier", BARRIER, None, worker.objects.invoke(barrier.reset))
 
 
-async def _count(worker: Worker) -> None:
+async def _use_latch(worker: Worker) -> None:
     key = worker.key("latch", 0.3)
-    if not worker.may_call(key):
+    if not worker.take_call_budget(key):
         return
-    latch = await worker.objects.make("Latch", COUNT, key)
+    latch = await worker.objects.make_handle("Latch", COUNT, key)
     choice = worker.rng.random()
     if choice < 0.5:
-        await worker.call("count_down", key, 1, worker.objects.ask(latch.count_down, 1))
+        await worker.call("count_down", key, 1, worker.objects.invoke(latch.count_down, 1))
     elif choice < 0.8:
-        await worker.call("count", key, None, worker.objects.ask(latch.count))
+        await worker.call("count", key, None, worker.objects.invoke(latch.count))
     else:
         await worker.call("latch_wait", key, None, _wait(worker, latch.wait))
 
 
-async def _tell(worker: Worker) -> None:
+async def _use_event(worker: Worker) -> None:
     key = worker.key("event", 0.3)
-    if not worker.may_call(key):
+    if not worker.take_call_budget(key):
         return
-    event = await worker.objects.make("Event", key)
+    event = await worker.objects.make_handle("Event", key)
     f, method = worker.rng.choice(
         (
             ("set_event", event.set),
@@ -96,27 +100,27 @@ async def _tell(worker: Worker) -> None:
             ("event_wait", None),
         )
     )
-    work = _wait(worker, event.wait) if method is None else worker.objects.ask(method)
+    work = _wait(worker, event.wait) if method is None else worker.objects.invoke(method)
     await worker.call(f, key, None, work)
 
 
 async def _wait(worker: Worker, method: Callable[..., Any], timeout_s: float = WAIT_S) -> None:
-    if not await worker.objects.ask(method, timeout=timeout_s):
+    if not await worker.objects.invoke(method, timeout=timeout_s):
         raise Refused("not in time")
 
 
-def _counted(call: Call) -> Operation:
+def _latch_operation(call: Call) -> Operation:
     if call.f == "count_down":
-        return call.operation(models.CountDown(call.value), call.answer)
-    return call.operation(models.Count(), 0 if call.f == "latch_wait" else call.answer)
+        return call.to_operation(models.CountDown(call.value), call.result)
+    return call.to_operation(models.Count(), 0 if call.f == "latch_wait" else call.result)
 
 
-def _told(call: Call) -> Operation:
+def _event_operation(call: Call) -> Operation:
     if call.f == "set_event":
-        return call.operation(models.SetEvent(), call.answer)
+        return call.to_operation(models.SetEvent(), call.result)
     if call.f == "clear_event":
-        return call.operation(models.ClearEvent(), call.answer)
-    return call.operation(models.IsSet(), call.f == "event_wait" or call.answer)
+        return call.to_operation(models.ClearEvent(), call.result)
+    return call.to_operation(models.IsSet(), call.f == "event_wait" or call.result)
 
 
 WORKLOAD: Final = Barrier()

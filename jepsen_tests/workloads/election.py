@@ -8,7 +8,7 @@ from typing import Any, Final
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.holding import WAIT_S, check_releases, check_shares, hold, release
-from jepsen_tests.workloads.workload import Finding, Problem, by_key
+from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord.testing.simulation.checks.mutual_exclusion import Grant, Share
 
 _WIN: Final = "acquire_lead"
@@ -27,26 +27,26 @@ _GRANTS: Final = {_WIN: Grant(_RESIGN, _shares)}
 class Election:
     """Candidates, each with a number that the others can read if it leads."""
 
-    about = "elections, and who is said to lead"
+    description = "elections, and who is said to lead"
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         key = worker.key("election")
         if worker.rng.random() < _READ_SHARE:
             await _read(worker, key)
             return
         number = worker.new_value()
-        election = await worker.objects.make("Election", key, number)
-        won = await worker.call(_WIN, key, number, _win(worker, election, number, WAIT_S))
+        election = await worker.objects.make_handle("Election", key, number)
+        won = await worker.call(_WIN, key, number, _campaign(worker, election, number, WAIT_S))
         if won.is_ok:
             await hold(worker)
             await release(worker, election, _RESIGN, key, won)
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Nobody leads any more, and whoever asks first does."""
         for key in sorted(keys.get(_WIN, set())):
             await _read(worker, key)
-            election = await worker.objects.make("Election", key, 0)
-            won = await worker.call(_WIN, key, 0, _win(worker, election, 0, 0))
+            election = await worker.objects.make_handle("Election", key, 0)
+            won = await worker.call(_WIN, key, 0, _campaign(worker, election, 0, 0))
             if won.is_ok:
                 await _read(worker, key)
                 await release(worker, election, _RESIGN, key, won)
@@ -54,19 +54,19 @@ class Election:
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         yield from check_releases(calls)
         yield from check_shares(calls, _GRANTS)
-        for key, own in by_key(calls, {_WIN, _RESIGN, _READ}).items():
-            yield from _check_reads(key, own)
+        for key, key_calls in group_by_key(calls, {_WIN, _RESIGN, _READ}).items():
+            yield from _check_reads(key, key_calls)
 
 
-async def _win(worker: Worker, election: Any, number: int, timeout_s: float) -> list[int]:
-    if not await worker.objects.ask(election.acquire, timeout=timeout_s):
+async def _campaign(worker: Worker, election: Any, number: int, timeout_s: float) -> list[int]:
+    if not await worker.objects.invoke(election.acquire, timeout=timeout_s):
         raise Refused("somebody else leads")
-    return [await worker.objects.look(election, "fence"), number]
+    return [await worker.objects.get_attribute(election, "fence"), number]
 
 
 async def _read(worker: Worker, key: str) -> None:
-    election = await worker.objects.make("Election", key)
-    await worker.call(_READ, key, None, worker.objects.ask(election.leader))
+    election = await worker.objects.make_handle("Election", key)
+    await worker.call(_READ, key, None, worker.objects.invoke(election.leader))
 
 
 def _check_reads(key: str, calls: Sequence[Call]) -> Iterable[Problem]:
@@ -74,19 +74,19 @@ def _check_reads(key: str, calls: Sequence[Call]) -> Iterable[Problem]:
     candidates = {call.value: call for call in calls if call.f == _WIN}
     resigned = {call.value[1]: call for call in calls if call.f == _RESIGN and call.type == "ok"}
     for read in calls:
-        if read.f != _READ or read.type != "ok" or read.answered_at is None:
+        if read.f != _READ or read.type != "ok" or read.returned_at is None:
             continue
-        if read.is_final and read.answer:
+        if read.is_final and read.result:
             yield Problem(what=key, text=f"nobody else is left, and yet: {read}", calls=[read])
-        if read.answer is not None:
-            candidate, end = candidates.get(read.answer), resigned.get(read.answer)
-            is_late = end is not None and (end.answered_at or 0) < read.called_at
-            if candidate is None or candidate.called_at > read.answered_at or is_late:
-                yield Problem(what=key, text=f"{read.answer} did not lead then: {read}", calls=[read])
+        if read.result is not None:
+            candidate, end = candidates.get(read.result), resigned.get(read.result)
+            is_late = end is not None and (end.returned_at or 0) < read.called_at
+            if candidate is None or candidate.called_at > read.returned_at or is_late:
+                yield Problem(what=key, text=f"{read.result} did not lead then: {read}", calls=[read])
         for number, end in resigned.items():
-            since = candidates[number].answered_at
-            leads = since is not None and since < read.called_at and read.answered_at < end.called_at
-            if leads and read.answer != number:
+            since = candidates[number].returned_at
+            leads = since is not None and since < read.called_at and read.returned_at < end.called_at
+            if leads and read.result != number:
                 yield Problem(what=key, text=f"{number} led all the time: {read}", calls=[read, end])
 
 

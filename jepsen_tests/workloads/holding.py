@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from jepsen_tests.clients.worker import Outcome, Refused, Worker
 from jepsen_tests.history import Call
-from jepsen_tests.workloads.workload import Finding, Problem, judged
+from jepsen_tests.workloads.workload import Finding, Problem, run_check
 from raftcoord.protocol.errors import OutcomeUnknown
 from raftcoord.testing.simulation.checks.mutual_exclusion import Grant, check_holds
 from raftcoord.testing.simulation.records import Record
@@ -37,7 +37,7 @@ async def acquire(
     key: str,
     method: Callable[..., Any],
     *,
-    told: str = "",
+    extra_attribute: str = "",
     waits: bool | None = None,
 ) -> Outcome:
     """Acquire something; the answer is its fence, or [fence, `told`] if that names an attribute.
@@ -49,10 +49,14 @@ async def acquire(
         waits = worker.rng.random() < 0.8
 
     async def work() -> Any:
-        if not await worker.objects.ask(method, timeout=WAIT_S if waits else 0):
+        if not await worker.objects.invoke(method, timeout=WAIT_S if waits else 0):
             raise Refused("not to be had in time" if waits else "it is held")
-        fence = await worker.objects.look(handle, "fence")
-        return [fence, list(await worker.objects.look(handle, told))] if told else fence
+        fence = await worker.objects.get_attribute(handle, "fence")
+        return (
+            [fence, list(await worker.objects.get_attribute(handle, extra_attribute))]
+            if extra_attribute
+            else fence
+        )
 
     return await worker.call(f, key, waits, work())
 
@@ -66,16 +70,16 @@ async def release(worker: Worker, handle: Any, f: str, key: str, granted: Outcom
     """Give back what was acquired."""
 
     async def work() -> Any:
-        if await worker.objects.ask(handle.release) is False:
+        if await worker.objects.invoke(handle.release) is False:
             raise OutcomeUnknown("the release was not answered in time")
-        return granted.answer
+        return granted.result
 
-    await worker.call(f, key, granted.answer, work())
+    await worker.call(f, key, granted.result, work())
 
 
 def records_of(calls: Iterable[Call]) -> list[Record]:
     """Return calls as the checks of `raftcoord.testing` take them."""
-    return [call.record(_fixed(call.value), _fixed(call.answer)) for call in calls]
+    return [call.to_record(_as_tuples(call.value), _as_tuples(call.result)) for call in calls]
 
 
 def check_shares(calls: Sequence[Call], grants: Mapping[str, Grant]) -> Iterable[Finding]:
@@ -85,7 +89,7 @@ def check_shares(calls: Sequence[Call], grants: Mapping[str, Grant]) -> Iterable
         calls: all of them. They tell which sessions were alive.
         grants: the functions that take something.
     """
-    return judged(calls, check_holds, _holds(calls, grants), grants)
+    return run_check(calls, check_holds, _holds(calls, grants), grants)
 
 
 def _holds(calls: Sequence[Call], grants: Mapping[str, Grant]) -> list[Record]:
@@ -94,16 +98,16 @@ def _holds(calls: Sequence[Call], grants: Mapping[str, Grant]) -> list[Record]:
     Other grants were held as well, as long as their session was certainly alive. They get a release at the
     end of that time.
     """
-    own = [call for call in calls if call.f in {*grants, *(grant.release for grant in grants.values())}]
-    records, releases, alive = records_of(own), _releases(own), _alive_until(calls)
-    for call, record in zip(own, [*records], strict=True):
-        if call.f not in grants or call.type != "ok" or not _is_of_session(call):
+    key_calls = [call for call in calls if call.f in {*grants, *(grant.release for grant in grants.values())}]
+    records, releases, alive = records_of(key_calls), _releases(key_calls), _alive_until(calls)
+    for call, record in zip(key_calls, [*records], strict=True):
+        if call.f not in grants or call.type != "ok" or not _is_in_one_session(call):
             continue
         end = alive.get((call.client, call.session), 0)
-        release = releases.get((call.key, str(call.answer)))
+        release = releases.get((call.key, str(call.result)))
         if release is not None:
             end = 0 if release.type == "ok" else min(end, release.called_at)
-        if call.answered_at is not None and end > call.answered_at:
+        if call.returned_at is not None and end > call.returned_at:
             kind, at = grants[call.f].release, end / 1e9
             ended = replace(record, kind=kind, argument=record.result, result=None, call_at=at, return_at=at)
             records.append(ended)
@@ -113,7 +117,7 @@ def _holds(calls: Sequence[Call], grants: Mapping[str, Grant]) -> list[Record]:
 def check_releases(calls: Sequence[Call]) -> Iterable[Problem]:
     """Judge what holders are told at a release: not that they had nothing, and not of a loss that is none."""
     alive = _alive_until(calls)
-    grants = {(call.key, str(call.answer)): call for call in calls if call.f.startswith("acquire")}
+    grants = {(call.key, str(call.result)): call for call in calls if call.f.startswith("acquire")}
     for call in calls:
         if not call.f.startswith("release") or call.error is None:
             continue
@@ -123,7 +127,7 @@ def check_releases(calls: Sequence[Call]) -> Iterable[Problem]:
         if grant is None or call.ended_at is None or not call.error.startswith(_LOST):
             continue
         last = alive.get((grant.client, grant.session), 0)
-        if _is_of_session(grant) and last > call.ended_at + LOST_WITHIN_NS:
+        if _is_in_one_session(grant) and last > call.ended_at + LOST_WITHIN_NS:
             text = (
                 f"session {grant.session} was used at {last / 1e9:.3f} s, after its holder was told: {call}"
             )
@@ -145,11 +149,11 @@ def _alive_until(calls: Iterable[Call]) -> dict[tuple[str, int | None], int]:
     return alive
 
 
-def _is_of_session(call: Call) -> bool:
+def _is_in_one_session(call: Call) -> bool:
     """Whether a call was made in the session that is noted: its client had the same one all the time."""
     return call.session is not None and call.session_before in (call.session, None)
 
 
-def _fixed(value: Any) -> Any:
+def _as_tuples(value: Any) -> Any:
     """Return lists as tuples, as which they were given to the history."""
-    return tuple(map(_fixed, value)) if isinstance(value, list) else value
+    return tuple(map(_as_tuples, value)) if isinstance(value, list) else value

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
-from jepsen_tests.workloads.workload import Finding, Problem, by_key
+from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 
 TRANSACTION: Final = "txn"
 LISTS: Final = ("a", "b", "c")
@@ -28,11 +28,11 @@ Steps: TypeAlias = list[list[Any]]
 class Lists:
     """Lists in variables, in groups of three."""
 
-    about = "transactions that read lists and append to them"
+    description = "transactions that read lists and append to them"
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         group = worker.key("lists")
-        if not worker.may_call(group):
+        if not worker.take_call_budget(group):
             return
         steps: Steps = []
         for _ in range(worker.rng.randint(1, _STEPS_MAX)):
@@ -41,21 +41,21 @@ class Lists:
             steps.append(["append", name, worker.new_value()] if appends else ["r", name, None])
         await worker.call(TRANSACTION, group, steps, _transact(worker, steps))
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Read all lists."""
         for group in sorted(keys.get(TRANSACTION, set())):
             steps: Steps = [["r", f"{group}.{name}", None] for name in LISTS]
             await worker.call(TRANSACTION, group, steps, _transact(worker, steps))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
-        for group, own in by_key(calls, {TRANSACTION}).items():
-            yield from _Group(group, own).problems()
+        for group, key_calls in group_by_key(calls, {TRANSACTION}).items():
+            yield from _Group(group, key_calls).problems()
 
 
 async def _transact(worker: Worker, steps: Steps) -> Steps:
     """Make one transaction, and return its steps with what was read."""
     names = {step[1] for step in steps}
-    lists = {name: await worker.objects.make("Variable", name, needs=("ttl",)) for name in names}
+    lists = {name: await worker.objects.make_handle("Variable", name, needs=("ttl",)) for name in names}
 
     async def make(transaction: Any) -> Steps:
         done: Steps = []
@@ -66,8 +66,8 @@ async def _transact(worker: Worker, steps: Steps) -> Steps:
             done.append([f, name, value if f == "append" else found])
         return done
 
-    made: Steps = await worker.objects.transact(make)
-    return made
+    result: Steps = await worker.objects.transact(make)
+    return result
 
 
 class _Group:
@@ -80,7 +80,7 @@ class _Group:
             (call, step[1], step[2])
             for call in calls
             if call.type == "ok"
-            for step in call.answer
+            for step in call.result
             if step[0] == "r"
         ]
         self._longest: dict[str, list[Any]] = {}
@@ -90,7 +90,7 @@ class _Group:
 
     def problems(self) -> Iterator[Problem]:
         """Yield the first thing that is wrong: single answers first, since the order needs them."""
-        yield from islice(chain(self._wrong_reads(), self._lost(), self._circles()), 1)
+        yield from islice(chain(self._wrong_reads(), self._lost_appends(), self._cycles()), 1)
 
     def _wrong_reads(self) -> Iterator[Problem]:
         for name, values in self._longest.items():
@@ -104,31 +104,31 @@ class _Group:
                 if writer is None or writer.type == "fail":
                     yield self._problem(f"{value} is in {name}, and was not appended", call)
 
-    def _lost(self) -> Iterator[Problem]:
+    def _lost_appends(self) -> Iterator[Problem]:
         """Yield what a later transaction did not find, though it was acknowledged."""
         for value, writer in self._writers.items():
             for call, name, values in self._reads:
-                is_later = writer.answered_at is not None and call.called_at > writer.answered_at
+                is_later = writer.returned_at is not None and call.called_at > writer.returned_at
                 appended = ["append", name, value] in writer.value
                 if writer.type == "ok" and is_later and appended and value not in values:
                     yield self._problem(
                         f"{value} was appended to {name}, and then was not there", writer, call
                     )
 
-    def _circles(self) -> Iterator[Problem]:
+    def _cycles(self) -> Iterator[Problem]:
         order: TopologicalSorter[int] = TopologicalSorter()
-        for earlier, later in (*self._by_values(), *self._by_time()):
+        for earlier, later in (*self._data_dependencies(), *self._realtime_dependencies()):
             if earlier is not later:
                 order.add(id(later), id(earlier))
         try:
             order.prepare()
         except CycleError as error:
-            known = {id(call): call for call in self._calls}
-            circle = [known[one] for one in error.args[1][1:]]
-            text = "each of these must come before the next one:\n" + "\n".join(map(str, circle))
-            yield self._problem(text, *circle)
+            calls_by_id = {id(call): call for call in self._calls}
+            cycle = [calls_by_id[one] for one in error.args[1][1:]]
+            text = "each of these must come before the next one:\n" + "\n".join(map(str, cycle))
+            yield self._problem(text, *cycle)
 
-    def _by_values(self) -> Iterator[tuple[Call, Call]]:
+    def _data_dependencies(self) -> Iterator[tuple[Call, Call]]:
         """Yield pairs of which the first has seen less of a list than the second, or was seen by it."""
         for values in self._longest.values():
             writers = [self._writers[value] for value in values]
@@ -141,12 +141,12 @@ class _Group:
             if following:
                 yield call, self._writers[following[0]]
 
-    def _by_time(self) -> Iterator[tuple[Call, Call]]:
+    def _realtime_dependencies(self) -> Iterator[tuple[Call, Call]]:
         """Yield enough pairs of which the first had ended when the second began, to know all others."""
         calls = [call for call in self._calls if call.type != "fail"]
         events = [(call.called_at, 0, number) for number, call in enumerate(calls)]
         events += [
-            (call.answered_at, 1, number) for number, call in enumerate(calls) if call.answered_at is not None
+            (call.returned_at, 1, number) for number, call in enumerate(calls) if call.returned_at is not None
         ]
         newest: set[int] = set()
         before: dict[int, set[int]] = {}

@@ -17,7 +17,7 @@ from typing import Final
 from jepsen_tests.clients.worker import Refused, Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.holding import acquire, check_releases, check_shares, hold, records_of, release
-from jepsen_tests.workloads.workload import Finding, Problem, by_key, judged
+from jepsen_tests.workloads.workload import Finding, Problem, group_by_key, run_check
 from raftcoord.testing.simulation.kinds import lock as checks
 
 _WIDTH: Final = 20
@@ -54,22 +54,22 @@ class FencedFile:
 class Lock:
     """Locks of one holder."""
 
-    about = "locks that guard a file outside of the store, with fences"
+    description = "locks that guard a file outside of the store, with fences"
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         key = worker.key("lock", 3.0)
-        if not worker.may_call(key):
+        if not worker.take_call_budget(key):
             return
-        lock = await worker.objects.make("Lock", key)
+        lock = await worker.objects.make_handle("Lock", key)
         granted = await acquire(worker, lock, "acquire", key, lock.acquire)
         if granted.is_ok:
-            await worker.call("write_file", key, granted.answer, _write(worker, key, granted.answer))
+            await worker.call("write_file", key, granted.result, _write(worker, key, granted.result))
             await release(worker, lock, "release", key, granted)
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Take every lock once more: none may have stayed held."""
         for key in sorted(keys.get("acquire", set())):
-            lock = await worker.objects.make("Lock", key)
+            lock = await worker.objects.make_handle("Lock", key)
             granted = await acquire(worker, lock, "acquire", key, lock.acquire, waits=False)
             if granted.is_ok:
                 await release(worker, lock, "release", key, granted)
@@ -77,16 +77,16 @@ class Lock:
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         yield from check_releases(calls)
         yield from check_shares(calls, _GRANTS)
-        for key, own in by_key(calls, {"acquire", "release", "write_file"}).items():
-            if all(call.f != "acquire" for call in own):
+        for key, key_calls in group_by_key(calls, {"acquire", "release", "write_file"}).items():
+            if all(call.f != "acquire" for call in key_calls):
                 continue  # a lock of another workload
-            yield from _check_file(key, own)
-            records = records_of(call for call in own if call.f != "write_file")
-            yield from judged(own, checks.check_locks, records)
+            yield from _check_file(key, key_calls)
+            records = records_of(call for call in key_calls if call.f != "write_file")
+            yield from run_check(key_calls, checks.check_locks, records)
 
 
 async def _write(worker: Worker, key: str, fence: int) -> int:
-    file = FencedFile(worker.outside / key)
+    file = FencedFile(worker.shared_dir / key)
     number = file.access(fence)
     await hold(worker)
     return file.access(fence, number + 1)
@@ -105,7 +105,7 @@ def _check_file(key: str, calls: Sequence[Call]) -> Iterable[Problem]:
                 calls=[other for other in calls if abs(other.called_at - call.called_at) < 1e8],
             )
         if call.type == "ok":
-            other = written.setdefault(call.answer, call)
+            other = written.setdefault(call.result, call)
             if other is not call:
                 yield Problem(what="one holder", text=f"{key}: {other} and {call}", calls=[other, call])
 

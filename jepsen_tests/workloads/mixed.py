@@ -18,7 +18,7 @@ _OWN: Final = __name__.rpartition(".")
 class Mixed:
     """Objects of all workloads, in one log."""
 
-    about = "the objects of all other workloads at once"
+    description = "the objects of all other workloads at once"
 
     def __init__(self) -> None:
         modules = [
@@ -28,12 +28,12 @@ class Mixed:
         ]
         self._parts: list[Workload] = [module.WORKLOAD for module in modules if hasattr(module, "WORKLOAD")]
 
-    async def turn(self, worker: Worker) -> None:
-        await worker.rng.choice(self._parts).turn(worker)
+    async def step(self, worker: Worker) -> None:
+        await worker.rng.choice(self._parts).step(worker)
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         for part in self._parts:
-            await part.read_finally(worker, keys)
+            await part.final_read(worker, keys)
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         for part in self._parts:

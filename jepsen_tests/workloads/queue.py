@@ -11,34 +11,34 @@ from typing import Any, Final
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.labels import LABELLED, check_labels, put_labelled
-from jepsen_tests.workloads.workload import Finding, Problem, Question, by_key, judged
-from raftcoord.testing.queue_model import Put, QueueModel, Size, Take, settled
+from jepsen_tests.workloads.workload import Finding, LinearizabilityCheck, Problem, group_by_key, run_check
+from raftcoord.testing.queue_model import Put, QueueModel, Size, Take, resolve_unknown_puts
 from raftcoord.testing.simulation.kinds import queue as checks
 
 WAIT_S: Final = 0.5
 WORK_S: Final = (0.0, 0.02, 0.3)
 DELAYS_S: Final = (0.0, 0.02, 0.3)
 KEYS: Final = 3
-LEFT: Final = "drain_finally"
+FINAL_DRAIN: Final = "drain_finally"
 _DRAINS_MAX: Final = 20
-_DISORDER: Final = LABELLED | {"put_later", "put_once", "drain", "claim", "ack", "nack"}
-_FUNCTIONS: Final = _DISORDER | {"put", "take", "qsize", LEFT}
+_REORDERING: Final = LABELLED | {"put_later", "put_once", "drain", "claim", "ack", "nack"}
+_FUNCTIONS: Final = _REORDERING | {"put", "take", "qsize", FINAL_DRAIN}
 
 
 class Queue:
     """Queues whose items are taken, and queues whose items are claimed."""
 
-    about = "queues with get, and with claim and acknowledge"
+    description = "queues with get, and with claim and acknowledge"
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         claims = worker.rng.random() < 0.4
         key = worker.key("claims", 0.8) if claims else worker.key("queue", 0.6)
-        if not worker.may_call(key):
+        if not worker.take_call_budget(key):
             return
-        queue = await worker.objects.make("Queue", key, needs=("claim",) if claims else ())
+        queue = await worker.objects.make_handle("Queue", key, needs=("claim",) if claims else ())
         choice = worker.rng.random()
         if claims and choice < 0.15:
-            await _put_for_later(worker, queue, key)
+            await _put_delayed(worker, queue, key)
         elif claims and choice < 0.45:
             await put_labelled(worker, queue, key)
         elif choice < 0.5:
@@ -46,43 +46,47 @@ class Queue:
         elif claims:
             await _claim(worker, queue, key)
         elif choice < 0.95:
-            await worker.call("take", key, 1, worker.objects.ask(queue.get, timeout=WAIT_S))
+            await worker.call("take", key, 1, worker.objects.invoke(queue.get, timeout=WAIT_S))
         else:
-            await worker.call("qsize", key, None, worker.objects.ask(queue.qsize))
+            await worker.call("qsize", key, None, worker.objects.invoke(queue.qsize))
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Take all that is left."""
         for key in sorted(set().union(*(keys.get(f, set()) for f in _FUNCTIONS))):
-            queue = await worker.objects.make("Queue", key)
-            await worker.call(LEFT, key, None, drain(worker, queue))
+            queue = await worker.objects.make_handle("Queue", key)
+            await worker.call(FINAL_DRAIN, key, None, drain(worker, queue))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         expired = _expired(calls)
-        for key, own in by_key(calls, _FUNCTIONS).items():
-            last = [call for call in own if call.f == LEFT and call.type == "ok"]
+        for key, key_calls in group_by_key(calls, _FUNCTIONS).items():
+            last = [call for call in key_calls if call.f == FINAL_DRAIN and call.type == "ok"]
             if not last:
                 yield Problem(what="items", text=f"{key} could not be drained in the end", is_proven=False)
                 continue
-            records = [_plain(call).record(_argument(call), _result(call)) for call in own if call.f != LEFT]
+            records = [
+                _normalize_abandoned(call).to_record(_argument(call), _result(call))
+                for call in key_calls
+                if call.f != FINAL_DRAIN
+            ]
             known = checks.KnownQueues(
-                left={key: Counter(last[0].answer)},
-                given_back=_given_back(own, last[0].answer, calls),
+                left={key: Counter(last[0].result)},
+                given_back=_possible_redeliveries(key_calls, last[0].result, calls),
                 expired=expired,
-                unrecorded={key: sum(call.f == "take" and _has_no_end(call) for call in own)},
+                unrecorded={key: sum(call.f == "take" and _was_killed_in_flight(call) for call in key_calls)},
             )
-            findings = [*judged(own, checks.check_queues, records, known)]
+            findings = [*run_check(key_calls, checks.check_queues, records, known)]
             yield from findings
-            yield from check_labels(own)
-            if not findings and not any(call.f in _DISORDER for call in own):
-                yield from _check_order(key, own, calls)
+            yield from check_labels(key_calls)
+            if not findings and not any(call.f in _REORDERING for call in key_calls):
+                yield from _check_order(key, key_calls, calls)
 
 
 async def drain(worker: Worker, queue: Any) -> list[Any]:
     """Take all items, also those that wait for their time. A new leader may prolong that."""
     items: list[Any] = []
     for _ in range(_DRAINS_MAX):
-        items += await worker.objects.ask(queue.get, batch=True)
-        if not await worker.objects.ask(queue.qsize):
+        items += await worker.objects.invoke(queue.get, batch=True)
+        if not await worker.objects.invoke(queue.qsize):
             break
         await asyncio.sleep(max(DELAYS_S))
     return items
@@ -92,20 +96,20 @@ async def _put(worker: Worker, queue: Any, key: str) -> None:
     value = worker.new_value()
 
     async def work() -> list[int]:
-        await worker.objects.ask(queue.put, value)
+        await worker.objects.invoke(queue.put, value)
         return [value]
 
     await worker.call("put", key, [value], work())
 
 
-async def _put_for_later(worker: Worker, queue: Any, key: str) -> None:
+async def _put_delayed(worker: Worker, queue: Any, key: str) -> None:
     """Put an item that is delayed, or one of which there is to be one at a time."""
     value, delay_s = worker.new_value(), worker.rng.choice(DELAYS_S)
     if worker.rng.random() < 0.5:
-        work = worker.objects.ask(queue.put, value, delay=delay_s)
+        work = worker.objects.invoke(queue.put, value, delay=delay_s)
         await worker.call("put_later", key, [value], work)
     else:
-        work = worker.objects.ask(queue.put, value, delay=delay_s, key=worker.rng.randrange(KEYS))
+        work = worker.objects.invoke(queue.put, value, delay=delay_s, key=worker.rng.randrange(KEYS))
         await worker.call("put_once", key, [value], work)
 
 
@@ -115,27 +119,31 @@ async def _claim(worker: Worker, queue: Any, key: str) -> None:
 
     async def take() -> list[Any]:
         claim = queue.claim(timeout=WAIT_S)
-        await worker.objects.ask(claim.__aenter__ if hasattr(claim, "__aenter__") else claim.__enter__)
+        await worker.objects.invoke(claim.__aenter__ if hasattr(claim, "__aenter__") else claim.__enter__)
         claims.append(claim)
-        return [await worker.objects.look(claim, what) for what in ("value", "deliveries", "headers")]
+        return [
+            await worker.objects.get_attribute(claim, what) for what in ("value", "deliveries", "headers")
+        ]
 
     claimed = await worker.call("claim", key, None, take())
     if not claimed.is_ok:
         return
     await asyncio.sleep(worker.rng.choice(WORK_S))
-    value, is_done = claimed.answer[0], worker.rng.random() < 0.8
+    value, is_done = claimed.result[0], worker.rng.random() < 0.8
 
     async def settle() -> int:
         if is_done:
-            await worker.objects.ask(claims[0].ack)
+            await worker.objects.invoke(claims[0].ack)
         else:
-            await worker.objects.ask(claims[0].nack, worker.rng.choice(DELAYS_S))
+            await worker.objects.invoke(claims[0].nack, worker.rng.choice(DELAYS_S))
         return int(value)
 
     await worker.call("ack" if is_done else "nack", key, value, settle())
 
 
-def _check_order(key: str, own: Sequence[Call], calls: Sequence[Call]) -> Iterable[Question]:
+def _check_order(
+    key: str, key_calls: Sequence[Call], calls: Sequence[Call]
+) -> Iterable[LinearizabilityCheck]:
     """Search the begin of a history, if its end cannot be searched.
 
     That is so if a client fell silent that may have had an item, or stood in line for one. From then on items
@@ -147,37 +155,37 @@ def _check_order(key: str, own: Sequence[Call], calls: Sequence[Call]) -> Iterab
         if call.f != "take":
             return False
         if call.type == "ok":
-            return commands[call.client, call.session] <= (call.answered_at or 0)
-        return _plain(call).type == "info" or len(sessions[call.client]) > 1
+            return commands[call.client, call.session] <= (call.returned_at or 0)
+        return _normalize_abandoned(call).type == "info" or len(sessions[call.client]) > 1
 
-    end = min((call.called_at for call in own if may_disturb(call)), default=None)
+    end = min((call.called_at for call in key_calls if may_disturb(call)), default=None)
     if end is None:
         return  # then `check_queues` has searched all of it
     operations = []
-    for call in own:
+    for call in key_calls:
         if call.called_at < end and call.f in ("put", "take", "qsize") and call.type != "fail":
-            is_open = call.answered_at is None or call.answered_at >= end
+            is_open = call.returned_at is None or call.returned_at >= end
             known = replace(call, type="info") if is_open else call
-            made = {"put": Put(call.value[0]) if call.f == "put" else None, "take": Take(), "qsize": Size()}
-            operations.append(known.operation(made[call.f], call.answer))
-    yield Question(
+            inputs = {"put": Put(call.value[0]) if call.f == "put" else None, "take": Take(), "qsize": Size()}
+            operations.append(known.to_operation(inputs[call.f], call.result))
+    yield LinearizabilityCheck(
         what=f"the first calls on {key}",
         model=QueueModel(operations),
-        operations=settled(operations),
-        calls=own,
+        operations=resolve_unknown_puts(operations),
+        calls=key_calls,
     )
 
 
-def _plain(call: Call) -> Call:
+def _normalize_abandoned(call: Call) -> Call:
     """Return a call as the checker knows calls: it is unknown what one did that was given up.
 
     Its client heard nothing for a while. Meanwhile it may have had an item, which it has returned since then.
     """
-    is_given_up = call.f == "take" and "not answered in time" in (call.error or "")
-    return replace(call, type="info") if is_given_up else call
+    is_abandoned = call.f == "take" and "not answered in time" in (call.error or "")
+    return replace(call, type="info") if is_abandoned else call
 
 
-def _has_no_end(call: Call) -> bool:
+def _was_killed_in_flight(call: Call) -> bool:
     """Whether the client was killed during the call. It may have had the answer, and confirmed it."""
     return call.type == "info" and call.error is None
 
@@ -187,12 +195,12 @@ def _argument(call: Call) -> Any:
 
 
 def _result(call: Call) -> Any:
-    return tuple(call.answer[:2]) if call.f == "claim" and call.type == "ok" else call.answer
+    return tuple(call.result[:2]) if call.f == "claim" and call.type == "ok" else call.result
 
 
 def _expired(calls: Iterable[Call]) -> set[int]:
     """Return the sessions of the clients that were without one when a call ended."""
-    without = {call.client for call in calls if call.answered_at is not None and call.session is None}
+    without = {call.client for call in calls if call.returned_at is not None and call.session is None}
     return {call.session for call in calls if call.client in without and call.session is not None}
 
 
@@ -209,13 +217,15 @@ def _last_commands(calls: Iterable[Call]) -> dict[tuple[str, int | None], int]:
     """Return when the last successful command of each session was called, by its client and its number."""
     commands: dict[tuple[str, int | None], int] = {}
     for call in calls:
-        if call.type == "ok" and call.f not in ("qsize", LEFT):
+        if call.type == "ok" and call.f not in ("qsize", FINAL_DRAIN):
             session = call.client, call.session
             commands[session] = max(commands.get(session, 0), call.called_at)
     return commands
 
 
-def _given_back(own: Iterable[Call], left: Iterable[Any], calls: Sequence[Call]) -> Counter[Any]:
+def _possible_redeliveries(
+    key_calls: Iterable[Call], left: Iterable[Any], calls: Sequence[Call]
+) -> Counter[Any]:
     """Return how often each item may have come back after it was taken, because its client fell silent.
 
     An item is confirmed with the next command of the session that took it. So it does not come back if that
@@ -223,10 +233,10 @@ def _given_back(own: Iterable[Call], left: Iterable[Any], calls: Sequence[Call])
     """
     commands = _last_commands(calls)
     seen: dict[Any, list[bool]] = {}
-    for call in sorted(own, key=lambda call: call.answered_at or 0):
+    for call in sorted(key_calls, key=lambda call: call.returned_at or 0):
         if call.f == "take" and call.type == "ok":
-            is_confirmed = commands[call.client, call.session] > (call.answered_at or 0)
-            seen.setdefault(call.answer, []).append(not is_confirmed)
+            is_confirmed = commands[call.client, call.session] > (call.returned_at or 0)
+            seen.setdefault(call.result, []).append(not is_confirmed)
     for value in left:
         seen.setdefault(value, []).append(True)
     return Counter({value: sum(some[:-1]) for value, some in seen.items() if any(some[:-1])})

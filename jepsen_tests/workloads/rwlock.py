@@ -18,14 +18,14 @@ _GRANTS: Final = {f: checks.KIND.grants[f] for f in ("acquire_read", "acquire_wr
 class RWLock:
     """Locks with readers, and several locks at once."""
 
-    about = "read-write locks, and MultiLocks whose names overlap"
+    description = "read-write locks, and MultiLocks whose names overlap"
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         if worker.rng.random() < 0.5:
             await self._several(worker)
             return
         key = worker.key("rwlock")
-        lock = await worker.objects.make("RWLock", key)
+        lock = await worker.objects.make_handle("RWLock", key)
         reads = worker.rng.random() < 0.7
         f, method = ("acquire_read", lock.acquire_read) if reads else ("acquire_write", lock.acquire_write)
         granted = await acquire(worker, lock, f, key, method)
@@ -33,11 +33,11 @@ class RWLock:
             await hold(worker)
             await release(worker, lock, "release", key, granted)
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Take every lock alone: none may have stayed held."""
         names = {name for f in _GRANTS for key in keys.get(f, set()) for name in key.split("+")}
         for key in sorted(names):
-            lock = await worker.objects.make("RWLock", key)
+            lock = await worker.objects.make_handle("RWLock", key)
             granted = await acquire(worker, lock, "acquire_write", key, lock.acquire_write, waits=False)
             if granted.is_ok:
                 await release(worker, lock, "release", key, granted)
@@ -50,8 +50,8 @@ class RWLock:
         group = worker.key("multilock")
         names = [f"{group}.{part}" for part in worker.rng.sample(_PARTS, worker.rng.randint(1, 3))]
         key = "+".join(names)
-        lock = await worker.objects.make("MultiLock", names, needs=("names_held",))
-        granted = await acquire(worker, lock, "acquire_many", key, lock.acquire, told="names_held")
+        lock = await worker.objects.make_handle("MultiLock", names, needs=("names_held",))
+        granted = await acquire(worker, lock, "acquire_many", key, lock.acquire, extra_attribute="names_held")
         if granted.is_ok:
             await hold(worker)
             await release(worker, lock, "release", key, granted)

@@ -17,68 +17,70 @@ from unittest import mock
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.queue import drain
-from jepsen_tests.workloads.workload import Finding, Problem, by_key
+from jepsen_tests.workloads.workload import Finding, Problem, group_by_key
 from raftcoord.protocol.errors import RaftcoordError
 
 EVERY_MS: Final = 100
 JUMPS_S: Final = (-30.0, -1.0, -0.2, 0.0, 0.0, 0.2, 1.0)  # from the right time
 _JUMP_SHARE: Final = 0.05  # of all turns
 _LAST: Final = "last_due"
-_LEFT: Final = "drain_schedule_finally"
+_FINAL_DRAIN: Final = "drain_schedule_finally"
 
 
 class _WallClock:
     """The wall clock of a client process, as its programs see it."""
 
     def __init__(self) -> None:
-        self.off_by_s = 0.0
-        self._right = time.time
+        self.offset_s = 0.0
+        self._real_time = time.time
         mock.patch.object(time, "time", self._now).start()
 
     def _now(self) -> float:
-        return self._right() + self.off_by_s
+        return self._real_time() + self.offset_s
 
 
 class Schedule:
     """Schedules with `missed="all"`, which every client runs."""
 
-    about = "schedules, by clients whose wall clocks jump"
+    description = "schedules, by clients whose wall clocks jump"
 
     def __init__(self) -> None:
         self._clock: _WallClock | None = None
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         key = f"schedule{worker.thread}"
         self._clock = self._clock or _WallClock()
         if worker.rng.random() < _JUMP_SHARE:
-            self._clock.off_by_s = worker.rng.choice(JUMPS_S)
-        running = worker.notes.get(key)
+            self._clock.offset_s = worker.rng.choice(JUMPS_S)
+        running = worker.state.get(key)
         if running is None or running.done():  # it also ends if the client loses its token
-            schedule = await worker.objects.make(
+            schedule = await worker.objects.make_handle(
                 "Schedule", key, f"{key}.items", every=EVERY_MS / 1000, missed="all"
             )
-            worker.notes[key] = _run(schedule)
+            worker.state[key] = _run(schedule)
         await _read(worker, key)
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Take all items."""
         for key in sorted(keys.get(_LAST, set())):
             await _read(worker, key)
-            await worker.call(_LEFT, key, None, _take_all(worker, key))
+            await worker.call(_FINAL_DRAIN, key, None, _take_all(worker, key))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
-        for key, own in by_key(calls, {_LAST, _LEFT}).items():
-            yield from _check_growth(key, own)
-            left = [call for call in own if call.f == _LEFT and call.type == "ok"]
+        for key, key_calls in group_by_key(calls, {_LAST, _FINAL_DRAIN}).items():
+            yield from _check_growth(key, key_calls)
+            left = [call for call in key_calls if call.f == _FINAL_DRAIN and call.type == "ok"]
             if not left:
                 yield Problem(what=key, text="its items could not be read in the end", is_proven=False)
                 continue
-            due = left[0].answer
+            due = left[0].result
             for one, following in pairwise(due):
                 if following != one + EVERY_MS:
                     text = f"the item for {one} ms is followed by that for {following} ms"
                     yield Problem(what=key, text=text, calls=left)
-            last = max((call.answer for call in own if call.f == _LAST and call.type == "ok"), default=0)
+            last = max(
+                (call.result for call in key_calls if call.f == _LAST and call.type == "ok"), default=0
+            )
             if due and due[-1] != last:
                 text = f"the last item is that for {due[-1]} ms, and {last} ms was said to have one"
                 yield Problem(what=key, text=text, calls=left)
@@ -110,26 +112,26 @@ async def _until_refused(running: Any) -> None:
 
 async def _read(worker: Worker, key: str) -> None:
     """Read for when the last item was, if there was one."""
-    variable = await worker.objects.make("Variable", key)
-    await worker.call(_LAST, key, None, worker.objects.ask(variable.get, timeout=0))
+    variable = await worker.objects.make_handle("Variable", key)
+    await worker.call(_LAST, key, None, worker.objects.invoke(variable.get, timeout=0))
 
 
 async def _take_all(worker: Worker, key: str) -> list[int]:
-    items = await drain(worker, await worker.objects.make("Queue", f"{key}.items"))
+    items = await drain(worker, await worker.objects.make_handle("Queue", f"{key}.items"))
     return [round(item["due"].timestamp() * 1000) for item in items]
 
 
 def _check_growth(key: str, calls: Sequence[Call]) -> Iterable[Problem]:
     """The time of the last item only grows."""
     reads = [call for call in calls if call.f == _LAST and call.type == "ok"]
-    answered = sorted(reads, key=lambda call: call.answered_at or 0)
+    answered = sorted(reads, key=lambda call: call.returned_at or 0)
     newest, place = None, 0
     for call in sorted(reads, key=lambda call: call.called_at):
-        while (answered[place].answered_at or 0) < call.called_at:
-            if newest is None or answered[place].answer > newest.answer:
+        while (answered[place].returned_at or 0) < call.called_at:
+            if newest is None or answered[place].result > newest.result:
                 newest = answered[place]
             place += 1
-        if newest is not None and call.answer < newest.answer:
+        if newest is not None and call.result < newest.result:
             yield Problem(what=key, text=f"{call} came after {newest}", calls=[newest, call])
 
 

@@ -24,24 +24,24 @@ _GRANTS: Final = {"acquire_lease": Grant("release_lease", _shares)}
 class Semaphore:
     """Semaphores of two leases."""
 
-    about = "semaphores, and how many leases they say are taken"
+    description = "semaphores, and how many leases they say are taken"
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         key = worker.key("semaphore")
-        semaphore = await worker.objects.make("Semaphore", LEASES, key)
+        semaphore = await worker.objects.make_handle("Semaphore", LEASES, key)
         if worker.rng.random() < 0.2:
-            await worker.call("get_value", key, None, worker.objects.ask(semaphore.get_value))
+            await worker.call("get_value", key, None, worker.objects.invoke(semaphore.get_value))
             return
         granted = await acquire(worker, semaphore, "acquire_lease", key, semaphore.acquire)
         if granted.is_ok:
             await hold(worker)
             await release(worker, semaphore, "release_lease", key, granted)
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Count the leases, of which none may be left."""
         for key in sorted(keys.get("acquire_lease", set())):
-            semaphore = await worker.objects.make("Semaphore", LEASES, key)
-            await worker.call("get_value_finally", key, None, worker.objects.ask(semaphore.get_value))
+            semaphore = await worker.objects.make_handle("Semaphore", LEASES, key)
+            await worker.call("get_value_finally", key, None, worker.objects.invoke(semaphore.get_value))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
         yield from check_releases(calls)
@@ -49,7 +49,7 @@ class Semaphore:
         for call in calls:
             if call.f.startswith("get_value") and call.type == "ok":
                 most = 0 if call.f == "get_value_finally" else LEASES
-                if not 0 <= call.answer <= most:
+                if not 0 <= call.result <= most:
                     yield Problem(what="leases", text=f"at most {most} can be taken: {call}", calls=[call])
 
 

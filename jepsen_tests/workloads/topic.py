@@ -7,57 +7,57 @@ from typing import Any, Final
 
 from jepsen_tests.clients.worker import Worker
 from jepsen_tests.history import Call
-from jepsen_tests.workloads.workload import Finding, Problem, by_key, judged
+from jepsen_tests.workloads.workload import Finding, Problem, group_by_key, run_check
 from raftcoord.testing.simulation.kinds import topic as checks
 
 WAIT_S: Final = 0.5
-KEPT: Final = "read_all_finally"
-_FUNCTIONS: Final = frozenset({"publish", "read_topic", KEPT})
+FINAL_READ: Final = "read_all_finally"
+_FUNCTIONS: Final = frozenset({"publish", "read_topic", FINAL_READ})
 
 
 class Topic:
     """Topics that keep all messages."""
 
-    about = "topics: order, gaps and offsets, half of the subscribers at followers"
+    description = "topics: order, gaps and offsets, half of the subscribers at followers"
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         key = worker.key("topic", 0.1)  # for long, so that readers are still there after a pause
         if worker.rng.random() < 0.4:
             await _publish(worker, key)
         else:
             await _read(worker, key)
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Read all messages of all topics, with their offsets."""
         for key in sorted(keys.get("publish", set()) | keys.get("read_topic", set())):
             last = await _publish(worker, key)
-            await worker.call(KEPT, key, None, _read_all(worker, key, last))
+            await worker.call(FINAL_READ, key, None, _read_all(worker, key, last))
 
     def check(self, calls: Sequence[Call]) -> Iterable[Finding]:
-        for key, own in by_key(calls, _FUNCTIONS).items():
-            last = [call for call in own if call.f == KEPT and call.type == "ok"]
+        for key, key_calls in group_by_key(calls, _FUNCTIONS).items():
+            last = [call for call in key_calls if call.f == FINAL_READ and call.type == "ok"]
             if not last:
                 yield Problem(what="topics", text=f"{key} could not be read in the end", is_proven=False)
                 continue
-            messages = {offset: (value, True) for offset, value in last[0].answer}
+            messages = {offset: (value, True) for offset, value in last[0].result}
             known = {key: checks.KnownTopic(messages=messages, start=min(messages, default=None))}
             records = [
-                call.record(call.value, tuple(call.answer) if call.type == "ok" else call.answer)
-                for call in own
-                if call.f != KEPT
+                call.to_record(call.value, tuple(call.result) if call.type == "ok" else call.result)
+                for call in key_calls
+                if call.f != FINAL_READ
             ]
-            yield from judged(own, checks.check_topics, records, known, False)
+            yield from run_check(key_calls, checks.check_topics, records, known, False)
 
 
 async def _publish(worker: Worker, key: str) -> int:
     """Publish some messages; return the value of the last one."""
-    topic = await worker.objects.make("Pub", key)
+    topic = await worker.objects.make_handle("Pub", key)
     values = [worker.new_value() for _ in range(worker.rng.choice((1, 1, 3)))]
 
     async def work() -> list[int]:
         if len(values) == 1:
-            return [await worker.objects.ask(topic.put, values[0])]
-        return list(await worker.objects.ask(topic.put_many, values))
+            return [await worker.objects.invoke(topic.put, values[0])]
+        return list(await worker.objects.invoke(topic.put_many, values))
 
     await worker.call("publish", key, values, work())
     return values[-1]
@@ -65,19 +65,19 @@ async def _publish(worker: Worker, key: str) -> int:
 
 async def _read(worker: Worker, key: str) -> None:
     """Read the next message; the subscription is kept from turn to turn."""
-    if worker.notes.get("topic") != key:
-        worker.notes.update(topic=key, subscription=None)
+    if worker.state.get("topic") != key:
+        worker.state.update(topic=key, subscription=None)
 
     async def work() -> list[Any]:
-        subscription = worker.notes["subscription"]
+        subscription = worker.state["subscription"]
         if subscription is None:
             follows = worker.rng.random() < 0.5
-            subscription = await worker.objects.make(
+            subscription = await worker.objects.make_handle(
                 "Sub", key, from_offset="start", read_from_followers=follows
             )
-            worker.notes["subscription"] = subscription
+            worker.state["subscription"] = subscription
         missed = subscription.missed
-        value = await worker.objects.ask(subscription.get, timeout=WAIT_S)
+        value = await worker.objects.invoke(subscription.get, timeout=WAIT_S)
         return [subscription.offset - 1, subscription.missed - missed, value]
 
     await worker.call("read_topic", key, None, work())
@@ -85,11 +85,11 @@ async def _read(worker: Worker, key: str) -> None:
 
 async def _read_all(worker: Worker, key: str, last: int) -> list[list[Any]]:
     """Return all messages with their offsets; this is the last one."""
-    status = await worker.objects.ask((await worker.objects.make("Pub", key)).status)
-    subscription = await worker.objects.make("Sub", key, from_offset=status.first_offset)
+    status = await worker.objects.invoke((await worker.objects.make_handle("Pub", key)).status)
+    subscription = await worker.objects.make_handle("Sub", key, from_offset=status.first_offset)
     messages: list[list[Any]] = []
     while not messages or messages[-1][1] != last:
-        value = await worker.objects.ask(subscription.get, timeout=WAIT_S)
+        value = await worker.objects.invoke(subscription.get, timeout=WAIT_S)
         messages.append([subscription.offset - 1, value])
     return messages
 

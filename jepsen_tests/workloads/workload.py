@@ -31,7 +31,7 @@ class Problem:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Question:
+class LinearizabilityCheck:
     """The history of one object: is there an order of effect that explains all answers?
 
     `problems` answers it, and so can other checkers: see `judges`.
@@ -49,16 +49,16 @@ class Question:
         """Search the order; there is a problem if none is found."""
         result = check(self.model, self.operations, steps_max=STEPS_MAX)
         if result.verdict is not Verdict.LINEARIZABLE:
-            about = {operation.call_at for operation in (*result.longest[-6:], *result.blocked)}
+            call_times = {operation.call_at for operation in (*result.longest[-6:], *result.blocked)}
             yield Problem(
                 what=self.what,
                 text=result.explain(),
                 is_proven=result.verdict is Verdict.NOT_LINEARIZABLE,
-                calls=[call for call in self.calls if call.called_at / 1e9 in about],
+                calls=[call for call in self.calls if call.called_at / 1e9 in call_times],
             )
 
 
-Finding: TypeAlias = Problem | Question
+Finding: TypeAlias = Problem | LinearizabilityCheck
 
 
 class Workload(Protocol):
@@ -68,12 +68,12 @@ class Workload(Protocol):
         about: a sentence for the report.
     """
 
-    about: str
+    description: str
 
-    async def turn(self, worker: Worker) -> None:
+    async def step(self, worker: Worker) -> None:
         """Make a call, or some that belong together."""
 
-    async def read_finally(self, worker: Worker, keys: dict[str, set[str]]) -> None:
+    async def final_read(self, worker: Worker, keys: dict[str, set[str]]) -> None:
         """Read what is left, after all faults are healed.
 
         Args:
@@ -84,16 +84,16 @@ class Workload(Protocol):
         """Judge a history. What only a search can tell is returned as questions."""
 
 
-def answered(findings: Iterable[Finding]) -> Iterable[Problem]:
+def resolve_findings(findings: Iterable[Finding]) -> Iterable[Problem]:
     """Return the problems, with those that the questions lead to."""
     for finding in findings:
-        if isinstance(finding, Question):
+        if isinstance(finding, LinearizabilityCheck):
             yield from finding.problems()
         else:
             yield finding
 
 
-def by_key(calls: Iterable[Call], functions: Container[str]) -> dict[str, list[Call]]:
+def group_by_key(calls: Iterable[Call], functions: Container[str]) -> dict[str, list[Call]]:
     """Return the calls of some functions by the object that they were made on."""
     found: dict[str, list[Call]] = {}
     for call in calls:
@@ -102,12 +102,12 @@ def by_key(calls: Iterable[Call], functions: Container[str]) -> dict[str, list[C
     return found
 
 
-def judged(
+def run_check(
     calls: Sequence[Call], check_records: Callable[..., Iterable[History] | None], *arguments: Any
 ) -> Iterable[Finding]:
     """Run a check of `raftcoord.testing`, which may leave histories to be searched."""
     try:
         for what, model, operations in check_records(*arguments) or ():
-            yield Question(what=what, model=model, operations=operations, calls=calls)
+            yield LinearizabilityCheck(what=what, model=model, operations=operations, calls=calls)
     except Violation as error:
         yield Problem(what=error.invariant, text=error.text)

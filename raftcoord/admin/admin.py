@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
-from raftcoord.admin.clusters import only_cluster
-from raftcoord.admin.discovery import TIMEOUT_S, Finder, Reached, statuses_in
-from raftcoord.admin.member_list import member_named, members_of
-from raftcoord.admin.observer import ObserveError, places_of
+from raftcoord.admin.clusters import require_single_cluster
+from raftcoord.admin.discovery import TIMEOUT_S, Discovery, Reached, successful_statuses
+from raftcoord.admin.member_list import find_member, list_members
+from raftcoord.admin.observer import ObserveError, resolve_addresses
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, address_from_environment, parse_addresses
 from raftcoord.client.timeouts import parse_delay_ms
 from raftcoord.client.token_source import TokenSource
@@ -28,7 +28,7 @@ from raftcoord.protocol.errors import (
     RaftcoordError,
     RequestImpossible,
 )
-from raftcoord.protocol.permissions import Rights, check_grant
+from raftcoord.protocol.permissions import Permissions, check_pattern
 from raftcoord.protocol.public import public
 from raftcoord.protocol.tokens import SECRET_BYTES, Token
 
@@ -117,7 +117,7 @@ class Admin:
             raise ValueError(f"no address: pass one, or set {ADDRESS_ENVIRONMENT}")
         self.addresses = parse_addresses(given)
         source = TokenSource(token) if secret is None else TokenSource.of_secret(secret)
-        self._finder = Finder(self.addresses, source)
+        self._discovery = Discovery(self.addresses, source)
 
     def __repr__(self) -> str:
         return f"<Admin of {','.join(self.addresses)}>"
@@ -132,7 +132,7 @@ class Admin:
             timeout: how long to wait for each step of an answer, in seconds. If other replicas are connected
                 with a silent one, it gets more time.
         """
-        return self._finder.statuses(timeout)
+        return self._discovery.statuses(timeout)
 
     def transfer_leadership(self, target: str | None = None, timeout: float = TIMEOUT_S) -> bool:
         """Let another replica lead: `target`, or the most up-to-date one. Return whether that succeeded."""
@@ -154,14 +154,14 @@ class Admin:
         Raises:
             RequestImpossible: a replica runs an older release, or cannot be reached.
         """
-        answer = self.ask_leader("upgrade", check, timeout=timeout)
-        return Upgrade(answer["before"], answer["after"])
+        response = self.ask_leader("upgrade", check, timeout=timeout)
+        return Upgrade(response["before"], response["after"])
 
     def verify(self, timeout: float = VERIFY_TIMEOUT_S) -> Comparison:
         """Have all replicas compare their states. If a majority agrees, one that differs stops."""
-        answer = self.ask_leader("verify", timeout=timeout)
-        names = (tuple(answer[key]) for key in ("same", "different", "skipped", "absent"))
-        return Comparison(answer["majority"], *names)
+        response = self.ask_leader("verify", timeout=timeout)
+        names = (tuple(response[key]) for key in ("same", "different", "skipped", "absent"))
+        return Comparison(response["majority"], *names)
 
     # Members. Every method returns when its change, or the order for it, is committed.
 
@@ -172,9 +172,9 @@ class Admin:
             NotConnected: no replica answered.
             RequestImpossible: the addresses lead to several clusters.
         """
-        answers = self.statuses(timeout)
-        only_cluster(statuses_in(answers))
-        return members_of(answers)
+        responses = self.statuses(timeout)
+        require_single_cluster(successful_statuses(responses))
+        return list_members(responses)
 
     def add_member(
         self, name: str, peer: str, *, learner: bool = False, timeout: float = TIMEOUT_S
@@ -190,7 +190,7 @@ class Admin:
         Raises:
             RequestImpossible: the name is taken, or there are too many members.
         """
-        return self._change("member_add", name, peer, learner, timeout=timeout)
+        return self._change_membership("member_add", name, peer, learner, timeout=timeout)
 
     def remove_member(self, name: str, timeout: float = TIMEOUT_S) -> list[str]:
         """Remove a member for good, or withdraw the order that it may join. Return warnings.
@@ -199,8 +199,8 @@ class Admin:
             RequestImpossible: there is no such member, or too few of the others answer.
         """
         if ":" in name:  # the address of a replica that is expected in the place of a member
-            name = self._as_known(name, lambda member: bool(member["standing"] == "expected"))
-        return self._change("member_remove", name, timeout=timeout)
+            name = self._canonical_peer_address(name, lambda member: bool(member["standing"] == "expected"))
+        return self._change_membership("member_remove", name, timeout=timeout)
 
     def replace_member(self, name: str, peer: str, timeout: float = TIMEOUT_S) -> list[str]:
         """Let a new replica at a peer address take the name and the place of a member. Return warnings.
@@ -210,8 +210,8 @@ class Admin:
         Raises:
             RequestImpossible: there is no such member, or it is being replaced already.
         """
-        peer = self._as_known(peer, lambda member: name in (member["name"], member["id"]))
-        return self._change("member_replace", name, peer, timeout=timeout)
+        peer = self._canonical_peer_address(peer, lambda member: name in (member["name"], member["id"]))
+        return self._change_membership("member_replace", name, peer, timeout=timeout)
 
     def move_member(self, name: str, peer: str, timeout: float = TIMEOUT_S) -> list[str]:
         """Tell the others the new peer address of a member. It tells them itself if it reaches any of them.
@@ -219,17 +219,21 @@ class Admin:
         Raises:
             RequestImpossible: there is no such member.
         """
-        return self._change("member_move", name, peer, timeout=timeout)
+        return self._change_membership("member_move", name, peer, timeout=timeout)
 
-    def _as_known(self, peer: str, is_wanted: Callable[[dict[str, Any]], bool]) -> str:
+    def _canonical_peer_address(self, peer: str, is_wanted: Callable[[dict[str, Any]], bool]) -> str:
         """Return the peer address of a member as its settings write it, if `peer` is another text for it.
 
         A replica is let in at the very address that was ordered. One with a new disk has its old settings.
         """
         with contextlib.suppress(NotConnected):  # whoever carries out the change says so, too
-            known = sorted({each["peer_address"] for each in self.members() if is_wanted(each)})
-            places = places_of([peer, *known])
-            return next((each for each in known if {*places[each]} & {*places[peer]}), peer)
+            known = sorted(
+                {candidate["peer_address"] for candidate in self.members() if is_wanted(candidate)}
+            )
+            endpoints = resolve_addresses([peer, *known])
+            return next(
+                (candidate for candidate in known if {*endpoints[candidate]} & {*endpoints[peer]}), peer
+            )
         return peer
 
     def lead_member(self, name: str, timeout: float = TIMEOUT_S) -> None:
@@ -239,21 +243,21 @@ class Admin:
             RequestImpossible: there is no such member with a vote, or it did not take over in time.
         """
         deadline = time.monotonic() + timeout
-        while (member := member_named(self.members(), name))["standing"] == "voter":
-            rest_s = deadline - time.monotonic()
+        while (member := find_member(self.members(), name))["standing"] == "voter":
+            remaining_s = deadline - time.monotonic()
             if member["is_leader"]:
                 return
-            if rest_s <= 0:
-                why = member["problem"] or f"it lacks {member['behind'] or 0} entries of the log"
-                raise RequestImpossible(f"{name} did not take over within {timeout:g} s: {why}")
+            if remaining_s <= 0:
+                reason = member["problem"] or f"it lacks {member['behind'] or 0} entries of the log"
+                raise RequestImpossible(f"{name} did not take over within {timeout:g} s: {reason}")
             with contextlib.suppress(BadRequest):  # it leads since a moment, and does not serve yet
-                self.ask_leader("transfer", member["id"], timeout=rest_s)
+                self.ask_leader("transfer", member["id"], timeout=remaining_s)
             time.sleep(_RETRY_S)
         raise RequestImpossible(f"{name} has no vote yet, and cannot lead: it is {member['standing']}")
 
-    def _change(self, request: str, *arguments: Any, timeout: float) -> list[str]:
-        order = secrets.token_hex(8)  # by which a leader knows a request that is repeated
-        return [str(text) for text in self.ask_leader(request, *arguments, order, timeout=timeout) or []]
+    def _change_membership(self, request: str, *arguments: Any, timeout: float) -> list[str]:
+        request_id = secrets.token_hex(8)  # by which a leader knows a request that is repeated
+        return [str(text) for text in self.ask_leader(request, *arguments, request_id, timeout=timeout) or []]
 
     # Tokens, for who proves one with `admin`, or the `secret`.
 
@@ -283,7 +287,7 @@ class Admin:
             AccessDenied: the token of this administrator has no `admin`.
         """
         token = Token(name, secrets.token_bytes(SECRET_BYTES))
-        self.ask_leader("token_add", name, token.secret, _rights(read, write, admin), timeout=timeout)
+        self.ask_leader("token_add", name, token.secret, _build_rights(read, write, admin), timeout=timeout)
         return token.text
 
     def grant(
@@ -296,7 +300,7 @@ class Admin:
         timeout: float = TIMEOUT_S,
     ) -> None:
         """Let a token permit more. Raises: as `add_token`."""
-        self.ask_leader("token_grant", name, _rights(read, write, admin), timeout=timeout)
+        self.ask_leader("token_grant", name, _build_rights(read, write, admin), timeout=timeout)
 
     def revoke(
         self,
@@ -311,7 +315,7 @@ class Admin:
 
         Returns: whether it had one of these grants.
         """
-        return bool(self.ask_leader("token_revoke", name, _rights(read, write, admin), timeout=timeout))
+        return bool(self.ask_leader("token_revoke", name, _build_rights(read, write, admin), timeout=timeout))
 
     def rotate_token(self, name: str, *, keep_old: float | str = 0, timeout: float = TIMEOUT_S) -> str:
         """Give a token a new text, and return it. Sessions and locks stay.
@@ -351,8 +355,8 @@ class Admin:
 
     def last_refusals(self, timeout: float = TIMEOUT_S) -> list[LastRefusal]:
         """Return who was refused last, the newest first, as far as the replicas that answer remember."""
-        answers = self.ask_each("refusals", timeout, skips_silent=True).values()
-        return sorted(LastRefusal(*refusal) for refusals in answers for refusal in refusals)
+        responses = self.ask_each("refusals", timeout, skips_silent=True).values()
+        return sorted(LastRefusal(*refusal) for refusals in responses for refusal in refusals)
 
     # Requests.
 
@@ -374,10 +378,10 @@ class Admin:
         """
         from raftcoord.admin.backup import take_backup  # which needs more than other requests
 
-        began = time.monotonic()
+        started_at = time.monotonic()
         info = take_backup(self.reach_leader, os.fspath(path), progress)
         with contextlib.suppress(RaftcoordError):  # an older cluster cannot note it, and the backup is good
-            self.ask_leader("backup_taken", round((time.monotonic() - began) * 1000))
+            self.ask_leader("backup_taken", round((time.monotonic() - started_at) * 1000))
         return info
 
     def ask_leader(self, request: str, *arguments: Any, timeout: float = TIMEOUT_S) -> Any:
@@ -391,13 +395,13 @@ class Admin:
 
     def find_leader(self, request: str, *arguments: Any, timeout: float = TIMEOUT_S) -> tuple[str, Any]:
         """As `ask_leader`; return also the address of the replica that answered."""
-        connection, answer, _ = self.reach_leader(request, *arguments, timeout=timeout)
+        connection, response, _ = self.reach_leader(request, *arguments, timeout=timeout)
         connection.close()
-        return connection.address, answer
+        return connection.address, response
 
     def reach_leader(self, request: str, *arguments: Any, timeout: float = TIMEOUT_S) -> Reached:
         """As `ask_leader`; return also the connection, which the caller closes."""
-        return self._finder.reach_leader(request, *arguments, timeout_s=timeout)
+        return self._discovery.reach_leader(request, *arguments, timeout_s=timeout)
 
     def ask_each(
         self, request: str, timeout: float = TIMEOUT_S, *, skips_silent: bool = False
@@ -408,10 +412,10 @@ class Admin:
             NotConnected: one did not answer, unless `skips_silent`.
             Rejected: one refused.
         """
-        return self._finder.ask_each(request, timeout, skips_silent=skips_silent)
+        return self._discovery.ask_each(request, timeout, skips_silent=skips_silent)
 
 
-def _rights(read: Iterable[str], write: Iterable[str], admin: bool) -> Rights:
-    each = ((grants,) if isinstance(grants, str) else grants for grants in (read, write))
-    reads, writes = (tuple(map(check_grant, grants)) for grants in each)
-    return Rights(reads, writes, admin)
+def _build_rights(read: Iterable[str], write: Iterable[str], admin: bool) -> Permissions:
+    normalized = ((grants,) if isinstance(grants, str) else grants for grants in (read, write))
+    reads, writes = (tuple(map(check_pattern, grants)) for grants in normalized)
+    return Permissions(reads, writes, admin)

@@ -22,7 +22,7 @@ from raftcoord.protocol.errors import Code, NotConnected, RequestImpossible
 from raftcoord.runtime.clock import wall_clock_ms
 
 ATTEMPTS: Final = 3
-PIECE_TIMEOUT_S: Final = 30.0
+CHUNK_TIMEOUT_S: Final = 30.0
 _KEY_BYTES: Final = 16
 
 ReachLeader: TypeAlias = Callable[[str, bytes], tuple[ReplicaConnection, Any, Cluster]]
@@ -51,16 +51,18 @@ def _fetch(
     connection, snapshot, cluster = reach_leader("backup_begin", key)
     with connection:
 
-        def ask(request: str, *arguments: Any) -> Any:
-            return connection.ask(request, key, *arguments, timeout_s=PIECE_TIMEOUT_S)
+        def send_request(request: str, *arguments: Any) -> Any:
+            return connection.ask(request, key, *arguments, timeout_s=CHUNK_TIMEOUT_S)
 
         try:
             while snapshot is None:  # it is still being written
-                snapshot = _begun(connection, key)
+                snapshot = _poll_snapshot(connection, key)
             # Later releases may say more about a snapshot than this one knows.
-            known = {name: value for name, value in snapshot.items() if name in BackupInfo.__struct_fields__}
+            known_fields = {
+                name: value for name, value in snapshot.items() if name in BackupInfo.__struct_fields__
+            }
             info = BackupInfo(
-                **known,
+                **known_fields,
                 taken_at_ms=taken_at_ms,
                 address=connection.address,
                 founders=cluster.founders,
@@ -68,28 +70,28 @@ def _fetch(
             )
             with BackupWriter(path, info) as writer:
                 while writer.written_bytes < info.size_bytes:
-                    data = ask("backup_read", writer.written_bytes)
+                    data = send_request("backup_read", writer.written_bytes)
                     if not data:
                         raise ObserveError(f"{connection.address}: its snapshot ended too early")
                     writer.add(data)
                     progress(writer.written_bytes, info.size_bytes)
-                check_replacement(path, writer.part)
+                check_replacement(path, writer.temp_path)
                 try:
                     writer.finish()
                 except BackupError as error:  # the next attempt gets a new snapshot
                     raise ObserveError(f"{connection.address}: its snapshot is damaged") from error
         finally:
             with contextlib.suppress(ObserveError):  # the replica closes the file by itself after a while
-                ask("backup_end")
+                send_request("backup_end")
     return info
 
 
-def _begun(connection: ReplicaConnection, key: bytes) -> dict[str, Any] | None:
+def _poll_snapshot(connection: ReplicaConnection, key: bytes) -> dict[str, Any] | None:
     """Return what the replica says of the snapshot, or None if it is still being written."""
     try:
-        snapshot: dict[str, Any] | None = connection.ask("backup_begin", key, timeout_s=PIECE_TIMEOUT_S)
-    except RequestRefused as refusal:
-        if refusal.code == Code.REFUSED:  # the next leader would have to write one, too
-            raise RequestImpossible(str(refusal.payload)) from None
+        snapshot: dict[str, Any] | None = connection.ask("backup_begin", key, timeout_s=CHUNK_TIMEOUT_S)
+    except RequestRefused as error_response:
+        if error_response.code == Code.REFUSED:  # the next leader would have to write one, too
+            raise RequestImpossible(str(error_response.payload)) from None
         raise
     return snapshot

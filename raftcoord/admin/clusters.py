@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from raftcoord.protocol.errors import RequestImpossible
-from raftcoord.protocol.founders import cluster_text
+from raftcoord.protocol.founders import describe_cluster
 
 Status: TypeAlias = dict[str, Any]  # as a replica answers
 _K = TypeVar("_K")
@@ -38,59 +38,70 @@ class Cluster(msgspec.Struct, frozen=True):
         return sorted({status["identity"] for status in self.statuses.values()})
 
     @property
-    def lasting(self) -> dict[str, Status]:
+    def statuses_with_founders(self) -> dict[str, Status]:
         """The answers that tell the cluster also later, when another replica leads."""
         return {address: status for address, status in self.statuses.items() if status.get("founders")}
 
-    def has(self, address: str, status: Status) -> bool:
+    def contains(self, address: str, status: Status) -> bool:
         """Whether another replica, or one of these a moment later, belongs to this cluster."""
         is_known = status["identity"] in self.identities
-        return is_known or len(clusters_in({**self.statuses, address: status})) <= 1
+        return is_known or len(group_by_cluster({**self.statuses, address: status})) <= 1
 
     def __str__(self) -> str:
-        return f"{', '.join(self.statuses)} to {cluster_text(self.founders)}"
+        return f"{', '.join(self.statuses)} to {describe_cluster(self.founders)}"
 
 
-def leads(status: Status) -> bool:
+def is_serving_leader(status: Status) -> bool:
     """Whether a replica leads, and serves clients."""
     return bool(status["role"] == "leader" and status["ready"])
 
 
-def leader_in(statuses: Mapping[_K, Status]) -> _K | None:
+def find_leader(statuses: Mapping[_K, Status]) -> _K | None:
     """Return which of these replicas leads. A deposed one may still say so, in an older term."""
     newest_term = max((status["term"] for status in statuses.values()), default=0)
-    return next((key for key, one in statuses.items() if leads(one) and one["term"] == newest_term), None)
+    return next(
+        (
+            key
+            for key, candidate in statuses.items()
+            if is_serving_leader(candidate) and candidate["term"] == newest_term
+        ),
+        None,
+    )
 
 
-def clusters_in(statuses: Mapping[str, Status]) -> list[Cluster]:
+def group_by_cluster(statuses: Mapping[str, Status]) -> list[Cluster]:
     """Return the clusters to which these replicas belong. Those without any are left out."""
     groups: list[dict[str, Status]] = []
     for address, status in statuses.items():
         if status["formed"]:
-            linked = [group for group in groups if any(_is_same(status, each) for each in group.values())]
+            linked = [
+                group for group in groups if any(_is_same_cluster(status, each) for each in group.values())
+            ]
             groups = [group for group in groups if group not in linked]
             groups.append(
                 {each: found for group in linked for each, found in group.items()} | {address: status}
             )
-    sure = [group for group in groups if _tells_founders(group)]
-    for group in sorted((group for group in groups if group not in sure), key=_leaders, reverse=True):
-        possible = next((other for other in sure if _may_be_one(other, group)), None)
-        if possible is None:
-            sure.append(group)
+    confirmed = [group for group in groups if _reports_founders(group)]
+    for group in sorted(
+        (group for group in groups if group not in confirmed), key=_leader_addresses, reverse=True
+    ):
+        match = next((other for other in confirmed if _can_be_same_cluster(other, group)), None)
+        if match is None:
+            confirmed.append(group)
         else:
-            possible.update(group)
-    return [Cluster(group) for group in sure]
+            match.update(group)
+    return [Cluster(group) for group in confirmed]
 
 
-def only_cluster(statuses: Mapping[str, Status]) -> Cluster | None:
+def require_single_cluster(statuses: Mapping[str, Status]) -> Cluster | None:
     """Return the cluster of these replicas; None if they have none. Raises RequestImpossible for several."""
-    clusters = clusters_in(statuses)
+    clusters = group_by_cluster(statuses)
     if len(clusters) > 1:
-        raise RequestImpossible(several_text(clusters))
+        raise RequestImpossible(format_multiple_clusters(clusters))
     return clusters[0] if clusters else None
 
 
-def several_text(clusters: Iterable[Cluster]) -> str:
+def format_multiple_clusters(clusters: Iterable[Cluster]) -> str:
     """Say which address leads to which cluster, and what to do."""
     return (
         f"the addresses lead to different clusters: {'; '.join(map(str, clusters))}. "
@@ -98,30 +109,32 @@ def several_text(clusters: Iterable[Cluster]) -> str:
     )
 
 
-def _tells_founders(group: Mapping[str, Status]) -> bool:
+def _reports_founders(group: Mapping[str, Status]) -> bool:
     return any(status.get("founders") for status in group.values())
 
 
-def _is_same(one: Status, two: Status) -> bool:
-    if one.get("founders") and two.get("founders"):
-        return bool(one["founders"] == two["founders"])
-    return one["identity"] == two["identity"] or (_is_connected(one, two) and _is_connected(two, one))
+def _is_same_cluster(first: Status, second: Status) -> bool:
+    if first.get("founders") and second.get("founders"):
+        return bool(first["founders"] == second["founders"])
+    return first["identity"] == second["identity"] or (
+        _is_connected(first, second) and _is_connected(second, first)
+    )
 
 
-def _is_connected(one: Status, two: Status) -> bool:
+def _is_connected(source: Status, target: Status) -> bool:
     """Whether a replica says that it is connected with another one: names may be those of other clusters."""
-    wanted = (two["id"], two["peer_address"])
-    return any(peer["connected"] and (peer["id"], peer["address"]) == wanted for peer in one["peers"])
+    wanted = (target["id"], target["peer_address"])
+    return any(peer["connected"] and (peer["id"], peer["address"]) == wanted for peer in source["peers"])
 
 
-def _leaders(group: Mapping[str, Status]) -> list[str]:
-    return [address for address, status in group.items() if leads(status)]
+def _leader_addresses(group: Mapping[str, Status]) -> list[str]:
+    return [address for address, status in group.items() if is_serving_leader(status)]
 
 
-def _may_be_one(group: Mapping[str, Status], other: Mapping[str, Status]) -> bool:
+def _can_be_same_cluster(group: Mapping[str, Status], other: Mapping[str, Status]) -> bool:
     """Whether two groups can be of one cluster. It has one leader, who knows all members."""
-    leaders = [each[address] for each in (group, other) for address in _leaders(each)]
-    if _leaders(group) and _leaders(other):
+    leaders = [each[address] for each in (group, other) for address in _leader_addresses(each)]
+    if _leader_addresses(group) and _leader_addresses(other):
         return False
     statuses = [*group.values(), *other.values()]
     return all(

@@ -14,29 +14,36 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftcoord.admin.clusters import Cluster, Status, clusters_in, leader_in, leads, only_cluster
+from raftcoord.admin.clusters import (
+    Cluster,
+    Status,
+    find_leader,
+    group_by_cluster,
+    is_serving_leader,
+    require_single_cluster,
+)
 from raftcoord.admin.observer import (
-    HELLO_WAIT_S,
-    LOOK_S,
+    HELLO_TIMEOUT_S,
+    STATUS_TIMEOUT_S,
     ObserveError,
     ReplicaConnection,
     RequestRefused,
-    observe,
-    places_of,
+    fetch_status,
+    resolve_addresses,
 )
-from raftcoord.client.net.resolver import Place
+from raftcoord.client.net.resolver import Endpoint
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.errors import Code, NotConnected, exception_for
 
-Answer: TypeAlias = Status | ObserveError
+StatusResult: TypeAlias = Status | ObserveError
 TIMEOUT_S: Final = 10.0
 _RETRY_S: Final = 0.1
 _ROUNDS_MAX: Final = 4  # in which answers name members that were not known yet
-_AT_ONCE_MAX: Final = 200
-_AT_WORK_S: Final = 3.0  # whoever took longer to answer had begun to carry the request out
-_NOWHERE: Final = Place("", "", "", 0)
-_NOT_NOW: Final = frozenset({Code.NOT_LEADER, Code.BUSY, Code.SHUTTING_DOWN})
+_CONCURRENCY_MAX: Final = 200
+_IN_PROGRESS_AFTER_S: Final = 3.0  # whoever took longer to answer had begun to carry the request out
+_UNRESOLVED: Final = Endpoint("", "", "", 0)
+_RETRYABLE_CODES: Final = frozenset({Code.NOT_LEADER, Code.BUSY, Code.SHUTTING_DOWN})
 
 
 class Reached(NamedTuple):
@@ -47,40 +54,42 @@ class Reached(NamedTuple):
     cluster: Cluster
 
 
-class Finder:
+class Discovery:
     """Asks the replicas to which some addresses lead, and proves a token to each."""
 
     def __init__(self, addresses: Sequence[str], token: TokenSource) -> None:
         self.addresses, self.token = addresses, token
 
     def __repr__(self) -> str:
-        return f"<Finder of {','.join(self.addresses)}>"
+        return f"<Discovery of {','.join(self.addresses)}>"
 
     def statuses(
         self,
-        timeout_s: float = LOOK_S,
+        timeout_s: float = STATUS_TIMEOUT_S,
         is_enough: Callable[[Mapping[str, Status]], object] = lambda found: False,
-    ) -> dict[str, Answer]:
+    ) -> dict[str, StatusResult]:
         """Return what each replica answers, by the address at which it does, or by that which others know.
 
         Args:
             timeout_s: how long to wait for each step of an answer.
             is_enough: whether these answers are; else the members that they name are asked, too.
         """
-        look = _Look(self.token.find())
-        look.ask(self.addresses, timeout_s)
-        has_patience = True
+        scan = _StatusScan(self.token.find())
+        scan.query(self.addresses, timeout_s)
+        can_retry_slow = True
         for _ in range(_ROUNDS_MAX):
-            if is_enough(statuses_in(look.by_address())):
+            if is_enough(successful_statuses(scan.by_address())):
                 break
-            named = {each: cluster for each, cluster in look.absent().items() if each not in look.places}
+            named = {
+                each: cluster for each, cluster in scan.absent_members().items() if each not in scan.endpoints
+            }
             if named:
-                look.ask([*named], timeout_s, named)
-            elif has_patience and look.ask_again(HELLO_WAIT_S):
-                has_patience = False
+                scan.query([*named], timeout_s, named)
+            elif can_retry_slow and scan.retry_slow(HELLO_TIMEOUT_S):
+                can_retry_slow = False
             else:
                 break
-        return look.by_address()
+        return scan.by_address()
 
     def ask_each(
         self, request: str, timeout_s: float = TIMEOUT_S, *, skips_silent: bool = False
@@ -91,19 +100,19 @@ class Finder:
             NotConnected: one did not answer, unless `skips_silent`.
             Rejected: one refused.
         """
-        answers = {}
-        for address, status in self.statuses(min(timeout_s, LOOK_S)).items():
+        results = {}
+        for address, status in self.statuses(min(timeout_s, STATUS_TIMEOUT_S)).items():
             try:
                 if isinstance(status, ObserveError):
                     raise status
                 with ReplicaConnection(address, timeout_s, self.token.find()) as connection:
-                    answers[address] = connection.ask(request, timeout_s=timeout_s)
+                    results[address] = connection.ask(request, timeout_s=timeout_s)
             except RequestRefused as refusal:
                 raise exception_for(refusal.code, str(refusal.payload)) from None
             except ObserveError as error:
                 if not skips_silent:
                     raise NotConnected(str(error)) from None
-        return answers
+        return results
 
     def reach_leader(self, request: str, *arguments: Any, timeout_s: float = TIMEOUT_S) -> Reached:
         """Make a request of the leader, whichever replica that is. The caller closes the connection.
@@ -118,64 +127,66 @@ class Finder:
         tried: set[str] = set()
         untried: list[str] = []
         cluster: Cluster | None = None
-        while (began := time.monotonic()) < search_until:
+        while (started_at := time.monotonic()) < search_until:
             if not untried:
                 if tried:
                     time.sleep(_RETRY_S)
-                cluster, untried, tried = self._aim(cluster, min(LOOK_S, deadline - began), problems)
+                cluster, untried, tried = self._select_targets(
+                    cluster, min(STATUS_TIMEOUT_S, deadline - started_at), problems
+                )
                 continue
             address = untried.pop(0)
             tried.add(address)
             assert cluster is not None
             try:
-                return self._reach(address, cluster, request, arguments, deadline - began)
+                return self._send_request(address, cluster, request, arguments, deadline - started_at)
             except RequestRefused as refusal:
-                if refusal.code not in _NOT_NOW:
+                if refusal.code not in _RETRYABLE_CODES:
                     raise exception_for(refusal.code, str(refusal.payload)) from None
                 problems[address] = str(refusal)
                 leader = refusal.payload if refusal.code == Code.NOT_LEADER else None
-                if type(leader) is str and (place := _known_place(leader, cluster)) not in tried:
-                    untried = [place, *(each for each in untried if each != place)]
+                if type(leader) is str and (endpoint := _resolve_leader_hint(leader, cluster)) not in tried:
+                    untried = [endpoint, *(each for each in untried if each != endpoint)]
             except ObserveError as error:
                 problems[address] = str(error)
-            if time.monotonic() - began > _AT_WORK_S:
+            if time.monotonic() - started_at > _IN_PROGRESS_AFTER_S:
                 search_until = min(deadline, time.monotonic() + TIMEOUT_S)
-        why = "; ".join(problems.values()) or "no answer"
+        reason = "; ".join(problems.values()) or "no answer"
         raise NotConnected(
-            f"no leader within {min(timeout_s, TIMEOUT_S):g} s: {why}. "
+            f"no leader within {min(timeout_s, TIMEOUT_S):g} s: {reason}. "
             "`raftcoord status` shows what the replicas wait for"
         )
 
-    def _reach(
+    def _send_request(
         self, address: str, cluster: Cluster, request: str, arguments: Sequence[Any], timeout_s: float
     ) -> Reached:
         """Make a request of a replica if it belongs to the cluster. Raises ObserveError."""
         deadline = time.monotonic() + timeout_s
         connection = ReplicaConnection(address, timeout_s, self.token.find())
         try:
-            status = connection.ask("status", timeout_s=min(HELLO_WAIT_S, deadline - time.monotonic()))
-            if not cluster.has(address, status):
-                raise _foreign(address)
-            answer = connection.ask(
+            status = connection.ask("status", timeout_s=min(HELLO_TIMEOUT_S, deadline - time.monotonic()))
+            if not cluster.contains(address, status):
+                raise _foreign_cluster_error(address)
+            result = connection.ask(
                 request,
                 *arguments,
                 timeout_s=deadline - time.monotonic(),
-                while_silent=lambda: self._check_leads(cluster, status["term"]),
+                on_idle=lambda: self._check_still_leader(cluster, status["term"]),
             )
         except BaseException:
             connection.close()
             raise
-        return Reached(connection, answer, cluster)
+        return Reached(connection, result, cluster)
 
-    def _check_leads(self, cluster: Cluster, term: int) -> None:
+    def _check_still_leader(self, cluster: Cluster, term: int) -> None:
         """Raise ObserveError if there is a leader of a newer term: one that was cut off cannot tell."""
-        answers = statuses_in(self.statuses(is_enough=lambda found: True))
-        members = {each: status for each, status in answers.items() if cluster.has(each, status)}
-        leader = leader_in(members)
+        results = successful_statuses(self.statuses(is_enough=lambda found: True))
+        members = {each: status for each, status in results.items() if cluster.contains(each, status)}
+        leader = find_leader(members)
         if leader is not None and members[leader]["term"] > term:
             raise ObserveError(f"it did not answer, and {leader} leads now")
 
-    def _aim(
+    def _select_targets(
         self, cluster: Cluster | None, timeout_s: float, problems: dict[str, str]
     ) -> tuple[Cluster | None, list[str], set[str]]:
         """Return the cluster that is meant, where its members are, the leader first, and who is silent.
@@ -184,24 +195,28 @@ class Finder:
             cluster: the one that was meant until now.
             problems: gets what is wrong with the others.
         """
-        answers = self.statuses(timeout_s, leader_in)
-        refusals = [each for each in answers.values() if isinstance(each, RequestRefused)]
-        if len(refusals) == len(answers) and {each.code for each in refusals} == {Code.UNAUTHENTICATED}:
+        results = self.statuses(timeout_s, find_leader)
+        refusals = [each for each in results.values() if isinstance(each, RequestRefused)]
+        if len(refusals) == len(results) and {each.code for each in refusals} == {Code.UNAUTHENTICATED}:
             raise exception_for(Code.UNAUTHENTICATED, str(refusals[0].payload))
         problems.update(
-            (address, str(each)) for address, each in answers.items() if not isinstance(each, dict)
+            (address, str(each)) for address, each in results.items() if not isinstance(each, dict)
         )
-        statuses = statuses_in(answers)
-        silent = answers.keys() - statuses.keys()
-        found = only_cluster({**(cluster.lasting if cluster else {}), **statuses})
+        statuses = successful_statuses(results)
+        unreachable = results.keys() - statuses.keys()
+        found = require_single_cluster({**(cluster.statuses_with_founders if cluster else {}), **statuses})
         if found is None:
             problems.update((address, f"{address}: it belongs to no cluster yet") for address in statuses)
-            return None, [], {*answers}
+            return None, [], {*results}
         members = [address for address in found.statuses if address in statuses]
-        return found, sorted(members, key=lambda address: not leads(statuses[address])), silent
+        return (
+            found,
+            sorted(members, key=lambda address: not is_serving_leader(statuses[address])),
+            unreachable,
+        )
 
 
-class _Look:
+class _StatusScan:
     """One look at all replicas.
 
     Attributes:
@@ -212,13 +227,13 @@ class _Look:
     def __init__(self, credential: Credential | None) -> None:
         self._credential = credential
         self._clusters: Mapping[str, Cluster] = {}  # to which a replica must belong, by its address
-        self.places: dict[str, list[Place]] = {}
-        self.answers: dict[Place, Answer] = {}
+        self.endpoints: dict[str, list[Endpoint]] = {}
+        self.results: dict[Endpoint, StatusResult] = {}
 
     def __repr__(self) -> str:
-        return f"<_Look at {sorted(self.places)}>"
+        return f"<_StatusScan at {sorted(self.endpoints)}>"
 
-    def ask(
+    def query(
         self, addresses: Sequence[str], timeout_s: float, clusters: Mapping[str, Cluster] | None = None
     ) -> None:
         """Ask all replicas at these addresses that were not asked yet.
@@ -226,13 +241,18 @@ class _Look:
         Args:
             clusters: to which one the replica at each address belongs, if that is known.
         """
-        found = places_of(addresses)
-        self.places |= found
+        found = resolve_addresses(addresses)
+        self.endpoints |= found
         self._clusters = {**self._clusters, **(clusters or {})}
-        new = {place: None for places in found.values() for place in places if place not in self.answers}
-        self._ask([*new], timeout_s)
+        new = {
+            endpoint: None
+            for endpoints in found.values()
+            for endpoint in endpoints
+            if endpoint not in self.results
+        }
+        self._query_endpoints([*new], timeout_s)
 
-    def ask_again(self, timeout_s: float) -> bool:
+    def retry_slow(self, timeout_s: float) -> bool:
         """Ask those who accept connections, and did not answer in time; return whether there are any.
 
         If replicas have answered, and none is connected with an absent one, nobody is asked (invariant 2).
@@ -241,40 +261,46 @@ class _Look:
         answered = {status["id"] for status in statuses}
         peers = [peer for status in statuses for peer in status["peers"] if peer["id"] not in answered]
         slow = [
-            place for place, each in self.answers.items() if isinstance(each, ObserveError) and each.is_slow
+            endpoint
+            for endpoint, each in self.results.items()
+            if isinstance(each, ObserveError) and each.is_slow
         ]
         if not slow or (statuses and not any(peer["connected"] for peer in peers)):
             return False
-        self._ask(slow, timeout_s)
+        self._query_endpoints(slow, timeout_s)
         return True
 
-    def _ask(self, places: Sequence[Place], timeout_s: float) -> None:
+    def _query_endpoints(self, endpoints: Sequence[Endpoint], timeout_s: float) -> None:
         """Note the answers of all these places; a silent one does not delay the others."""
-        if not places:
+        if not endpoints:
             return
-        with ThreadPoolExecutor(min(len(places), _AT_ONCE_MAX)) as pool:
-            answers = pool.map(lambda place: self._answer_of(place, timeout_s), places)
-            self.answers |= dict(zip(places, answers, strict=True))
+        with ThreadPoolExecutor(min(len(endpoints), _CONCURRENCY_MAX)) as pool:
+            results = pool.map(lambda endpoint: self._query_endpoint(endpoint, timeout_s), endpoints)
+            self.results |= dict(zip(endpoints, results, strict=True))
 
-    def _answer_of(self, place: Place, timeout_s: float) -> Answer:
-        if place.error is not None:
-            why = getattr(place.error, "strerror", None) or place.error
-            return ObserveError(f"{place.address}: its name cannot be looked up here: {why}")
+    def _query_endpoint(self, endpoint: Endpoint, timeout_s: float) -> StatusResult:
+        if endpoint.error is not None:
+            reason = getattr(endpoint.error, "strerror", None) or endpoint.error
+            return ObserveError(f"{endpoint.address}: its name cannot be looked up here: {reason}")
         try:
-            answer = observe(self._name(place), timeout_s, credential=self._credential)
+            result = fetch_status(self._display_address(endpoint), timeout_s, credential=self._credential)
         except ObserveError as error:
             return error
-        cluster = self._clusters.get(place.address)
-        return answer if cluster is None or cluster.has(place.name, answer) else _foreign(place.address)
+        cluster = self._clusters.get(endpoint.address)
+        return (
+            result
+            if cluster is None or cluster.contains(endpoint.name, result)
+            else _foreign_cluster_error(endpoint.address)
+        )
 
-    def _name(self, place: Place) -> str:
+    def _display_address(self, endpoint: Endpoint) -> str:
         """Return how to call a place: by its address, if that stands for no other one."""
-        return place.address if len(self.places[place.address]) == 1 else place.name
+        return endpoint.address if len(self.endpoints[endpoint.address]) == 1 else endpoint.name
 
-    def absent(self) -> dict[str, Cluster]:
+    def absent_members(self) -> dict[str, Cluster]:
         """Return by which address the others know each member that has not answered, and its cluster."""
         found = {}
-        for cluster in clusters_in(self._statuses()):
+        for cluster in group_by_cluster(self._statuses()):
             answered = {status["id"] for status in cluster.statuses.values()}
             for status in cluster.statuses.values():
                 for peer in status["peers"]:
@@ -283,48 +309,54 @@ class _Look:
         return found
 
     def _statuses(self) -> dict[str, Status]:
-        return {place.name: each for place, each in self.answers.items() if isinstance(each, dict)}
+        return {endpoint.name: each for endpoint, each in self.results.items() if isinstance(each, dict)}
 
-    def by_address(self) -> dict[str, Answer]:
+    def by_address(self) -> dict[str, StatusResult]:
         """Return one answer for each replica."""
-        errors = {place: each for place, each in self.answers.items() if isinstance(each, ObserveError)}
+        errors = {endpoint: each for endpoint, each in self.results.items() if isinstance(each, ObserveError)}
         # At the address of an absent member, a replica of another cluster may answer.
-        absent = [each for each in self.absent() if errors.keys() >= {*self.places.get(each, [_NOWHERE])}]
-        known = {place for address in absent for place in self.places[address]}
-        found: dict[str, Answer] = {}
+        absent = [
+            each
+            for each in self.absent_members()
+            if errors.keys() >= {*self.endpoints.get(each, [_UNRESOLVED])}
+        ]
+        known = {endpoint for address in absent for endpoint in self.endpoints[address]}
+        found: dict[str, StatusResult] = {}
         strays: list[ObserveError] = []  # behind a name at which other replicas answer
         identities: set[str] = set()
-        for address, places in self.places.items():
+        for address, endpoints in self.endpoints.items():
             if address in absent:
                 found[address] = ObserveError(address)  # so that the order is that of the addresses
                 continue
-            here = {place: self.answers[place] for place in places if place not in known}
-            known.update(places)
-            silent = {place: errors[place] for place in here if place in errors}
-            if statuses := {place: each for place, each in here.items() if isinstance(each, dict)}:
-                found |= _by_identity(address, statuses, silent.values(), identities)
-                strays += _alike(silent, statuses).values()
-            elif silent:
-                found |= _by_refusal(address, silent)
-        unknown = [address for address in absent if any(place.error for place in self.places[address])]
+            here = {endpoint: self.results[endpoint] for endpoint in endpoints if endpoint not in known}
+            known.update(endpoints)
+            unreachable = {endpoint: errors[endpoint] for endpoint in here if endpoint in errors}
+            if statuses := {endpoint: each for endpoint, each in here.items() if isinstance(each, dict)}:
+                found |= _deduplicate_by_identity(address, statuses, unreachable.values(), identities)
+                strays += _filter_same_ip_version(unreachable, statuses).values()
+            elif unreachable:
+                found |= _group_rejections(address, unreachable)
+        unknown = [
+            address for address in absent if any(endpoint.error for endpoint in self.endpoints[address])
+        ]
         for address in absent:
-            tried = [errors[place] for place in self.places[address]]
+            tried = [errors[endpoint] for endpoint in self.endpoints[address]]
             if address in unknown:  # if there are as many strays, it is one of these
                 tried = strays if len(unknown) == len(strays) else [*tried, *strays]
-            found[address] = _as_one(tried)
+            found[address] = _merge_errors(tried)
         return found
 
 
-def statuses_in(answers: Mapping[str, Answer]) -> dict[str, Status]:
+def successful_statuses(results: Mapping[str, StatusResult]) -> dict[str, Status]:
     """Return only the answers of replicas that have told their status."""
-    return {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
+    return {address: result for address, result in results.items() if isinstance(result, dict)}
 
 
-def _foreign(address: str) -> ObserveError:
+def _foreign_cluster_error(address: str) -> ObserveError:
     return ObserveError(f"{address}: a replica of another cluster has this address now")
 
 
-def _known_place(leader: str, cluster: Cluster) -> str:
+def _resolve_leader_hint(leader: str, cluster: Cluster) -> str:
     """Return where the replica has answered that others know by this address: here, that may be unknown."""
     statuses = cluster.statuses
     peers = (peer for status in statuses.values() for peer in status["peers"])
@@ -332,45 +364,47 @@ def _known_place(leader: str, cluster: Cluster) -> str:
     return next((each for each, status in statuses.items() if status["id"] == identifier), leader)
 
 
-def _by_identity(
-    address: str, answers: Mapping[Place, Status], errors: Iterable[ObserveError], identities: set[str]
-) -> dict[str, Answer]:
+def _deduplicate_by_identity(
+    address: str, results: Mapping[Endpoint, Status], errors: Iterable[ObserveError], identities: set[str]
+) -> dict[str, StatusResult]:
     """Return the answers of the replicas at an address that are not among these yet: each once.
 
     If one answers, and nobody listens at the other places, the address leads to it.
     """
     found = {}
-    for place, status in answers.items():
+    for endpoint, status in results.items():
         if not status["identity"] or status["identity"] not in identities:
             identities.add(status["identity"])
-            found[place] = status
+            found[endpoint] = status
     is_only = len(found) == 1 and all(error.is_closed for error in errors)
-    return {address if is_only else place.name: status for place, status in found.items()}
+    return {address if is_only else endpoint.name: status for endpoint, status in found.items()}
 
 
-def _by_refusal(address: str, errors: Mapping[Place, ObserveError]) -> dict[str, Answer]:
+def _group_rejections(address: str, errors: Mapping[Endpoint, ObserveError]) -> dict[str, StatusResult]:
     """Return who refuses at an address, each apart, or that nobody answers there."""
-    refusals = {place: error for place, error in errors.items() if isinstance(error, RequestRefused)}
+    refusals = {endpoint: error for endpoint, error in errors.items() if isinstance(error, RequestRefused)}
     if not refusals:
-        return {address: _as_one([*errors.values()])}
-    shown = _alike(errors, refusals)
-    return {address if len(shown) == 1 else place.name: error for place, error in shown.items()}
+        return {address: _merge_errors([*errors.values()])}
+    shown = _filter_same_ip_version(errors, refusals)
+    return {address if len(shown) == 1 else endpoint.name: error for endpoint, error in shown.items()}
 
 
-def _alike(errors: Mapping[Place, ObserveError], answered: Iterable[Place]) -> dict[Place, ObserveError]:
+def _filter_same_ip_version(
+    errors: Mapping[Endpoint, ObserveError], answered: Iterable[Endpoint]
+) -> dict[Endpoint, ObserveError]:
     """Return the errors of places with the version of IP at which others have answered.
 
     A replica may listen at one of its addresses only.
     """
-    versions = {":" in place.host for place in answered}
-    return {place: error for place, error in errors.items() if (":" in place.host) in versions}
+    versions = {":" in endpoint.host for endpoint in answered}
+    return {endpoint: error for endpoint, error in errors.items() if (":" in endpoint.host) in versions}
 
 
-def _as_one(errors: Collection[ObserveError]) -> ObserveError:
+def _merge_errors(errors: Collection[ObserveError]) -> ObserveError:
     first, *others = errors
     if not others:
         return first
-    whole = ObserveError("; ".join(map(str, (first, *others))))
-    whole.is_slow = any(each.is_slow for each in (first, *others))
-    whole.is_closed = all(each.is_closed for each in (first, *others))
-    return whole
+    merged = ObserveError("; ".join(map(str, (first, *others))))
+    merged.is_slow = any(each.is_slow for each in (first, *others))
+    merged.is_closed = all(each.is_closed for each in (first, *others))
+    return merged

@@ -5,34 +5,34 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raftcoord.admin.clusters import leads as is_leader
+from raftcoord.admin.clusters import is_serving_leader as is_leader
 from raftcoord.admin.observer import ObserveError
 from raftcoord.protocol.errors import NotConnected, RequestImpossible
 
 
-def members_of(answers: Mapping[str, dict[str, Any] | ObserveError]) -> list[dict[str, Any]]:
+def list_members(results: Mapping[str, dict[str, Any] | ObserveError]) -> list[dict[str, Any]]:
     """Return the members as the leader sees them, or else the replica that knows most.
 
     Each has `name`, `id`, `standing` ("voter", "joining", "learner" or "expected"), `peer_address`,
     `client_address`, `is_leader`, `connected`, `behind` (log entries, None if unknown) and `problem`.
     Raises NotConnected if no replica answered.
     """
-    statuses = [(answer, address) for address, answer in answers.items() if isinstance(answer, dict)]
+    statuses = [(result, address) for address, result in results.items() if isinstance(result, dict)]
     if not statuses:
-        why = "; ".join(str(answer) for answer in answers.values())
-        raise NotConnected(f"{why}. `raftcoord status` says what helps")
-    seen, address = max(statuses, key=lambda each: _knowledge(each[0]))
-    leads = is_leader(seen)
+        reason = "; ".join(str(result) for result in results.values())
+        raise NotConnected(f"{reason}. `raftcoord status` says what helps")
+    status, address = max(statuses, key=lambda each: _freshness_key(each[0]))
+    is_leading = is_leader(status)
     own = {
-        "name": seen["name"],
-        "id": seen["id"],
-        "standing": seen["standing"],
-        "peer_address": seen["peer_address"],
-        "client_address": seen["leader_address"] if leads else address,
-        "is_leader": leads,
-        "connected": seen["problem"] is None,
-        "behind": 0 if leads else None,
-        "problem": seen["problem"],
+        "name": status["name"],
+        "id": status["id"],
+        "standing": status["standing"],
+        "peer_address": status["peer_address"],
+        "client_address": status["leader_address"] if is_leading else address,
+        "is_leader": is_leading,
+        "connected": status["problem"] is None,
+        "behind": 0 if is_leading else None,
+        "problem": status["problem"],
     }
     peers = [
         {
@@ -42,13 +42,13 @@ def members_of(answers: Mapping[str, dict[str, Any] | ObserveError]) -> list[dic
             "peer_address": peer["address"],
             "client_address": peer["client_address"],
             # During a replacement, two members have the same name.
-            "is_leader": not leads
-            and (peer["name"], peer["client_address"]) == (seen["leader"], seen["leader_address"]),
+            "is_leader": not is_leading
+            and (peer["name"], peer["client_address"]) == (status["leader"], status["leader_address"]),
             "connected": peer["connected"],
-            "behind": None if peer["match_index"] is None else seen["last_index"] - peer["match_index"],
+            "behind": None if peer["match_index"] is None else status["last_index"] - peer["match_index"],
             "problem": peer["problem"],
         }
-        for peer in seen["peers"]
+        for peer in status["peers"]
     ]
     expected = [
         {
@@ -62,28 +62,28 @@ def members_of(answers: Mapping[str, dict[str, Any] | ObserveError]) -> list[dic
             "behind": None,
             "problem": "it has not come yet",
         }
-        for name, address in seen["expected"]
+        for name, address in status["expected"]
     ]
-    members = sorted([own, *peers] if seen["standing"] else peers, key=lambda member: str(member["id"]))
+    members = sorted([own, *peers] if status["standing"] else peers, key=lambda member: str(member["id"]))
     return [*members, *expected]
 
 
-def member_named(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:
+def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:
     """Return the member that an operator means by a name, or by an id where two have the same name.
 
     Raises:
         RequestImpossible: there is none, or the name is ambiguous.
     """
-    found = [member for member in members if member["name"] == name]
-    if len(found) != 1:
-        found = [member for member in members if member["id"] == name] or found
-    if len(found) != 1:
-        names = ", ".join(member["id"] or member["name"] for member in found or members)
-        problem = "is the name of several members" if found else "is no member"
+    matches = [member for member in members if member["name"] == name]
+    if len(matches) != 1:
+        matches = [member for member in members if member["id"] == name] or matches
+    if len(matches) != 1:
+        names = ", ".join(member["id"] or member["name"] for member in matches or members)
+        problem = "is the name of several members" if matches else "is no member"
         raise RequestImpossible(f"{name!r} {problem}: use one of {names}")
-    return found[0]
+    return matches[0]
 
 
-def _knowledge(status: dict[str, Any]) -> tuple[bool, bool, int, int]:
+def _freshness_key(status: dict[str, Any]) -> tuple[bool, bool, int, int]:
     """Order replicas by what they know of the others. One that has stopped is connected with nobody."""
     return is_leader(status), status["problem"] is None, status["term"], status["last_index"]

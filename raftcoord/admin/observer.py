@@ -14,22 +14,27 @@ from collections.abc import Callable, Iterator, Sequence
 from threading import Thread
 from typing import Any, Final, Self
 
-from raftcoord.client.net.resolver import PLACES_MAX, Place
+from raftcoord.client.net.resolver import ENDPOINTS_MAX, Endpoint
 from raftcoord.protocol.addresses import join_address, parse_address
-from raftcoord.protocol.authentication import NONCE_BYTES, ClientSide, Credential, NotProven
+from raftcoord.protocol.authentication import (
+    NONCE_BYTES,
+    ClientAuthExchange,
+    Credential,
+    ReplicaNotAuthenticated,
+)
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, FrameError, encode_frame
 from raftcoord.protocol.public import public
-from raftcoord.protocol.sanitize import text_of_error
-from raftcoord.runtime.tls import NO_TLS, client_context, seen_by
+from raftcoord.protocol.sanitize import sanitize_error
+from raftcoord.runtime.tls import NO_TLS, client_context, peer_fingerprint
 
-LOOK_S: Final = 1.0  # how long to wait for each answer of a replica that nobody vouches for
+STATUS_TIMEOUT_S: Final = 1.0  # how long to wait for each answer of a replica that nobody vouches for
 # A replica answers between two syncs of its disk. If they take longer than this, another one leads by then.
-HELLO_WAIT_S = 2.5
-LOOKUP_S: Final = 2.0
-SILENT_S = 2.0  # without an answer: a leader may have been cut off, and another one elected
+HELLO_TIMEOUT_S = 2.5
+DNS_TIMEOUT_S: Final = 2.0
+LEADER_RECHECK_S = 2.0  # without an answer: a leader may have been cut off, and another one elected
 _RECEIVE_BYTES = 256 * 1024
-_SLOW_LOOKUP: Final = TimeoutError(f"the name service has not answered within {LOOKUP_S:g} s")
+_DNS_TIMEOUT_ERROR: Final = TimeoutError(f"the name service has not answered within {DNS_TIMEOUT_S:g} s")
 
 
 @public("raftcoord")
@@ -49,7 +54,7 @@ class ObserveError(OSError):
     is_closed = False
 
     def __str__(self) -> str:
-        return text_of_error(super().__str__())
+        return sanitize_error(super().__str__())
 
 
 class RequestRefused(ObserveError):
@@ -64,8 +69,8 @@ class RequestRefused(ObserveError):
         self.code, self.payload = code, payload
 
 
-def observe(
-    address: str, timeout_s: float = LOOK_S, *, credential: Credential | None = None
+def fetch_status(
+    address: str, timeout_s: float = STATUS_TIMEOUT_S, *, credential: Credential | None = None
 ) -> dict[str, Any]:
     """Return the status map of the replica at "host:port".
 
@@ -83,31 +88,34 @@ def observe(
     return status
 
 
-def places_of(addresses: Sequence[str]) -> dict[str, list[Place]]:
+def resolve_addresses(addresses: Sequence[str]) -> dict[str, list[Endpoint]]:
     """Return every place for which each "host:port" stands: one with an error if it cannot be looked up.
 
     A name service that is down may be silent for longer than an operator can wait. The lookups go on in
     threads that do not keep the process from ending.
     """
-    found = {address: [Place(address, address, "", 0, _SLOW_LOOKUP)] for address in addresses}
+    resolved = {address: [Endpoint(address, address, "", 0, _DNS_TIMEOUT_ERROR)] for address in addresses}
 
-    def look_up(address: str) -> None:
+    def resolve(address: str) -> None:
         try:
             host, port = parse_address(address)
             entries = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except (OSError, ValueError) as error:
-            found[address] = [Place(address, address, "", 0, error)]
+            resolved[address] = [Endpoint(address, address, "", 0, error)]
             return
-        hosts = [*dict.fromkeys(str(socket_address[0]) for *_, socket_address in entries)][:PLACES_MAX]
-        found[address] = [Place(join_address(each, port), address, each, port) for each in hosts]
+        hosts = [*dict.fromkeys(str(socket_address[0]) for *_, socket_address in entries)][:ENDPOINTS_MAX]
+        resolved[address] = [
+            Endpoint(join_address(resolved_host, port), address, resolved_host, port)
+            for resolved_host in hosts
+        ]
 
-    lookups = [Thread(target=look_up, args=(address,), daemon=True) for address in addresses]
+    lookups = [Thread(target=resolve, args=(address,), daemon=True) for address in addresses]
     for lookup in lookups:
         lookup.start()
-    deadline = time.monotonic() + LOOKUP_S
+    deadline = time.monotonic() + DNS_TIMEOUT_S
     for lookup in lookups:
         lookup.join(max(0.0, deadline - time.monotonic()))
-    return dict(found)
+    return dict(resolved)
 
 
 class ReplicaConnection:
@@ -115,44 +123,46 @@ class ReplicaConnection:
 
     Args:
         timeout_s: how long to wait for each answer until it has accepted the hello, and at most
-            `HELLO_WAIT_S`. A replica whose disk is slow needs a turn for each.
+            `HELLO_TIMEOUT_S`. A replica whose disk is slow needs a turn for each.
         credential: what to prove; the connection speaks TLS then.
 
     Raises:
         ObserveError: the replica cannot be reached, or did not answer in time.
     """
 
-    def __init__(self, address: str, timeout_s: float = LOOK_S, credential: Credential | None = None) -> None:
+    def __init__(
+        self, address: str, timeout_s: float = STATUS_TIMEOUT_S, credential: Credential | None = None
+    ) -> None:
         self.address = address
         self._decoder = FrameDecoder()
         self._messages: list[Any] = []
-        self._requests, self._is_accepted = 0, False
-        hello_wait_s = min(timeout_s, HELLO_WAIT_S)
-        with self._explained(hello_wait_s):
+        self._request_count, self._is_accepted = 0, False
+        hello_timeout_s = min(timeout_s, HELLO_TIMEOUT_S)
+        with self._wrap_errors(hello_timeout_s):
             host, port = parse_address(address)
-            self._socket = socket.create_connection((host, port), timeout=hello_wait_s)
+            self._socket = socket.create_connection((host, port), timeout=hello_timeout_s)
             self._is_accepted = True
             # Else the second of two short messages waits until the system has acknowledged the first.
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             try:
-                options = {} if credential is None else self._prove(credential, hello_wait_s)
+                options = {} if credential is None else self._authenticate(credential, hello_timeout_s)
                 self._socket.sendall(encode_frame([MAGIC, PROTOCOL_VERSION, "observer", options]))
-                _payload_of(self._next(time.monotonic() + hello_wait_s), 4)
+                _extract_payload(self._receive(time.monotonic() + hello_timeout_s), 4)
             except BaseException:
                 self._socket.close()
                 raise
 
-    def _prove(self, credential: Credential, timeout_s: float) -> dict[str, Any]:
+    def _authenticate(self, credential: Credential, timeout_s: float) -> dict[str, Any]:
         """Speak TLS from now on, and return the proof for the hello."""
         try:
             self._socket = encrypted = client_context().wrap_socket(self._socket)
         except (ssl.SSLError, ConnectionError):
             raise ObserveError(NO_TLS) from None
-        side = ClientSide(credential, os.urandom(NONCE_BYTES), seen_by(encrypted))
-        encrypted.sendall(encode_frame(side.question))
+        authenticator = ClientAuthExchange(credential, os.urandom(NONCE_BYTES), peer_fingerprint(encrypted))
+        encrypted.sendall(encode_frame(authenticator.challenge))
         try:
-            return {"proof": side.answer(self._next(time.monotonic() + timeout_s))}
-        except NotProven as error:
+            return {"proof": authenticator.respond(self._receive(time.monotonic() + timeout_s))}
+        except ReplicaNotAuthenticated as error:
             if error.code is None:
                 raise ObserveError(str(error)) from None
             raise RequestRefused(error.code, str(error)) from None
@@ -171,7 +181,7 @@ class ReplicaConnection:
         operation: str,
         *arguments: Any,
         timeout_s: float = 1.0,
-        while_silent: Callable[[], None] | None = None,
+        on_idle: Callable[[], None] | None = None,
     ) -> Any:
         """Make a request and return its payload. After an error, close the connection.
 
@@ -182,27 +192,27 @@ class ReplicaConnection:
             RequestRefused: the replica refused.
             ObserveError: no valid answer came within `timeout_s`.
         """
-        self._requests += 1
-        identifier, deadline = -self._requests, time.monotonic() + timeout_s
-        with self._explained(timeout_s):
-            self._socket.sendall(encode_frame([identifier, operation, *arguments]))
-            while (message := self._next(deadline, while_silent))[0] != identifier:
+        self._request_count += 1
+        request_id, deadline = -self._request_count, time.monotonic() + timeout_s
+        with self._wrap_errors(timeout_s):
+            self._socket.sendall(encode_frame([request_id, operation, *arguments]))
+            while (message := self._receive(deadline, on_idle))[0] != request_id:
                 pass
-            return _payload_of(message, 3)
+            return _extract_payload(message, 3)
 
-    def _next(self, deadline: float, while_silent: Callable[[], None] | None = None) -> list[Any]:
+    def _receive(self, deadline: float, on_idle: Callable[[], None] | None = None) -> list[Any]:
         """Return the next message of the replica."""
         while not self._messages:
-            rest_s = deadline - time.monotonic()
-            if rest_s <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise TimeoutError
-            self._socket.settimeout(rest_s if while_silent is None else min(rest_s, SILENT_S))
+            self._socket.settimeout(remaining_s if on_idle is None else min(remaining_s, LEADER_RECHECK_S))
             try:
                 data = self._socket.recv(_RECEIVE_BYTES)
             except TimeoutError:
-                if while_silent is None or rest_s <= SILENT_S:
+                if on_idle is None or remaining_s <= LEADER_RECHECK_S:
                     raise
-                while_silent()
+                on_idle()
                 continue
             if not data:
                 raise ObserveError("the replica closed the connection")
@@ -213,26 +223,26 @@ class ReplicaConnection:
         return message
 
     @contextlib.contextmanager
-    def _explained(self, timeout_s: float) -> Iterator[None]:
+    def _wrap_errors(self, timeout_s: float) -> Iterator[None]:
         """Turn every error into one that names the replica."""
         try:
             yield
         except TimeoutError:
-            silent = ObserveError(f"{self.address}: no answer within {round(timeout_s, 2):g} s")
-            silent.is_slow = self._is_accepted
-            raise silent from None
+            timeout_error = ObserveError(f"{self.address}: no answer within {round(timeout_s, 2):g} s")
+            timeout_error.is_slow = self._is_accepted
+            raise timeout_error from None
         except FrameError as error:
             raise ObserveError(f"{self.address}: does not speak the protocol: {error}") from None
         except RequestRefused as refusal:
             refusal.args = (f"{self.address}: {refusal}",)
             raise
         except (OSError, ValueError, OverflowError) as error:
-            failed = ObserveError(f"{self.address}: {getattr(error, 'strerror', None) or error}")
-            failed.is_closed = isinstance(error, ConnectionRefusedError)
-            raise failed from None
+            failure = ObserveError(f"{self.address}: {getattr(error, 'strerror', None) or error}")
+            failure.is_closed = isinstance(error, ConnectionRefusedError)
+            raise failure from None
 
 
-def _payload_of(message: list[Any], length: int) -> Any:
+def _extract_payload(message: list[Any], length: int) -> Any:
     if len(message) != length:
         raise FrameError(f"an answer of {len(message)} items instead of {length}")
     code, payload = message[-2:]

@@ -5,45 +5,47 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, Final
 
-from raftcoord.admin.clusters import clusters_in, leader_in, several_text
+from raftcoord.admin.clusters import find_leader, format_multiple_clusters, group_by_cluster
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.protocol.errors import Code
 
 _FORBIDDEN: Final = (Code.UNAUTHENTICATED, Code.DENIED)
 
 
-def summarize_all(answers: dict[str, dict[str, Any] | ObserveError]) -> dict[str, Any]:
+def summarize_all(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, Any]:
     """Return a summary of the answers of all replicas, by address.
 
     If they belong to several clusters, `clusters` has a summary of each, and the rest is about those that
     belong to none of them.
     """
-    clusters = clusters_in({address: each for address, each in answers.items() if isinstance(each, dict)})
+    clusters = group_by_cluster(
+        {address: each for address, each in results.items() if isinstance(each, dict)}
+    )
     if len(clusters) < 2:
-        return summarize(answers)
+        return summarize(results)
     members = {address for cluster in clusters for address in cluster.statuses}
-    others = {address: answer for address, answer in answers.items() if address not in members}
+    others = {address: result for address, result in results.items() if address not in members}
     return {
         **summarize(others),
-        "reachable": sum(isinstance(answer, dict) for answer in answers.values()),
+        "reachable": sum(isinstance(result, dict) for result in results.values()),
         "clusters": [summarize(dict(cluster.statuses)) for cluster in clusters],
-        "problem": several_text(clusters),
+        "problem": format_multiple_clusters(clusters),
     }
 
 
-def summarize(answers: dict[str, dict[str, Any] | ObserveError]) -> dict[str, Any]:
+def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, Any]:
     """Return a summary of the answers of all replicas, by address."""
-    statuses = {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
+    statuses = {address: result for address, result in results.items() if isinstance(result, dict)}
     term = max((status["term"] for status in statuses.values()), default=0)
-    leader_address = leader_in(statuses)
+    leader_address = find_leader(statuses)
     leader = None if leader_address is None else statuses[leader_address]
     leader_name = leader["name"] if leader else None
     if leader is None:
-        leader_name, leader_address = _heard_by_others(statuses.values(), term)
-    fullest = leader or max(statuses.values(), key=lambda status: status["applied_index"], default={})
-    is_applied = leader is not None or (bool(fullest) and _has_applied(fullest))
+        leader_name, leader_address = _leader_seen_by_peers(statuses.values(), term)
+    most_advanced = leader or max(statuses.values(), key=lambda status: status["applied_index"], default={})
+    is_applied = leader is not None or (bool(most_advanced) and _has_applied(most_advanced))
     if not is_applied:
-        fullest = {}  # what it says of the store is older than what is in its log
+        most_advanced = {}  # what it says of the store is older than what is in its log
     commit = max((status["commit_index"] for status in statuses.values()), default=0)
     versions = [status["cluster_version"] for status in statuses.values() if is_applied]
     return {
@@ -55,29 +57,31 @@ def summarize(answers: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
         "clusters": [],
         "problem": None,
         "is_applied": is_applied,
-        "sessions": fullest.get("sessions", 0),
-        "waiters": fullest.get("waiters", 0),
-        "objects": fullest.get("objects", {}),
-        "founders": next((one["founders"] for one in statuses.values() if one.get("founders")), {}),
+        "sessions": most_advanced.get("sessions", 0),
+        "waiters": most_advanced.get("waiters", 0),
+        "objects": most_advanced.get("objects", {}),
+        "founders": next(
+            (replica["founders"] for replica in statuses.values() if replica.get("founders")), {}
+        ),
         "cluster_version": max(versions, default=None),
-        "upgrade": upgrade_of(answers) if is_applied else None,
-        "access": fullest.get("access"),  # releases before 0.3.0 say neither this nor the next
-        "observed_for_s": fullest.get("observed_for_s"),
-        "store_bytes": fullest.get("store_bytes", 0),
-        "store_bytes_max": fullest.get("store_bytes_max", 0),
-        "store_limit_of": fullest.get("store_limit_of", []),  # none from release 0.1.0
-        "store_outgrown": fullest.get("store_outgrown", {}),
-        "fullness": fullest.get("fullness", "has_room"),
+        "upgrade": upgrade_hint(results) if is_applied else None,
+        "access": most_advanced.get("access"),  # releases before 0.3.0 say neither this nor the next
+        "observed_for_s": most_advanced.get("observed_for_s"),
+        "store_bytes": most_advanced.get("store_bytes", 0),
+        "store_bytes_max": most_advanced.get("store_bytes_max", 0),
+        "store_limit_of": most_advanced.get("store_limit_of", []),  # none from release 0.1.0
+        "store_outgrown": most_advanced.get("store_outgrown", {}),
+        "fullness": most_advanced.get("fullness", "has_room"),
         "replicas": [
-            _silent_row(address, answer, statuses.values())
-            if isinstance(answer, ObserveError)
+            _unreachable_row(address, result, statuses.values())
+            if isinstance(result, ObserveError)
             else {
                 "address": address,
                 "reachable": True,
-                "lag": max(0, commit - answer["applied_index"]),
-                **answer,
+                "lag": max(0, commit - result["applied_index"]),
+                **result,
             }
-            for address, answer in answers.items()
+            for address, result in results.items()
         ],
     }
 
@@ -88,7 +92,7 @@ def _has_applied(status: dict[str, Any]) -> bool:
     return applied > max(status["snapshot_index"], 1) or applied == status["last_index"]
 
 
-def _heard_by_others(statuses: Collection[dict[str, Any]], term: int) -> tuple[str | None, str | None]:
+def _leader_seen_by_peers(statuses: Collection[dict[str, Any]], term: int) -> tuple[str | None, str | None]:
     """Return name and address of a leader that did not answer itself, from a replica that hears it."""
     answered = {status["name"] for status in statuses}
     for status in statuses:
@@ -97,24 +101,30 @@ def _heard_by_others(statuses: Collection[dict[str, Any]], term: int) -> tuple[s
     return None, None
 
 
-def upgrade_of(answers: dict[str, dict[str, Any] | ObserveError]) -> str | None:
+def upgrade_hint(results: dict[str, dict[str, Any] | ObserveError]) -> str | None:
     """Return how the cluster gets the newest version that any replica knows; None: it has that."""
-    statuses = [answer for answer in answers.values() if isinstance(answer, dict)]
+    statuses = [result for result in results.values() if isinstance(result, dict)]
     if not statuses:
         return None
     newest = max(status["cluster_version_max"] for status in statuses)
     if any(status["cluster_version"] >= newest for status in statuses):
         return None
-    old = [f"{one['name']} ({one['version']})" for one in statuses if one["cluster_version_max"] < newest]
+    old = [
+        f"{replica['name']} ({replica['version']})"
+        for replica in statuses
+        if replica["cluster_version_max"] < newest
+    ]
     if old:
         return f"version {newest} needs a newer release on {', '.join(old)}"
-    silent = [address for address, answer in answers.items() if not isinstance(answer, dict)]
-    if silent:
-        return f"version {newest} needs an answer from {', '.join(silent)}"
+    unreachable = [address for address, result in results.items() if not isinstance(result, dict)]
+    if unreachable:
+        return f"version {newest} needs an answer from {', '.join(unreachable)}"
     return f"`raftcoord upgrade` raises it to {newest}"
 
 
-def _silent_row(address: str, error: ObserveError, statuses: Collection[dict[str, Any]]) -> dict[str, Any]:
+def _unreachable_row(
+    address: str, error: ObserveError, statuses: Collection[dict[str, Any]]
+) -> dict[str, Any]:
     """Describe a replica that has not told its status, also by what the others say of it.
 
     `runs` is None if nobody can say whether it does.

@@ -19,7 +19,7 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from raftcoord.machine.snapshot import Contents, examine
+from raftcoord.machine.snapshot import SnapshotHeader, verify_snapshot
 from raftcoord.members.membership import Membership
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.public import public
@@ -27,8 +27,8 @@ from raftcoord.runtime import File, ReadOnlyDisk, RealDisk
 from raftcoord.storage.snapshot.file_format import read_chunks, read_header
 
 PART_SUFFIX: Final = ".part"
-_FIRST_LINE: Final = b"raftcoord backup 1\n"
-_HEAD_BYTES_MAX: Final = 64 * 1024
+_MAGIC_LINE: Final = b"raftcoord backup 1\n"
+_HEADER_BYTES_MAX: Final = 64 * 1024
 _TIME_MS_MAX: Final = 253_402_300_799_999  # the end of the year 9999
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
@@ -72,11 +72,11 @@ class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 def check_target(path: str) -> None:
     """Raise OSError if no backup can have this path."""
-    folder = os.path.dirname(os.path.abspath(path))
+    directory = os.path.dirname(os.path.abspath(path))
     if os.path.isdir(path):
         raise IsADirectoryError(f"{path} is a folder: name a file")
-    if not os.path.isdir(folder):
-        raise FileNotFoundError(f"{folder} is not a folder: make it first")
+    if not os.path.isdir(directory):
+        raise FileNotFoundError(f"{directory} is not a folder: make it first")
 
 
 class BackupWriter:
@@ -85,14 +85,14 @@ class BackupWriter:
     def __init__(self, path: str, info: BackupInfo) -> None:
         check_target(path)
         self._path, self._info = os.path.abspath(path), info
-        folder, name = os.path.split(self._path)
-        self.part = os.path.join(folder, f".{name}.{secrets.token_hex(4)}{PART_SUFFIX}")
-        head = _encode_head(info)
-        self._begin = self._offset = len(head)
+        directory, name = os.path.split(self._path)
+        self.temp_path = os.path.join(directory, f".{name}.{secrets.token_hex(4)}{PART_SUFFIX}")
+        header = _encode_header(info)
+        self._start_offset = self._offset = len(header)
         self._disk = RealDisk()
-        self._file: File = self._disk.open(self.part, create=True)
+        self._file: File = self._disk.open(self.temp_path, create=True)
         try:
-            self._file.pwrite(head, 0)
+            self._file.pwrite(header, 0)
         except BaseException:
             self._clean_up()  # Python calls `__exit__` only if this method succeeds
             raise
@@ -108,12 +108,12 @@ class BackupWriter:
             self._file.close()
         finally:
             with contextlib.suppress(FileNotFoundError):  # it has its own name by now
-                self._disk.remove(self.part)
+                self._disk.remove(self.temp_path)
 
     @property
     def written_bytes(self) -> int:
         """How much of the snapshot is written."""
-        return self._offset - self._begin
+        return self._offset - self._start_offset
 
     def add(self, data: bytes) -> None:
         """Write the next bytes of the snapshot."""
@@ -126,7 +126,7 @@ class BackupWriter:
         for _ in Backup(self._path, self._file).slices():
             pass
         self._file.close()  # Windows renames no file that is open
-        self._disk.rename(self.part, self._path)
+        self._disk.rename(self.temp_path, self._path)
         self._disk.sync_directory(os.path.dirname(self._path))
 
 
@@ -139,8 +139,8 @@ class Backup:
 
     def __init__(self, path: str, file: File) -> None:
         self.path = path
-        self.info, begin = _decode_head(path, file.pread(_HEAD_BYTES_MAX, 0))
-        self._snapshot = _Rest(file, begin)
+        self.info, start_offset = _decode_header(path, file.pread(_HEADER_BYTES_MAX, 0))
+        self._snapshot = _FileTail(file, start_offset)
 
     def slices(self) -> Iterator[bytes]:
         """Yield the slices of the state, each verified. If this raises BackupError, discard all of them."""
@@ -153,7 +153,7 @@ class Backup:
                 raise ValueError("its parts do not belong together")
             yield from read_chunks(self._snapshot)
         except ValueError as error:
-            raise _damaged(self.path, error) from None
+            raise _corruption_error(self.path, error) from None
 
     def membership(self) -> Membership:
         """Return who the members were; nobody if they were still those who began it. Raises BackupError."""
@@ -161,59 +161,59 @@ class Backup:
             members = read_header(self._snapshot).members
             return Membership.decode(members) if members else Membership()
         except ValueError as error:
-            raise _damaged(self.path, error) from None
+            raise _corruption_error(self.path, error) from None
 
-    def examine(self) -> Contents:
+    def examine(self) -> SnapshotHeader:
         """Verify all of it, and return what is in it. Raises BackupError."""
         try:
-            return examine(self.slices())
+            return verify_snapshot(self.slices())
         except ValueError as error:
-            raise _damaged(self.path, error) from None
+            raise _corruption_error(self.path, error) from None
 
 
 @contextlib.contextmanager
-def opened_backup(path: str) -> Iterator[Backup]:
+def open_backup(path: str) -> Iterator[Backup]:
     """Open a backup, which is never changed. Raises as `Backup` does."""
     with contextlib.closing(ReadOnlyDisk().open(path)) as file:
         yield Backup(path, file)
 
 
-class _Rest:
+class _FileTail:
     """The part of a file behind its first bytes, as a file."""
 
-    def __init__(self, file: File, begin: int) -> None:
-        self._file, self._begin = file, begin
+    def __init__(self, file: File, start_offset: int) -> None:
+        self._file, self._start_offset = file, start_offset
 
     def pread(self, length: int, offset: int) -> bytes:
-        return self._file.pread(length, self._begin + offset)
+        return self._file.pread(length, self._start_offset + offset)
 
     def size(self) -> int:
-        return self._file.size() - self._begin
+        return self._file.size() - self._start_offset
 
 
-def _encode_head(info: BackupInfo) -> bytes:
+def _encode_header(info: BackupInfo) -> bytes:
     text = msgspec.json.encode(info)
-    return b"%s%s\n%08x\n" % (_FIRST_LINE, text, zlib.crc32(text))
+    return b"%s%s\n%08x\n" % (_MAGIC_LINE, text, zlib.crc32(text))
 
 
-def _decode_head(path: str, data: bytes) -> tuple[BackupInfo, int]:
+def _decode_header(path: str, data: bytes) -> tuple[BackupInfo, int]:
     """Return what the first lines say, and their length."""
-    if not data.startswith(_FIRST_LINE):
+    if not data.startswith(_MAGIC_LINE):
         first = data.partition(b"\n")[0]
         if first.startswith(b"raftcoord backup "):
             raise BackupError(
                 f"{path} has a newer format ({first.decode(errors='replace')}): use a newer release"
             )
         raise BackupError(f"{path} is not a backup of raftcoord")
-    text, _, rest = data[len(_FIRST_LINE) :].partition(b"\n")
+    text, _, rest = data[len(_MAGIC_LINE) :].partition(b"\n")
     if rest[:9] != b"%08x\n" % zlib.crc32(text):
-        raise _damaged(path, "its description does not verify")
+        raise _corruption_error(path, "its description does not verify")
     try:
         info = msgspec.json.decode(text, type=BackupInfo)
     except msgspec.MsgspecError as error:
-        raise _damaged(path, error) from None
-    return info, len(_FIRST_LINE) + len(text) + 1 + 9
+        raise _corruption_error(path, error) from None
+    return info, len(_MAGIC_LINE) + len(text) + 1 + 9
 
 
-def _damaged(path: str, problem: object) -> BackupError:
+def _corruption_error(path: str, problem: object) -> BackupError:
     return BackupError(f"the backup {path} is damaged: {problem}; use another one")

@@ -5,7 +5,7 @@ other copy: a majority of the folders is lost, or the folder was copied while it
 
 Invariants:
   1. What is read is a state that the replica had: a whole snapshot, and the entries behind it without a gap.
-  2. `OfflineReplica.flaws` names everything that should be there and is not. It is empty after a crash of any kind:
+  2. `OfflineReplica.defects` names everything that should be there and is not. It is empty after a crash of any kind:
      the last write may be torn then, and was never acknowledged.
 """
 
@@ -15,20 +15,20 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 
-from raftcoord.backup.predecessor import OlderCluster
+from raftcoord.backup.predecessor import PredecessorCluster
 from raftcoord.members.membership import Membership
-from raftcoord.members.membership_log import decoded
+from raftcoord.members.membership_log import decode_membership
 from raftcoord.runtime import Disk, File
-from raftcoord.storage.data_directory import DIFFERS, Owner, read_owner
+from raftcoord.storage.data_directory import QUARANTINE_FILE, Owner, read_owner
 from raftcoord.storage.errors import FatalError, os_error_text
 from raftcoord.storage.journal.memory_log import COMMAND, MEMBERS, NO_OP, Entry
 from raftcoord.storage.journal.salvage import JournalRuns
-from raftcoord.storage.rejoin import GIVEN_UP
+from raftcoord.storage.rejoin import ARCHIVE_DIRECTORY
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.storage.vote_floor import VoteFloor
 
 
-class SurvivorError(FatalError):
+class OfflineReadError(FatalError):
     """The folder cannot be read, or a replica uses it; the message says why and what to do."""
 
 
@@ -44,8 +44,8 @@ class OfflineReplica:
     term: int
     snapshots: SnapshotStore
     entries: tuple[Entry, ...]
-    flaws: tuple[str, ...]
-    differs: bool = False
+    defects: tuple[str, ...]
+    has_diverged: bool = False
 
     @property
     def id(self) -> str:
@@ -57,9 +57,9 @@ class OfflineReplica:
         """The members by this log; none if those count with whom the cluster began."""
         for command, _, _ in reversed(self.entries):
             if command[:1] == bytes([MEMBERS]):
-                return decoded(command[1:])
+                return decode_membership(command[1:])
         latest = self.snapshots.latest
-        return decoded(latest.members) if latest is not None and latest.members else Membership()
+        return decode_membership(latest.members) if latest is not None and latest.members else Membership()
 
     @property
     def _founders(self) -> Mapping[str, str]:
@@ -71,10 +71,10 @@ class OfflineReplica:
         return self._membership.voters or sorted(self._founders)
 
     @property
-    def cluster(self) -> OlderCluster:
+    def cluster(self) -> PredecessorCluster:
         """The cluster to which the folder belongs."""
         own = [] if self.owner is None else [self.owner.identity]
-        return OlderCluster.of(self._membership, self._founders, own)
+        return PredecessorCluster.from_membership(self._membership, self._founders, own)
 
     @property
     def snapshot_index(self) -> int:
@@ -95,32 +95,34 @@ class OfflineReplica:
             if command[:1] == COMMAND:
                 yield index, command[1:]
             elif command[0] not in (NO_OP[0], MEMBERS):
-                raise SurvivorError(f"entry {index} of {self.path} is of a newer release: use that one")
+                raise OfflineReadError(f"entry {index} of {self.path} is of a newer release: use that one")
 
 
 @contextmanager
-def surviving_folder(disk: Disk, path: str) -> Iterator[OfflineReplica]:
+def open_offline_replica(disk: Disk, path: str) -> Iterator[OfflineReplica]:
     """Read a folder, and keep its replica from starting while the block runs.
 
     Raises:
         SurvivorError: it is no such folder, or is in use, or the disk failed.
     """
     path = path.rstrip("/") or "/"
-    with ExitStack() as held:
+    with ExitStack() as stack:
         try:
             if not disk.exists(f"{path}/journal"):
-                raise SurvivorError(f"{path} is not the data folder of a replica: it has no folder 'journal'")
+                raise OfflineReadError(
+                    f"{path} is not the data folder of a replica: it has no folder 'journal'"
+                )
             if disk.exists(f"{path}/lock"):
-                held.callback(_lock(disk, path).close)
-            survivor = read_folder(disk, _place_of_data(disk, path))
+                stack.callback(_lock(disk, path).close)
+            replica = read_data_directory(disk, _locate_data(disk, path))
         except OSError as error:
-            raise SurvivorError(f"data folder {path} cannot be read: {os_error_text(error)}") from error
-        yield survivor
+            raise OfflineReadError(f"data folder {path} cannot be read: {os_error_text(error)}") from error
+        yield replica
 
 
-def _place_of_data(disk: Disk, path: str) -> str:
+def _locate_data(disk: Disk, path: str) -> str:
     """Return where the data of a replica is that has given it up, and got none from others yet."""
-    given_up = f"{path}/{GIVEN_UP}"
+    given_up = f"{path}/{ARCHIVE_DIRECTORY}"
     if not disk.exists(f"{given_up}/identity"):
         return path
     with suppress(OSError, ValueError):
@@ -133,70 +135,72 @@ def _lock(disk: Disk, path: str) -> File:
     try:
         return disk.lock(f"{path}/lock")
     except BlockingIOError:
-        raise SurvivorError(f"data folder {path} is in use: stop its replica first") from None
+        raise OfflineReadError(f"data folder {path} is in use: stop its replica first") from None
     except OSError as error:
-        raise SurvivorError(
+        raise OfflineReadError(
             f"data folder {path} cannot be locked ({error.strerror}), and its replica could start meanwhile: "
             "run this as the user of the replica; or stop the replica, copy the folder, and name the copy"
         ) from error
 
 
-def read_folder(disk: Disk, path: str) -> OfflineReplica:
+def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
     """Read a folder whose replica cannot start meanwhile. Raises OSError."""
-    flaws: list[str] = []
+    defects: list[str] = []
     owner: Owner | None = None
     try:
         owner = read_owner(disk, path)
     except (OSError, ValueError) as error:
-        flaws.append(f"{path}/identity: {error}")
-    differs = disk.exists(f"{path}/{DIFFERS}")
-    if differs:
-        flaws.append("its state differed from that of a majority: values in it may be wrong")
-    flaws += _unkept_promise(disk, path)
+        defects.append(f"{path}/identity: {error}")
+    has_diverged = disk.exists(f"{path}/{QUARANTINE_FILE}")
+    if has_diverged:
+        defects.append("its state differed from that of a majority: values in it may be wrong")
+    defects += _vote_floor_defects(disk, path)
     directory = f"{path}/snapshots"
     snapshots = SnapshotStore(disk=disk, directory=directory, latest=None)
     if disk.exists(directory):
-        snapshots, problems = SnapshotStore.examine(disk=disk, directory=directory)
-        flaws += problems
+        snapshots, problems = SnapshotStore.open_newest_intact(disk=disk, directory=directory)
+        defects += problems
     runs = JournalRuns(disk, f"{path}/journal")
     runs.read()
-    flaws += runs.flaws
+    defects += runs.gaps
     latest = snapshots.latest
-    entries = _entries_behind(runs, (0, 0) if latest is None else (latest.index, latest.term), flaws)
+    entries = _entries_after_snapshot(
+        runs, (0, 0) if latest is None else (latest.index, latest.term), defects
+    )
     term = max([run.term for run in runs.logs] + [0 if latest is None else latest.term])
-    return OfflineReplica(path, owner, term, snapshots, tuple(entries), tuple(flaws), differs)
+    return OfflineReplica(path, owner, term, snapshots, tuple(entries), tuple(defects), has_diverged)
 
 
-def _unkept_promise(disk: Disk, path: str) -> list[str]:
+def _vote_floor_defects(disk: Disk, path: str) -> list[str]:
     """Return what a damaged replica lacks that has not caught up with the others."""
     try:
-        promise = VoteFloor(disk, path)
+        vote_floor = VoteFloor(disk, path)
     except FatalError as error:
         return [str(error)]
-    if promise.reached is None:
+    if vote_floor.durable_mark is None:
         return []
     return [
-        f"its disk was damaged, and it had acknowledged entries up to {promise.reached.last_index}: "
+        f"its disk was damaged, and it had acknowledged entries up to {vote_floor.durable_mark.last_index}: "
         f"some may be missing (what was damaged is in {path}/damaged)"
     ]
 
 
-def _entries_behind(runs: JournalRuns, snapshot: tuple[int, int], flaws: list[str]) -> list[Entry]:
+def _entries_after_snapshot(runs: JournalRuns, snapshot: tuple[int, int], defects: list[str]) -> list[Entry]:
     """Return the entries of the newest run that continues the snapshot (index, term)."""
     index, term = snapshot
     entries: list[Entry] = []
     for run in reversed(runs.logs):
         if run.first_index <= index + 1 and run.last_index > index:
-            place = index - run.first_index
+            position = index - run.first_index
             # Else the snapshot came from a leader that had replaced these entries.
-            if place < 0 or run.entries[place][2] == term:
-                entries = run.entries[place + 1 :]
+            if position < 0 or run.entries[position][2] == term:
+                entries = run.entries[position + 1 :]
                 break
-    reached = entries[-1][1] if entries else index
-    flaws += [
-        f"entries {reached + 1} to {run.first_index - 1} are missing, so entries {run.first_index} to "
+    last_index = entries[-1][1] if entries else index
+    defects += [
+        f"entries {last_index + 1} to {run.first_index - 1} are missing, so entries {run.first_index} to "
         f"{run.last_index} cannot be used"
         for run in runs.logs
-        if run.first_index > reached + 1
+        if run.first_index > last_index + 1
     ]
     return entries

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Self
 
-from raftcoord.members.membership import Membership, founding
+from raftcoord.members.membership import Membership, initial_membership
 
 
 @dataclass(frozen=True, slots=True)
-class OlderCluster:
+class PredecessorCluster:
     """A cluster that is taken for lost.
 
     Attributes:
@@ -22,16 +22,18 @@ class OlderCluster:
     voters: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, membership: Membership, founders: Mapping[str, str], others: Iterable[str] = ()) -> Self:
+    def from_membership(
+        cls, membership: Membership, founders: Mapping[str, str], others: Iterable[str] = ()
+    ) -> Self:
         """Return what its data says.
 
         Args:
             membership: the newest one that is known; none if that of the founders still counts.
             others: further identities of its members.
         """
-        now = membership if membership.members else founding(founders)
-        voters = [member.peer_address for member in now.members if member.standing == "voter"]
-        members = [member.identity for member in now.members]
-        removed = [former.identity for former in now.removed]
+        current = membership if membership.members else initial_membership(founders)
+        voters = [member.peer_address for member in current.members if member.standing == "voter"]
+        members = [member.identity for member in current.members]
+        removed = [former.identity for former in current.removed]
         known = frozenset([*founders.values(), *members, *removed, *others]) - {""}
         return cls(known, tuple(sorted(voters)))

@@ -24,12 +24,12 @@ from raftcoord.backup.lineage import Rotation, check_replacement
 from raftcoord.runtime.clock import wall_clock_ms
 
 FILE_NAME: Final = "store.backup"
-PIECE_BYTES: Final = 1024 * 1024
-ROOM_BYTES_MIN: Final = 256 * 1024 * 1024  # or twice the size of the store, if that is more
+CHUNK_BYTES: Final = 1024 * 1024
+FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # or twice the size of the store, if that is more
 _NICENESS: Final = 10
 
 
-class Order(msgspec.Struct, frozen=True, kw_only=True):
+class BackupRequest(msgspec.Struct, frozen=True, kw_only=True):
     """What the replica wants.
 
     Attributes:
@@ -47,62 +47,66 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
 
 def main(arguments: list[str]) -> int:
     """Carry out an order."""
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, _end)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, _exit_on_signal)
     if sys.platform != "win32":
         os.nice(_NICENESS)
-    order = msgspec.json.decode(arguments[0], type=Order)
-    path = os.path.join(order.folder, FILE_NAME)
-    rotation = Rotation(path, order.keep)
+    request = msgspec.json.decode(arguments[0], type=BackupRequest)
+    path = os.path.join(request.folder, FILE_NAME)
+    rotation = Rotation(path, request.keep)
     try:
         check_target(path)
-        answer = _take(order, rotation) if order.takes else {"ago_s": _ago_s(order, rotation)}
+        result = (
+            _take_backup(request, rotation)
+            if request.takes
+            else {"ago_s": _newest_backup_age_s(request, rotation)}
+        )
     except (BackupError, OSError) as error:
-        answer = {"error": str(error)}
-    sys.stdout.buffer.write(msgspec.json.encode(answer))
+        result = {"error": str(error)}
+    sys.stdout.buffer.write(msgspec.json.encode(result))
     return 0
 
 
-def _end(number: int, frame: object) -> NoReturn:
+def _exit_on_signal(signum: int, frame: object) -> NoReturn:
     """Remove what is unfinished."""
-    raise SystemExit(128 + number)
+    raise SystemExit(128 + signum)
 
 
-def _ago_s(order: Order, rotation: Rotation) -> float | None:
+def _newest_backup_age_s(request: BackupRequest, rotation: Rotation) -> float | None:
     """Return how old the newest backup of this cluster is; None if there is none."""
     now_ms = wall_clock_ms()
-    newest = rotation.newest_of(order.info, now_ms)
+    newest = rotation.find_newest(request.info, now_ms)
     return None if newest is None else (now_ms - newest.taken_at_ms) / 1000
 
 
-def _take(order: Order, rotation: Rotation) -> dict[str, Any]:
-    path, info = rotation.path_at(order.info.taken_at_ms), order.info
-    _check_room(order)
+def _take_backup(request: BackupRequest, rotation: Rotation) -> dict[str, Any]:
+    path, info = rotation.path_at(request.info.taken_at_ms), request.info
+    _check_free_space(request)
     with BackupWriter(str(path), info) as writer:
-        while data := sys.stdin.buffer.read(PIECE_BYTES):
+        while data := sys.stdin.buffer.read(CHUNK_BYTES):
             writer.add(data)
-        check_replacement(str(path), writer.part)
+        check_replacement(str(path), writer.temp_path)
         writer.finish()
-    answer: dict[str, Any] = {"path": str(path)}
+    result: dict[str, Any] = {"path": str(path)}
     try:
-        answer["objection"] = rotation.objection(path)
-        if answer["objection"] is None:
+        result["objection"] = rotation.lineage_error(path)
+        if result["objection"] is None:
             rotation.remove_oldest(path)
-        rotation.remove_unfinished(path)
+        rotation.remove_partial_files(path)
     except OSError as error:
-        answer["objection"] = str(error)
-    return answer
+        result["objection"] = str(error)
+    return result
 
 
-def _check_room(order: Order) -> None:
+def _check_free_space(request: BackupRequest) -> None:
     """Raise OSError if the replica would lack the room that the backup takes."""
     with contextlib.suppress(FileNotFoundError):  # the replica will notice
-        if os.stat(order.folder).st_dev != os.stat(order.data_dir).st_dev:
+        if os.stat(request.folder).st_dev != os.stat(request.data_dir).st_dev:
             return
-        free_bytes, size_bytes = shutil.disk_usage(order.folder).free, order.info.size_bytes
-        if free_bytes < size_bytes + max(2 * size_bytes, ROOM_BYTES_MIN):
+        free_bytes, size_bytes = shutil.disk_usage(request.folder).free, request.info.size_bytes
+        if free_bytes < size_bytes + max(2 * size_bytes, FREE_BYTES_MIN):
             raise OSError(
-                f"{order.folder} is on the disk of the data folder, which has only {free_bytes:,} bytes "
+                f"{request.folder} is on the disk of the data folder, which has only {free_bytes:,} bytes "
                 "left: set backup_dir to a folder on another disk"
             )
 

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from raftcoord.backup.backup_file import BackupError
-from raftcoord.backup.offline_reader import OfflineReplica, surviving_folder
-from raftcoord.backup.restore import NewCluster, begin_cluster, give_to_owner_of
+from raftcoord.backup.offline_reader import OfflineReplica, open_offline_replica
+from raftcoord.backup.restore import NewCluster, bootstrap_from_state, copy_ownership
 from raftcoord.machine import Machine, MachineError
 from raftcoord.members.membership import name_of
 from raftcoord.objects.kinds import KINDS
@@ -29,48 +29,50 @@ from raftcoord.storage.errors import FatalError
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class LogComparison:
     """The folders that are left, and which of them goes furthest."""
 
-    survivors: tuple[OfflineReplica, ...]
-    furthest: OfflineReplica
+    replicas: tuple[OfflineReplica, ...]
+    most_up_to_date: OfflineReplica
 
     @property
     def voters(self) -> list[str]:
         """The ids of the members of the old cluster, by the newest log that knows them."""
-        by_age = sorted(self.survivors, key=lambda survivor: survivor.last)
-        return next((survivor.voters for survivor in reversed(by_age) if survivor.voters), [])
+        by_age = sorted(self.replicas, key=lambda replica: replica.last)
+        return next((replica.voters for replica in reversed(by_age) if replica.voters), [])
 
     @property
     def absent(self) -> list[str]:
         """The ids of the members whose folder was not compared."""
-        return sorted(set(self.voters) - {survivor.id for survivor in self.survivors})
+        return sorted(set(self.voters) - {replica.id for replica in self.replicas})
 
     @property
-    def has_all(self) -> bool:
+    def has_all_acknowledged_writes(self) -> bool:
         """Whether every acknowledged write is in the log that goes furthest."""
-        whole = {survivor.id for survivor in self.survivors if not survivor.flaws}
-        return 2 * len(whole.intersection(self.voters)) > len(self.voters) and not self.furthest.flaws
+        intact = {replica.id for replica in self.replicas if not replica.defects}
+        return (
+            2 * len(intact.intersection(self.voters)) > len(self.voters) and not self.most_up_to_date.defects
+        )
 
     @property
     def verdict(self) -> str:
         """What may be missing, in words for an operator."""
-        found = {survivor.id for survivor in self.survivors}.intersection(self.voters)
+        found = {replica.id for replica in self.replicas}.intersection(self.voters)
         compared = f"the folders of {len(found)} of {len(self.voters)} members were compared"
-        if self.has_all:
+        if self.has_all_acknowledged_writes:
             return (
                 f"Every acknowledged write is there: {compared}, and they are whole. This holds for folders "
                 "as their replicas left them, not for earlier copies."
             )
         absent = " or ".join(name_of(identifier) for identifier in self.absent)
         advice = f" If you have the folder of {absent}, add it." if absent else ""
-        last = self.furthest.last[1]
+        last = self.most_up_to_date.last[1]
         lost = f"Those behind entry {last} are lost, if there were any."
         return f"Writes may be missing: {compared}. {lost}{advice}"
 
 
 @contextmanager
-def compared(paths: Sequence[str]) -> Iterator[Comparison]:
+def compare_data_directories(paths: Sequence[str]) -> Iterator[LogComparison]:
     """Compare data folders, and keep their replicas from starting while the block runs.
 
     Raises:
@@ -78,25 +80,27 @@ def compared(paths: Sequence[str]) -> Iterator[Comparison]:
     """
     if len({os.path.realpath(path) for path in paths}) < len(paths):
         raise BackupError("a data folder was given twice: name each one once")
-    with ExitStack() as held:
+    with ExitStack() as stack:
         try:
-            survivors = tuple(held.enter_context(surviving_folder(ReadOnlyDisk(), path)) for path in paths)
+            replicas = tuple(
+                stack.enter_context(open_offline_replica(ReadOnlyDisk(), path)) for path in paths
+            )
         except FatalError as error:
             raise BackupError(str(error)) from None
-        _refuse_strangers(survivors)
+        _check_same_cluster(replicas)
         # A state that is known to be wrong is the last resort, however far it goes.
-        furthest = max(survivors, key=lambda survivor: (not survivor.differs, survivor.last))
-        if not furthest.last[0]:  # also the journal of a replica that has never taken part
+        most_up_to_date = max(replicas, key=lambda replica: (not replica.has_diverged, replica.last))
+        if not most_up_to_date.last[0]:  # also the journal of a replica that has never taken part
             raise BackupError(f"there is no data in {', '.join(paths)}")
-        yield Comparison(survivors, furthest)
+        yield LogComparison(replicas, most_up_to_date)
 
 
-def _refuse_strangers(survivors: tuple[OfflineReplica, ...]) -> None:
+def _check_same_cluster(replicas: tuple[OfflineReplica, ...]) -> None:
     """Refuse folders that have no member in common, or know one by different identities."""
     known = {
-        survivor.path: survivor.owner.members or {survivor.owner.name: survivor.owner.identity}
-        for survivor in survivors
-        if survivor.owner is not None
+        replica.path: replica.owner.members or {replica.owner.name: replica.owner.identity}
+        for replica in replicas
+        if replica.owner is not None
     }
     for (path, members), (other_path, others) in combinations(known.items(), 2):
         common = members.keys() & others.keys()
@@ -107,7 +111,7 @@ def _refuse_strangers(survivors: tuple[OfflineReplica, ...]) -> None:
 
 
 def recover(
-    survivor: OfflineReplica,
+    replica: OfflineReplica,
     data_dir: str,
     name: str,
     *,
@@ -129,25 +133,25 @@ def recover(
     """
     machine = Machine(KINDS)
     try:
-        if survivor.snapshots.latest is not None:
-            machine.restore(survivor.snapshots.read())
-        for _, payload in survivor.payloads():
+        if replica.snapshots.latest is not None:
+            machine.restore(replica.snapshots.read())
+        for _, payload in replica.payloads():
             machine.apply_entry(payload)
     except (ValueError, MachineError, FatalError) as error:
         raise BackupError(
-            f"{survivor.path} cannot be read: {error}; use the release that the old replicas ran"
+            f"{replica.path} cannot be read: {error}; use the release that the old replicas ran"
         ) from None
-    term, index = survivor.last
+    term, index = replica.last
     now_ms = wall_clock_ms() if now_ms is None else now_ms
-    made = begin_cluster(
+    new_cluster = bootstrap_from_state(
         machine,
         (index, term),
         data_dir,
         name,
         now_ms,
-        older=survivor.cluster,
+        predecessor=replica.cluster,
         without_tokens=without_tokens,
         without_schedules=without_schedules,
     )
-    give_to_owner_of(survivor.path, data_dir)
-    return made
+    copy_ownership(replica.path, data_dir)
+    return new_cluster

@@ -9,7 +9,7 @@ Invariants:
      fast. So this is above every number that the old one gave out, also if that was restored itself.
   3. It has one member with a new identity: two clusters from one backup never take each other for the same.
      No replica of the old one can take part in it, and none with an empty folder can outvote it.
-     It knows who belonged to the old one, and sends them away if they come back (`Admission.is_older`).
+     It knows who belonged to the old one, and sends them away if they come back (`Admission.is_predecessor_member`).
   4. Until its folder is complete, no replica starts with it. The journal comes first and the identity last:
      between them, a replica refuses the folder.
 """
@@ -25,10 +25,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftcoord.backup.backup_file import BackupError, BackupInfo, opened_backup
-from raftcoord.backup.predecessor import OlderCluster
+from raftcoord.backup.backup_file import BackupError, BackupInfo, open_backup
+from raftcoord.backup.predecessor import PredecessorCluster
 from raftcoord.machine import Machine
-from raftcoord.members.membership import succeeding
+from raftcoord.members.membership import restored_membership
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.values import Name, unpack_value
 from raftcoord.runtime import Disk, Runtime
@@ -58,7 +58,7 @@ class NewCluster:
     data_dir: str
     name: str
     identity: str
-    ended: int
+    ended_sessions: int
     counts: dict[str, int]
     tokens: tuple[str, ...] = ()
     schedules: tuple[Name, ...] = ()
@@ -89,39 +89,41 @@ def restore(
     """
     now_ms = wall_clock_ms() if now_ms is None else now_ms
     machine = Machine(KINDS)
-    with opened_backup(path) as backup:
+    with open_backup(path) as backup:
         info = backup.info
-        older = OlderCluster.of(backup.membership(), info.founders, [info.identity, *info.seen])
+        predecessor = PredecessorCluster.from_membership(
+            backup.membership(), info.founders, [info.identity, *info.seen]
+        )
         try:
             machine.restore(backup.slices())
         except ValueError as error:
             raise BackupError(f"the backup {path} cannot be restored by this release: {error}") from None
     if now_ms < info.taken_at_ms:
         raise BackupError(
-            f"the clock of this machine says {time_text(now_ms)}, but the backup was taken at "
-            f"{time_text(info.taken_at_ms)}: set the clock, then repeat this"
+            f"the clock of this machine says {format_utc_time(now_ms)}, but the backup was taken at "
+            f"{format_utc_time(info.taken_at_ms)}: set the clock, then repeat this"
         )
-    made = begin_cluster(
+    new_cluster = bootstrap_from_state(
         machine,
         (info.index, info.term),
         data_dir,
         name,
         now_ms,
-        older=older,
+        predecessor=predecessor,
         without_tokens=without_tokens,
         without_schedules=without_schedules,
     )
-    return info, made
+    return info, new_cluster
 
 
-def begin_cluster(
+def bootstrap_from_state(
     machine: Machine,
     position: tuple[int, int],
     data_dir: str,
     name: str,
     now_ms: int,
     *,
-    older: OlderCluster | None = None,
+    predecessor: PredecessorCluster | None = None,
     without_tokens: bool = False,
     without_schedules: bool = False,
 ) -> NewCluster:
@@ -134,48 +136,48 @@ def begin_cluster(
     Raises:
         BackupError: the clock is behind the old cluster's numbers, or the folder cannot be used.
     """
-    ended = machine.counts()["sessions"]
+    ended_sessions = machine.counts()["sessions"]
     try:
-        machine.begin_anew(now_ms * NUMBERS_PER_MS, without_tokens=without_tokens)
+        machine.reset_for_restore(now_ms * NUMBERS_PER_MS, without_tokens=without_tokens)
     except ValueError as error:
         raise BackupError(
-            f"the clock of this machine says {time_text(now_ms)}, which cannot be right: {error}; set the "
+            f"the clock of this machine says {format_utc_time(now_ms)}, which cannot be right: {error}; set the "
             "clock, then repeat this"
         ) from None
     schedules = machine.schedules
     if without_schedules:
-        for each in list(schedules.kept()):
-            schedules.remove(each)
+        for key in list(schedules.persistent_names()):
+            schedules.remove(key)
     index, term = position
-    founding = found_cluster(
+    creation = create_data_directory(
         runtime=Runtime(),
         path=data_dir,
         name=name,
         index=index,
         term=term,
         slices=machine.begin_snapshot(),
-        older=older,
+        predecessor=predecessor,
     )
     try:
-        identity = asyncio.run(founding)
+        identity = asyncio.run(creation)
     except FatalError as error:
         raise BackupError(str(error)) from None
     tokens = tuple(name.decode() for name in machine.tokens.table)
-    kept = [each for each in schedules.kept() if schedules.is_permitted(schedules.table[each])]
+    kept = [key for key in schedules.persistent_names() if schedules.is_permitted(schedules.table[key])]
     return NewCluster(
         data_dir,
         name,
         identity,
-        ended,
+        ended_sessions,
         machine.counts(),
         tokens,
-        tuple(unpack_value(each) for each in kept[:SCHEDULES_SHOWN]),
+        tuple(unpack_value(key) for key in kept[:SCHEDULES_SHOWN]),
         len(kept),
-        sum(1 for _ in schedules.kept()) - len(kept),
+        sum(1 for _ in schedules.persistent_names()) - len(kept),
     )
 
 
-async def found_cluster(
+async def create_data_directory(
     *,
     runtime: Runtime,
     path: str,
@@ -183,7 +185,7 @@ async def found_cluster(
     index: int,
     term: int,
     slices: Iterator[bytes],
-    older: OlderCluster | None = None,
+    predecessor: PredecessorCluster | None = None,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> str:
     """Make the folder of the only member; return its identity.
@@ -196,50 +198,56 @@ async def found_cluster(
     Raises:
         FatalError: the folder has data of a replica, or the disk failed.
     """
-    older = older or OlderCluster()
-    folder = DataDirectory.begin(disk=runtime.disk, rng=runtime.rng, path=path, name=name, older=older.voters)
+    predecessor = predecessor or PredecessorCluster()
+    data_directory = DataDirectory.create(
+        disk=runtime.disk, rng=runtime.rng, path=path, name=name, older=predecessor.voters
+    )
     try:
-        _begin_journal(runtime, folder, index, term, segment_bytes)
-        store = SnapshotStore.open(disk=runtime.disk, directory=folder.snapshot_directory)
-        members = succeeding(name, folder.identity, older.identities).encode() if older.identities else b""
+        _create_journal(runtime, data_directory, index, term, segment_bytes)
+        store = SnapshotStore.open(disk=runtime.disk, directory=data_directory.snapshot_directory)
+        members = (
+            restored_membership(name, data_directory.identity, predecessor.identities).encode()
+            if predecessor.identities
+            else b""
+        )
         await store.write(index, term, slices, members)
-        folder.record_members({name: folder.identity})
-        return folder.identity
+        data_directory.record_members({name: data_directory.identity})
+        return data_directory.identity
     except Exception:
         with contextlib.suppress(OSError):  # then the folder is refused until somebody deletes it
-            _empty(runtime.disk, folder)
+            _remove_partial_data(runtime.disk, data_directory)
         raise
     finally:
-        folder.close()
+        data_directory.close()
 
 
-def _begin_journal(
-    runtime: Runtime, folder: DataDirectory, index: int, term: int, segment_bytes: int
+def _create_journal(
+    runtime: Runtime, data_directory: DataDirectory, index: int, term: int, segment_bytes: int
 ) -> None:
     journal = Journal.open(
         disk=runtime.disk,
-        directory=folder.journal_directory,
+        directory=data_directory.journal_directory,
         segment_bytes=segment_bytes,
         snapshot=None,
         salt=runtime.rng.token(16),
     )
     with contextlib.closing(journal):
-        journal.set_term(term, None)
+        journal.set_hard_state(term, None)
         journal.reset_to(index, term)
         journal.sync()
 
 
-def _empty(disk: Disk, folder: DataDirectory) -> None:
+def _remove_partial_data(disk: Disk, data_directory: DataDirectory) -> None:
     """Remove what was written, the journal last: until then no replica starts with the folder."""
-    if disk.exists(f"{folder.path}/identity"):
+    if disk.exists(f"{data_directory.path}/identity"):
         return  # complete, but perhaps not on stable storage
-    for directory in (folder.snapshot_directory, folder.journal_directory):
+    for directory in (data_directory.snapshot_directory, data_directory.journal_directory):
         for name in disk.list_directory(directory):
             disk.remove(f"{directory}/{name}")
         disk.sync_directory(directory)
 
 
-def give_to_owner_of(folder: str, data_dir: str) -> None:
+def copy_ownership(reference_dir: str, data_dir: str) -> None:
     """Give a data folder that root has made, and all that is in it, to the owner of a folder.
 
     Raises:
@@ -247,13 +255,13 @@ def give_to_owner_of(folder: str, data_dir: str) -> None:
     """
     if sys.platform == "win32" or os.geteuid() != 0:
         return
-    owner = os.stat(folder)
-    for inside, _, files in os.walk(data_dir):
-        for path in (inside, *(os.path.join(inside, name) for name in files)):
+    owner = os.stat(reference_dir)
+    for root, _, files in os.walk(data_dir):
+        for path in (root, *(os.path.join(root, name) for name in files)):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
-def time_text(at_ms: int) -> str:
+def format_utc_time(at_ms: int) -> str:
     """Return a moment as people write it, in UTC."""
-    moment = datetime.datetime.fromtimestamp(at_ms // 1000, datetime.UTC)
-    return moment.strftime("%Y-%m-%d %H:%M:%S UTC")
+    timestamp = datetime.datetime.fromtimestamp(at_ms // 1000, datetime.UTC)
+    return timestamp.strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -21,10 +21,10 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
 from raftcoord import UNSET, Client, aio
-from raftcoord.brokers.clients import SCHEME, client_at, outages_as, place_of, without_token
+from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as, redact_url
 from raftcoord.celery.chords import Chord
-from raftcoord.celery.transport import NAMESPACE, with_settings
-from raftcoord.celery.waiting import ResultConsumer, Stored
+from raftcoord.celery.transport import NAMESPACE, with_transport_options
+from raftcoord.celery.waiting import ResultConsumer, StoredResult
 from raftcoord.protocol.errors import StoreFull, ValueTooLarge
 
 logger = get_logger(__name__)
@@ -48,7 +48,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         if url in (SCHEME, conf.broker_url) and str(conf.broker_url).startswith(SCHEME):
             url, options = conf.broker_url.partition(";")[0], conf.broker_transport_options
         options = {**options, **conf.result_backend_transport_options}
-        self._place = with_settings(place_of(url, NAMESPACE), options)
+        self._config = with_transport_options(parse_url(url, NAMESPACE), options)
         self._retry_policy = {**self.retry_policy, **options.get("retry_policy", {})}
         self._failure_expires = self.prepare_expires(conf.get("result_failure_expires"))
         self.result_consumer = ResultConsumer(
@@ -59,12 +59,12 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
-        return str(self.url) if include_password else without_token(self.url)
+        return str(self.url) if include_password else redact_url(self.url)
 
     @property
     def client(self) -> Client:
         """The client of this process."""
-        return client_at(self._place)
+        return client_for_config(self._config)
 
     def variable(self, key: str) -> aio.Variable[Any]:
         """Return the variable of a key of Celery."""
@@ -73,11 +73,11 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     def exception_safe_to_retry(self, error: Exception) -> bool:
         return isinstance(error, ConnectionError)
 
-    def repeated(self, write: Callable[[], _T]) -> _T:
+    def with_retries(self, write: Callable[[], _T]) -> _T:
         """Call a function until it meets no outage, or the retry policy ends."""
 
         def attempt() -> _T:
-            with outages_as():
+            with raise_outages_as():
                 return write()
 
         def pause_s(error: Exception, pauses_s: Any, attempts: int) -> Any:
@@ -88,17 +88,17 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         return result
 
     def _write(self, write: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        self.repeated(lambda: self.client.run(write()))
+        self.with_retries(lambda: self.client.run(write()))
 
     # Keys and values
 
-    def _read(self, keys: Iterable[str]) -> list[Stored | None]:
+    def _read(self, keys: Iterable[str]) -> list[StoredResult | None]:
         variables = [self.variable(key) for key in keys]
-        with outages_as():
-            values = self.client.run(_values_of(variables)) if variables else []
-        return [None if value is None else Stored(*value) for value in values]
+        with raise_outages_as():
+            values = self.client.run(_read_values(variables)) if variables else []
+        return [None if value is None else StoredResult(*value) for value in values]
 
-    def stored(self, task_ids: Iterable[str]) -> list[Stored | None]:
+    def read_results(self, task_ids: Iterable[str]) -> list[StoredResult | None]:
         """Return what is known of tasks."""
         return self._read(map(self.get_key_for_task, task_ids))
 
@@ -123,21 +123,24 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def iter_native(self, result: Any, no_ack: bool = True, **options: Any) -> Iterator[tuple[str, Any]]:
         """Iterate over the members of a group as they end. Celery may miss those that other threads learn."""
-        missed = {member.id: member for member in result.results}
+        remaining = {member.id: member for member in result.results}
         for task_id, meta in super().iter_native(result, no_ack, **options):
-            missed.pop(task_id, None)
+            remaining.pop(task_id, None)
             yield task_id, meta
-        yield from ((task_id, member._cache) for task_id, member in missed.items() if member._cache)
+        yield from ((task_id, member._cache) for task_id, member in remaining.items() if member._cache)
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **_: Any
     ) -> Any:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
-        variable, stored = self.variable(self.get_key_for_task(task_id)), Stored(state, self.encode(meta))
+        variable, stored = (
+            self.variable(self.get_key_for_task(task_id)),
+            StoredResult(state, self.encode(meta)),
+        )
         ttl_s = self._failure_expires if state == states.FAILURE else self.expires
         try:
-            self._write(lambda: _set_unless_done(variable, stored, ttl_s or None))
+            self._write(lambda: _set_unless_succeeded(variable, stored, ttl_s or None))
         except (ValueTooLarge, StoreFull) as error:
             raise BackendStoreError(str(error), state=state, task_id=task_id) from error
         return result
@@ -145,44 +148,46 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     # Chords
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
-        self.repeated(lambda: Chord(self, header_result_args[0]).begin(header_result_args))
+        self.with_retries(lambda: Chord(self, header_result_args[0]).prepare(header_result_args))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        self.repeated(lambda: Chord(self, group_id).set_size(chord_size))
+        self.with_retries(lambda: Chord(self, group_id).set_size(chord_size))
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
-        self.repeated(lambda: Chord(self, group_id).add_member(result.id))
+        self.with_retries(lambda: Chord(self, group_id).add_member(result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if request.group and request.id:
-            self.repeated(lambda: Chord(self, request.group).note_part(request, state, result))
+            self.with_retries(lambda: Chord(self, request.group).record_part(request, state, result))
 
 
-async def _values_of(variables: list[aio.Variable[Any]]) -> list[Any]:
+async def _read_values(variables: list[aio.Variable[Any]]) -> list[Any]:
     if len(variables) == 1:
         return [await variables[0].get(default=None)]
     values = []
     for first in range(0, len(variables), _READS_MAX):
         values += await asyncio.gather(
-            *(one.get(default=None) for one in variables[first : first + _READS_MAX])
+            *(variable.get(default=None) for variable in variables[first : first + _READS_MAX])
         )
     return values
 
 
-async def _set_unless_done(variable: aio.Variable[Any], stored: Stored, ttl_s: float | None) -> None:
+async def _set_unless_succeeded(
+    variable: aio.Variable[Any], stored: StoredResult, ttl_s: float | None
+) -> None:
     """Invariant 1. Most tasks store one state only, and that takes one round trip."""
     value = list(stored)
     if await variable.compare_and_set(UNSET, value, ttl=ttl_s):
         return
 
-    def replace(present: Any) -> Any:
-        if Stored(*present).state == states.SUCCESS:
-            raise _IsDone
+    def replace(current: Any) -> Any:
+        if StoredResult(*current).state == states.SUCCESS:
+            raise _AlreadySucceeded
         return value
 
-    with contextlib.suppress(_IsDone):
+    with contextlib.suppress(_AlreadySucceeded):
         await variable.update(replace, default=[None, None], ttl=ttl_s)
 
 
-class _IsDone(Exception):
+class _AlreadySucceeded(Exception):
     """Ends an update without a change."""

@@ -34,14 +34,14 @@ from raftcoord import (
     Variable,
 )
 from raftcoord.celery.messages import is_task
-from raftcoord.celery.publishing import Letter, collected
+from raftcoord.celery.publishing import OutgoingMessage, collect_messages
 from raftcoord.celery.transport import Transport
 
 logger = get_logger(__name__)
 
 RETRY_S: Final = 1.0
-_PASSING: Final = (ConnectionError, OperationalError, NotApplied, Indeterminate, StoreFull)
-_OF_ONE_TURN: Final = frozenset({"countdown", "eta", "task_id"})  # options that a schedule cannot repeat
+_TRANSIENT_ERRORS: Final = (ConnectionError, OperationalError, NotApplied, Indeterminate, StoreFull)
+_PER_RUN_OPTIONS: Final = frozenset({"countdown", "eta", "task_id"})  # options that a schedule cannot repeat
 _TEMPLATE_ID: Final = "of each turn"  # so that all beats store the same
 _FIELDS: Final = {
     "minute": range(60),
@@ -52,30 +52,30 @@ _FIELDS: Final = {
 }
 
 
-class StaysWithBeat(Exception):
+class NotSchedulable(Exception):
     """The cluster cannot express an entry; the text says why."""
 
 
-def times_of(when: Any, app: Any) -> dict[str, Any]:
+def schedule_arguments(when: Any, app: Any) -> dict[str, Any]:
     """Return the arguments of `Schedule` for a schedule of Celery. Raises StaysWithBeat."""
     if type(when) not in (schedules.schedule, schedules.crontab) or when.nowfun is not None:
-        raise StaysWithBeat("its times are computed in Python")
+        raise NotSchedulable("its times are computed in Python")
     if isinstance(when, schedules.schedule):
         if when.relative or when.seconds < 1:
-            raise StaysWithBeat("it is relative, or due more than once a second")
+            raise NotSchedulable("it is relative, or due more than once a second")
         return {"every": when.seconds}
-    fields = {name: _field(getattr(when, name), values) for name, values in _FIELDS.items()}
+    fields = {name: _cron_field(getattr(when, name), values) for name, values in _FIELDS.items()}
     if "*" not in (fields["day_of_month"], fields["day_of_week"]):
-        raise StaysWithBeat("it names a day of the month and a weekday, of which cron would take either")
+        raise NotSchedulable("it names a day of the month and a weekday, of which cron would take either")
     if app.conf.beat_cron_starting_deadline is not None:
-        raise StaysWithBeat("beat_cron_starting_deadline is set")
+        raise NotSchedulable("beat_cron_starting_deadline is set")
     zone = "UTC" if when.tz is UTC else getattr(when.tz, "key", None)
     if zone is None:
-        raise StaysWithBeat("its time zone has no name")
+        raise NotSchedulable("its time zone has no name")
     return {"cron": " ".join(fields.values()), "tz": zone}
 
 
-def _field(chosen: Iterable[int], values: range) -> str:
+def _cron_field(chosen: Iterable[int], values: range) -> str:
     """Return a field of a cron expression, as one would write it."""
     ordered = sorted(chosen)
     if ordered == list(values):
@@ -91,7 +91,7 @@ def _field(chosen: Iterable[int], values: range) -> str:
     return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
-def _copy_of(entry: Any) -> Any:
+def _copy_entry(entry: Any) -> Any:
     """Not `copy.copy`: that takes the app, and so the time zone, from the schedule that both entries have."""
     return type(entry)(**dict(entry))
 
@@ -100,24 +100,26 @@ class Scheduler(beat.Scheduler):
     """`celery beat --scheduler raftcoord`, or `beat_scheduler = "raftcoord"`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._handed_over: dict[str, Any] | None = None  # the entries as they were then
-        self._own: dict[str, float | None] = {}  # those that stay, with their variables as last seen
+        self._synced_entries: dict[str, Any] | None = None  # the entries as they were then
+        self._local_entries: dict[
+            str, float | None
+        ] = {}  # those that stay, with their variables as last seen
         super().__init__(*args, **kwargs)
 
     @property
     def info(self) -> str:
-        return f"    . schedules -> {self._folder('beat')}"
+        return f"    . schedules -> {self._prefix('beat')}"
 
-    def _folder(self, top: str) -> str:
+    def _prefix(self, top: str) -> str:
         return f"{top}/{quote(self.app.main or 'celery', safe='')}/"
 
-    def _stored(self, top: str, kind: str) -> set[str]:
+    def _stored_names(self, top: str, kind: str) -> set[str]:
         """Return the entries of this app that have an object of a kind."""
-        folder = self._folder(top)
-        return {str(found.name).removeprefix(folder) for found in self._client.names(folder, kind=kind)}
+        prefix = self._prefix(top)
+        return {str(info.name).removeprefix(prefix) for info in self._client.names(prefix, kind=kind)}
 
-    def _sent(self, name: str) -> Variable[float]:
-        return Variable(self._folder("sent") + name, client=self._client)
+    def _last_run_variable(self, name: str) -> Variable[float]:
+        return Variable(self._prefix("sent") + name, client=self._client)
 
     @property
     def _client(self) -> Client:
@@ -135,68 +137,77 @@ class Scheduler(beat.Scheduler):
     def tick(self, *_: Any, **__: Any) -> float:
         """Send what is due; return the seconds until something is due again."""
         try:
-            if not self.schedules_equal(self._handed_over, self.schedule):
-                self._hand_over()
-        except _PASSING as error:
+            if not self.schedules_equal(self._synced_entries, self.schedule):
+                self._sync_schedules()
+        except _TRANSIENT_ERRORS as error:
             logger.error("beat: The cluster has not taken the entries, and is asked again: %s", error)
             return RETRY_S
-        return min([self.max_interval, *map(self._tick_entry, list(self._own))])
+        return min([self.max_interval, *map(self._tick_entry, list(self._local_entries))])
 
-    def _hand_over(self) -> None:
+    def _sync_schedules(self) -> None:
         """Make the schedules of the cluster those of this app."""
-        own: dict[str, float | None] = {}
+        local_entries: dict[str, float | None] = {}
         for name, entry in self.schedule.items():
             try:
-                self._schedule_of(entry).start()
+                self._make_schedule(entry).start()
                 logger.info("beat: The cluster runs %s, also without beat.", name)
-            except StaysWithBeat as reason:
+            except NotSchedulable as reason:
                 logger.info("beat: %s needs a beat that runs, because %s.", name, reason)
-                own[name] = None
-        for name in self._stored("beat", "schedule") - (self.schedule.keys() - own.keys()):
-            Schedule(self._folder("beat") + name, client=self._client).stop()
-        for name in self._stored("sent", "variable") - own.keys():
-            self._sent(name).delete()
-        self._own, self._handed_over = own, {name: _copy_of(entry) for name, entry in self.schedule.items()}
+                local_entries[name] = None
+        for name in self._stored_names("beat", "schedule") - (self.schedule.keys() - local_entries.keys()):
+            Schedule(self._prefix("beat") + name, client=self._client).stop()
+        for name in self._stored_names("sent", "variable") - local_entries.keys():
+            self._last_run_variable(name).delete()
+        self._local_entries, self._synced_entries = (
+            local_entries,
+            {name: _copy_entry(entry) for name, entry in self.schedule.items()},
+        )
 
-    def _schedule_of(self, entry: Any) -> Schedule:
+    def _make_schedule(self, entry: Any) -> Schedule:
         """Raises StaysWithBeat."""
-        times = times_of(entry.schedule, self.app)
+        times = schedule_arguments(entry.schedule, self.app)
         arguments = (*(entry.args or ()), *entry.kwargs.values())
         if any(isinstance(argument, beat.BeatLazyFunc) for argument in arguments):
-            raise StaysWithBeat("its arguments are computed in Python")
-        if _OF_ONE_TURN & entry.options.keys() or isinstance(entry.options.get("expires"), datetime | str):
-            raise StaysWithBeat("its options name a time or an id")
-        letters = [one for one in self._letters_of(entry, task_id=_TEMPLATE_ID) if is_task(one.payload)]
-        if len(letters) != 1 or letters[0].options.keys() != {"priority"}:
-            raise StaysWithBeat("it is not one plain task in one queue")
-        letter, missed = letters[0], entry.options.get("missed", "last")
-        if letter.payload["properties"]["delivery_info"]["exchange"]:  # a broadcast, with one worker so far
-            raise StaysWithBeat("it goes through an exchange, whose queues may change")
+            raise NotSchedulable("its arguments are computed in Python")
+        if _PER_RUN_OPTIONS & entry.options.keys() or isinstance(
+            entry.options.get("expires"), datetime | str
+        ):
+            raise NotSchedulable("its options name a time or an id")
+        messages = [
+            candidate
+            for candidate in self._collect_messages(entry, task_id=_TEMPLATE_ID)
+            if is_task(candidate.payload)
+        ]
+        if len(messages) != 1 or messages[0].options.keys() != {"priority"}:
+            raise NotSchedulable("it is not one plain task in one queue")
+        message, missed = messages[0], entry.options.get("missed", "last")
+        if message.payload["properties"]["delivery_info"]["exchange"]:  # a broadcast, with one worker so far
+            raise NotSchedulable("it goes through an exchange, whose queues may change")
         try:
             return Schedule(
-                self._folder("beat") + entry.name,
-                letter.queue,
-                item=letter.item,
-                priority=letter.options["priority"],
+                self._prefix("beat") + entry.name,
+                message.queue,
+                item=message.item,
+                priority=message.options["priority"],
                 missed=missed,
                 client=self._client,
                 **times,
             )
         except ValueError as error:
-            raise StaysWithBeat(f"of this: {error}") from error
+            raise NotSchedulable(f"of this: {error}") from error
 
-    def _letters_of(self, entry: Any, **options: Any) -> list[Letter]:
+    def _collect_messages(self, entry: Any, **options: Any) -> list[OutgoingMessage]:
         """Return what Celery would publish for an entry; nothing if it is wrong, such as its arguments."""
-        entry = _copy_of(entry)
+        entry = _copy_entry(entry)
         entry.options = {name: value for name, value in entry.options.items() if name != "missed"} | options
-        with collected() as letters:
+        with collect_messages() as messages:
             try:
                 self.apply_async(entry, producer=self.producer, advance=False)
             except beat.SchedulingError as error:
-                if isinstance(error.__context__, _PASSING):
+                if isinstance(error.__context__, _TRANSIENT_ERRORS):
                     raise error.__context__ from None
                 logger.error("beat: %s", error)
-        return letters
+        return messages
 
     def _tick_entry(self, name: str) -> float:
         """Send an entry that stays with beat, if it is due; return the seconds until the next look."""
@@ -204,36 +215,36 @@ class Scheduler(beat.Scheduler):
             return self._send_if_due(self.schedule[name])
         except Exception as error:  # the other entries go on
             logger.error("beat: %s was not sent, and is tried again: %r", name, error)
-            self._own[name] = None
+            self._local_entries[name] = None
             return RETRY_S
 
     def _send_if_due(self, entry: Any) -> float:
-        last = self._sent(entry.name)
-        last_s = self._own[entry.name]
+        last = self._last_run_variable(entry.name)
+        last_s = self._local_entries[entry.name]
         if last_s is None:  # also after an error, such as that another beat has deleted the variable
             last.compare_and_set(UNSET, entry.last_run_at.timestamp())  # the first beat begins to count
-            last_s = self._own[entry.name] = last.get(0)
+            last_s = self._local_entries[entry.name] = last.get(0)
         entry.last_run_at = datetime.fromtimestamp(last_s, self.app.timezone)
         is_due, next_s = entry.is_due()
         if not is_due:
             return self.max_interval if next_s is None else next_s  # type: ignore[no-any-return]
         if (newest_s := last.get(0)) != last_s:  # another beat was quicker
-            self._own[entry.name] = newest_s
+            self._local_entries[entry.name] = newest_s
             return 0.0
-        letters, now_s = self._letters_of(entry), entry.default_now().timestamp()
+        messages, now_s = self._collect_messages(entry), entry.default_now().timestamp()
 
         def send(transaction: Transaction) -> None:
             transaction.require(last, last_s)
             transaction.set(last, now_s)
-            for letter in letters:
-                transaction.put(letter.queue, letter.item, **letter.options)
+            for message in messages:
+                transaction.put(message.queue, message.item, **message.options)
 
         try:
             self._client.transact(send)
         except Conflict:
-            self._own[entry.name] = last.get(0)
+            self._local_entries[entry.name] = last.get(0)
         else:
             logger.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
-            self._own[entry.name] = now_s
+            self._local_entries[entry.name] = now_s
             entry.total_run_count += 1
         return 0.0

@@ -34,7 +34,7 @@ from raftcoord import Lock, LockLost, Queue, ValueTooLarge, Variable, aio
 
 logger = get_logger(__name__)
 
-_LAST: Final = 2**62  # the place of a member that has none
+_LAST_INDEX: Final = 2**62  # the place of a member that has none
 
 
 class Chord:
@@ -42,23 +42,23 @@ class Chord:
 
     def __init__(self, backend: Any, group_id: str) -> None:
         self._backend, self._group_id, self._client = backend, group_id, backend.client
-        self._folder = f"chords/{group_id}/"
+        self._prefix = f"chords/{group_id}/"
         self._ttl_s: float | None = getattr(backend, "chord_expires", backend.expires) or None
 
     def _variable(self, name: str) -> Variable[Any]:
-        return Variable(self._folder + name, client=self._client)
+        return Variable(self._prefix + name, client=self._client)
 
     def _queue(self, name: str) -> Queue[Any]:
-        return Queue(self._folder + name, client=self._client)
+        return Queue(self._prefix + name, client=self._client)
 
-    def begin(self, header: Any) -> None:
+    def prepare(self, header: Any) -> None:
         """No member is sent yet. If the header has groups within, store it: their results become lists."""
         self._variable("ended").delete()  # a task that runs again sends its chord again
         if type(header[1]) in (list, tuple):  # else a generator, whose tasks must be sent while it runs
             group = self._backend.app.GroupResult(*header)
             if any(isinstance(member, GroupResult) for member in group.results):
                 group.save(backend=self._backend)
-                self._client.run(self._renew_structure())
+                self._client.run(self._renew_header())
 
     def set_size(self, size: int) -> None:
         """Say how many members there are, before the last of them is sent."""
@@ -68,24 +68,24 @@ class Chord:
         """Wait for one more member."""
         self._client.run(self._put("added", None, task_id))
 
-    def note_part(self, request: Any, state: str, result: Any) -> None:
+    def record_part(self, request: Any, state: str, result: Any) -> None:
         """A member has ended."""
-        place = _LAST if request.group_index is None else request.group_index
+        index = _LAST_INDEX if request.group_index is None else request.group_index
         try:
-            is_complete = self._note(request.id, place, state, result)
+            is_complete = self._store_part(request.id, index, state, result)
         except ValueTooLarge as error:  # else the callback would wait for ever
-            is_complete = self._note(request.id, place, states.FAILURE, ChordError(str(error)))
+            is_complete = self._store_part(request.id, index, states.FAILURE, ChordError(str(error)))
         if is_complete:
-            with contextlib.suppress(LockLost), Lock(self._folder + "ending", client=self._client):
-                self._end(maybe_signature(request.chord, app=self._backend.app))
+            with contextlib.suppress(LockLost), Lock(self._prefix + "ending", client=self._client):
+                self._complete(maybe_signature(request.chord, app=self._backend.app))
 
-    def _note(self, task_id: str, place: int, state: str, result: Any) -> bool:
+    def _store_part(self, task_id: str, index: int, state: str, result: Any) -> bool:
         encoded = self._backend.encode([task_id, state, self._backend.encode_result(result, state)])
-        is_complete: bool = self._client.run(self._put_and_count([place, encoded], task_id))
+        is_complete: bool = self._client.run(self._put_and_count([index, encoded], task_id))
         return is_complete
 
     async def _put(self, name: str, item: Any, key: str) -> None:
-        queue = aio.Queue[Any](self._folder + name, client=self._client.aio)
+        queue = aio.Queue[Any](self._prefix + name, client=self._client.aio)
         puts = [queue.put(item, 0, key=key)]
         renewals = [] if self._ttl_s is None else [queue.configure(unused_ttl=self._ttl_s)]
         await asyncio.gather(*puts, *renewals)
@@ -93,28 +93,28 @@ class Chord:
     async def _put_and_count(self, item: Any, key: str) -> bool:
         """Return whether the chord may be complete, or has ended."""
         client = self._client.aio
-        size_variable = aio.Variable[int](self._folder + "size", client=client)
-        added_queue = aio.Queue[Any](self._folder + "added", client=client)
+        size_variable = aio.Variable[int](self._prefix + "size", client=client)
+        added_queue = aio.Queue[Any](self._prefix + "added", client=client)
         await asyncio.gather(
-            self._put("parts", item, key), size_variable.touch(self._ttl_s), self._renew_structure()
+            self._put("parts", item, key), size_variable.touch(self._ttl_s), self._renew_header()
         )
         parts, added, size, ended = await asyncio.gather(
-            aio.Queue[Any](self._folder + "parts", client=client).qsize(),
+            aio.Queue[Any](self._prefix + "parts", client=client).qsize(),
             added_queue.qsize(),
             size_variable.get(default=None),
-            aio.Variable[bool](self._folder + "ended", client=client).get(default=False),
+            aio.Variable[bool](self._prefix + "ended", client=client).get(default=False),
         )
         if added and self._ttl_s is not None:
             await added_queue.configure(unused_ttl=self._ttl_s)
         return bool(ended or (size is not None and parts >= size + added))
 
-    async def _renew_structure(self) -> None:
+    async def _renew_header(self) -> None:
         """Keep the header, if it is stored, as long as the chord, and no shorter than any result."""
         backend = self._backend
         ttl_s = max(self._ttl_s, backend.expires) if self._ttl_s and backend.expires else None
         await backend.variable(backend.get_key_for_group(self._group_id)).touch(ttl_s)
 
-    def _end(self, callback: Any) -> None:
+    def _complete(self, callback: Any) -> None:
         ended, parts, added = self._variable("ended"), self._queue("parts"), self._queue("added")
         if not ended.get(default=False):
             items = [item.value for item in parts.items()]
@@ -122,14 +122,14 @@ class Chord:
             size = self._variable("size").get(default=None)
             if size is None or len(items) < size + added.qsize():
                 return
-            self._send(callback, [encoded for _, encoded in sorted(items, key=lambda item: item[0])])
+            self._send_callback(callback, [encoded for _, encoded in sorted(items, key=lambda item: item[0])])
             with self._client.pipeline() as writes:
                 writes.set(ended, True, ttl=self._ttl_s)
                 writes.delete(self._variable("size"))
         parts.close()
         added.close()
 
-    def _send(self, callback: Any, parts: list[Any]) -> None:
+    def _send_callback(self, callback: Any, parts: list[Any]) -> None:
         """Send the callback with the results, or mark it as failed."""
         try:
             callback.delay(self._results(parts))
@@ -144,13 +144,13 @@ class Chord:
     def _results(self, parts: list[Any]) -> list[Any]:
         header = GroupResult.restore(self._group_id, backend=self._backend)
         if header is None:
-            return [self._result_of(part) for part in parts]
+            return [self._decode_part(part) for part in parts]
         header.on_ready()
         with allow_join_result():
             timeout_s = self._backend.app.conf.result_chord_join_timeout
             return list(header.join_native(timeout=timeout_s, propagate=True))
 
-    def _result_of(self, part: Any) -> Any:
+    def _decode_part(self, part: Any) -> Any:
         task_id, state, result = self._backend.decode(part)
         if state in states.EXCEPTION_STATES:
             result = self._backend.exception_to_python(result)

@@ -24,18 +24,18 @@ from raftcoord.protocol.operation import TTL_MS_MAX
 
 Payload: TypeAlias = dict[str, Any]  # body, headers, properties, content-type, content-encoding
 
-_TURNS: Final = uuid.UUID("6f1d0c52-8f5e-4c0b-9a57-3b1f7d2e64a9")  # the namespace of their ids
+_RUN_ID_NAMESPACE: Final = uuid.UUID("6f1d0c52-8f5e-4c0b-9a57-3b1f7d2e64a9")  # the namespace of their ids
 _SECONDS_MAX: Final = TTL_MS_MAX / 1000
 
 
-def item_of(payload: Payload) -> list[Any]:
+def encode_message(payload: Payload) -> list[Any]:
     """Return what is stored of a message."""
     envelope = dict(payload)
     body = envelope.pop("body")
     return [json.dumps(envelope), body]
 
 
-def payload_of(item: Any) -> Payload:
+def decode_message(item: Any) -> Payload:
     """Return the message in an item. Raises ValueError if it is none."""
     try:
         envelope, body = item
@@ -47,25 +47,25 @@ def payload_of(item: Any) -> Payload:
     raise ValueError("the item is no message of kombu")
 
 
-def delivered(claim: Claim) -> Payload:
+def delivered_payload(claim: Claim) -> Payload:
     """Return the message of a claim, as its consumer gets it. Raises ValueError."""
-    payload = payload_of(claim.value)
+    payload = decode_message(claim.value)
     payload["properties"]["delivery_info"]["redelivered"] = claim.deliveries > 1
     labels = claim.headers
     if "schedule" in labels and "due" in labels:
-        _make_turn(payload, labels["schedule"], labels["due"])
+        _stamp_scheduled_run(payload, labels["schedule"], labels["due"])
     return payload
 
 
-def _make_turn(payload: Payload, schedule: str, due: str) -> None:
+def _stamp_scheduled_run(payload: Payload, schedule: str, due: str) -> None:
     """A schedule puts the same item each time: make it the task of one due time."""
     headers, properties = payload["headers"], payload["properties"]
-    task_id = str(uuid.uuid5(_TURNS, f"{schedule} {due}"))
+    task_id = str(uuid.uuid5(_RUN_ID_NAMESPACE, f"{schedule} {due}"))
     headers["id"] = headers["root_id"] = properties["correlation_id"] = task_id
     headers["due"] = due
     if "expiration" in properties:
-        lives = timedelta(milliseconds=int(properties["expiration"]))
-        headers["expires"] = (datetime.fromisoformat(due) + lives).isoformat()
+        ttl = timedelta(milliseconds=int(properties["expiration"]))
+        headers["expires"] = (datetime.fromisoformat(due) + ttl).isoformat()
 
 
 def is_task(payload: Payload) -> bool:
@@ -73,7 +73,7 @@ def is_task(payload: Payload) -> bool:
     return "task" in payload["headers"] and "id" in payload["headers"]
 
 
-def options_of(payload: Payload, queue_ttl_ms: int | None) -> ItemOptions:
+def put_options(payload: Payload, queue_ttl_ms: int | None) -> ItemOptions:
     """Return how a message is put.
 
     Args:

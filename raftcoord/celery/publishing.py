@@ -15,15 +15,15 @@ from typing import Any, ClassVar, Final, NamedTuple
 from kombu.exceptions import OperationalError
 
 from raftcoord import Client, Pipeline, Queue
-from raftcoord.brokers.clients import outages_as
-from raftcoord.celery.messages import Payload, item_of, options_of
-from raftcoord.celery.routing import Binding, Target, bindings_of, queue_of
+from raftcoord.brokers.clients import raise_outages_as
+from raftcoord.celery.messages import Payload, encode_message, put_options
+from raftcoord.celery.routing import Binding, Target, iter_bindings, queue_handle
 from raftcoord.client import forking
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.queue.options_handle import ItemOptions
 
 
-class Letter(NamedTuple):
+class OutgoingMessage(NamedTuple):
     """A message for one queue."""
 
     payload: Payload
@@ -32,76 +32,83 @@ class Letter(NamedTuple):
     options: ItemOptions
 
 
-class Outlet:
+class Publisher:
     """Puts messages at once."""
 
     def bindings(self, client: Client, exchange: str) -> list[Binding]:
         """Return the bindings of an exchange."""
-        return [binding for _, binding in bindings_of(client, exchange)]
+        return [binding for _, binding in iter_bindings(client, exchange)]
 
-    def send(self, client: Client, letters: list[Letter], timeout: Timeout) -> None:
+    def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
         """Put a message into its queues."""
-        if len(letters) == 1:
-            letters[0].queue.put(letters[0].item, timeout, **letters[0].options)
-        elif letters:
+        if len(messages) == 1:
+            messages[0].queue.put(messages[0].item, timeout, **messages[0].options)
+        elif messages:
             with client.pipeline(timeout) as writes:
-                _put(writes, letters)
+                _put(writes, messages)
 
 
-def _put(writes: Pipeline, letters: list[Letter]) -> None:
-    for letter in letters:
-        writes.put(letter.queue, letter.item, **letter.options)
+def _put(writes: Pipeline, messages: list[OutgoingMessage]) -> None:
+    for message in messages:
+        writes.put(message.queue, message.item, **message.options)
 
 
-class _Pipelines(Outlet):
+class _PipelinePublisher(Publisher):
     """Puts messages without waiting for the answers. It reads bindings again only if this process binds."""
 
-    binds: ClassVar[int] = 0  # of all threads: they share connections, each of which declares a queue once
+    bindings_version: ClassVar[int] = (
+        0  # of all threads: they share connections, each of which declares a queue once
+    )
 
-    def __init__(self, ends: contextlib.ExitStack) -> None:
-        self._ends = ends
+    def __init__(self, exit_stack: contextlib.ExitStack) -> None:
+        self._exit_stack = exit_stack
         self._pipelines: dict[Client, Pipeline] = {}
         self._bindings: dict[tuple[Client, str], tuple[int, list[Binding]]] = {}
 
     def bindings(self, client: Client, exchange: str) -> list[Binding]:
-        known = self._bindings.get((client, exchange))
-        if known is None or known[0] != self.binds:
-            known = self._bindings[client, exchange] = self.binds, super().bindings(client, exchange)
-        return known[1]
+        cached = self._bindings.get((client, exchange))
+        if cached is None or cached[0] != self.bindings_version:
+            cached = self._bindings[client, exchange] = (
+                self.bindings_version,
+                super().bindings(client, exchange),
+            )
+        return cached[1]
 
-    def send(self, client: Client, letters: list[Letter], timeout: Timeout) -> None:
+    def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
         if client not in self._pipelines:
-            self._ends.enter_context(outages_as(OperationalError))
-            self._pipelines[client] = self._ends.enter_context(client.pipeline(timeout))
-        _put(self._pipelines[client], letters)
+            self._exit_stack.enter_context(raise_outages_as(OperationalError))
+            self._pipelines[client] = self._exit_stack.enter_context(client.pipeline(timeout))
+        _put(self._pipelines[client], messages)
 
 
-class _Collector(Outlet):
+class _Collector(Publisher):
     def __init__(self) -> None:
-        self.letters: list[Letter] = []
+        self.messages: list[OutgoingMessage] = []
 
-    def send(self, client: Client, letters: list[Letter], timeout: Timeout) -> None:
-        self.letters += letters
-
-
-_AT_ONCE: Final = Outlet()
+    def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
+        self.messages += messages
 
 
-class _OfThread(threading.local):
-    outlet: Outlet = _AT_ONCE
+_DIRECT_PUBLISHER: Final = Publisher()
 
 
-_here: Final = _OfThread()
-forking.call_in_child(lambda: setattr(_here, "outlet", _AT_ONCE))  # a child may never end its parent's block
+class _ThreadState(threading.local):
+    publisher: Publisher = _DIRECT_PUBLISHER
+
+
+_thread_state: Final = _ThreadState()
+forking.call_in_child(
+    lambda: setattr(_thread_state, "publisher", _DIRECT_PUBLISHER)
+)  # a child may never end its parent's block
 
 
 @contextlib.contextmanager
-def _through(outlet: Outlet) -> Iterator[None]:
-    before, _here.outlet = _here.outlet, outlet
+def _use_publisher(publisher: Publisher) -> Iterator[None]:
+    previous, _thread_state.publisher = _thread_state.publisher, publisher
     try:
         yield
     finally:
-        _here.outlet = before
+        _thread_state.publisher = previous
 
 
 @contextlib.contextmanager
@@ -115,37 +122,41 @@ def pipeline() -> Iterator[None]:
         kombu.exceptions.OperationalError: no replica answered in time. Some first tasks may have arrived.
         RaftcoordError: the cluster has refused a task, and none after it was published.
     """
-    if _here.outlet is not _AT_ONCE:
+    if _thread_state.publisher is not _DIRECT_PUBLISHER:
         yield
         return
-    with contextlib.ExitStack() as ends, _through(_Pipelines(ends)):
+    with contextlib.ExitStack() as exit_stack, _use_publisher(_PipelinePublisher(exit_stack)):
         yield
 
 
 @contextlib.contextmanager
-def collected() -> Iterator[list[Letter]]:
+def collect_messages() -> Iterator[list[OutgoingMessage]]:
     """Put nothing that this thread publishes in the block, but list it."""
     collector = _Collector()
-    with _through(collector):
-        yield collector.letters
+    with _use_publisher(collector):
+        yield collector.messages
 
 
-def note_binding() -> None:
+def invalidate_bindings() -> None:
     """A binding was stored. A pipeline that went by what it had read would drop the messages for it."""
-    _Pipelines.binds += 1
+    _PipelinePublisher.bindings_version += 1
 
 
-def targets_of(client: Client, exchange: str, routing_key: str) -> list[Target]:
+def matching_targets(client: Client, exchange: str, routing_key: str) -> list[Target]:
     """Return the queues that get a message of an exchange, each of them once."""
-    bindings = _here.outlet.bindings(client, exchange)
-    return list({one.target.name: one.target for one in bindings if one.matches(routing_key)}.values())
+    bindings = _thread_state.publisher.bindings(client, exchange)
+    return list(
+        {binding.target.name: binding.target for binding in bindings if binding.matches(routing_key)}.values()
+    )
 
 
 def publish(client: Client, payload: Payload, targets: list[Target], timeout: Timeout) -> None:
     """Put a message into queues."""
-    item = item_of(payload)
-    letters = [
-        Letter(payload, queue_of(client, target), item, options_of(payload, target.message_ttl_ms))
+    item = encode_message(payload)
+    messages = [
+        OutgoingMessage(
+            payload, queue_handle(client, target), item, put_options(payload, target.message_ttl_ms)
+        )
         for target in targets
     ]
-    _here.outlet.send(client, letters, timeout)
+    _thread_state.publisher.send(client, messages, timeout)

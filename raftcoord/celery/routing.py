@@ -63,15 +63,15 @@ def _matches_topic(pattern: str, words: list[str]) -> bool:
 
 
 @functools.lru_cache(maxsize=_HANDLES_MAX)
-def queue_of(client: Client, target: Target) -> Queue[Any]:
+def queue_handle(client: Client, target: Target) -> Queue[Any]:
     """Return the queue. If a put makes it anew, it goes by itself again."""
     unused_ttl_s = None if target.unused_ttl_ms is None else target.unused_ttl_ms / 1000
     queue = Queue[Any](QUEUES + target.name, client=client, unused_ttl=unused_ttl_s)
-    queue._aio._named.insist_no_more()  # the newest declaration counts, not what a publisher knows
+    queue._aio._declared_options.stop_enforcing()  # the newest declaration counts, not what a publisher knows
     return queue
 
 
-def _folder_of(exchange: str) -> str:
+def _exchange_prefix(exchange: str) -> str:
     return f"{_BINDINGS}{quote(exchange, safe='@')}/"
 
 
@@ -82,7 +82,7 @@ def bind(client: Client, binding: Binding, connection: str | None) -> Variable[A
         connection: to which it belongs, if its queue is temporary.
     """
     parts = (binding.target.name, binding.routing_key, *([] if connection is None else [connection]))
-    name = _folder_of(binding.exchange) + "/".join(quote(part, safe="@*#") for part in parts)
+    name = _exchange_prefix(binding.exchange) + "/".join(quote(part, safe="@*#") for part in parts)
     variable, value = Variable[Any](name, client=client), [*binding[:3], *binding.target]
     try:
         variable.set(value, ephemeral=connection is not None)
@@ -92,10 +92,10 @@ def bind(client: Client, binding: Binding, connection: str | None) -> Variable[A
     return variable
 
 
-def bindings_of(client: Client, exchange: str | None = None) -> Iterator[tuple[Any, Binding]]:
+def iter_bindings(client: Client, exchange: str | None = None) -> Iterator[tuple[Any, Binding]]:
     """Iterate over the bindings of an exchange, or of all, each with the name of its variable."""
-    folder = _BINDINGS if exchange is None else _folder_of(exchange)
-    for found in client.names(folder, kind="variable", values=True):
-        if found.revision:
-            its_exchange, exchange_type, routing_key, *target = found.value
-            yield found.name, Binding(its_exchange, exchange_type, routing_key, Target(*target))
+    prefix = _BINDINGS if exchange is None else _exchange_prefix(exchange)
+    for info in client.names(prefix, kind="variable", values=True):
+        if info.revision:
+            bound_exchange, exchange_type, routing_key, *target = info.value
+            yield info.name, Binding(bound_exchange, exchange_type, routing_key, Target(*target))

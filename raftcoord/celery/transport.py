@@ -26,11 +26,18 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base, virtual
 
 from raftcoord import Client, ClientState, Variable, __version__
-from raftcoord.brokers.clients import SCHEME, Place, client_at, outages_as, place_of, without_token
-from raftcoord.brokers.prefetch import AHEAD_MAX, Claim, Prefetcher, give_back
+from raftcoord.brokers.clients import (
+    SCHEME,
+    BrokerConfig,
+    client_for_config,
+    parse_url,
+    raise_outages_as,
+    redact_url,
+)
+from raftcoord.brokers.prefetch import BUFFERED_MAX, Claim, Prefetcher, requeue_claim
 from raftcoord.celery import publishing, routing
-from raftcoord.celery.messages import Payload, delivered
-from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_of
+from raftcoord.celery.messages import Payload, delivered_payload
+from raftcoord.celery.routing import QUEUES, TEMPORARY_MS, Binding, Target, queue_handle
 from raftcoord.client import forking
 from raftcoord.client.addresses import PORT_DEFAULT
 from raftcoord.client.logs import get_logger
@@ -41,26 +48,26 @@ from raftcoord.sync.loop_thread import is_exiting
 logger = get_logger(__name__)
 
 NAMESPACE: Final = "celery"
-VERSION_NEEDED: Final = 3
+CLUSTER_VERSION_MIN: Final = 3
 _EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 _tags: Final = itertools.count(1)
 
 
-def with_settings(place: Place, options: dict[str, Any]) -> Place:
+def with_transport_options(config: BrokerConfig, options: dict[str, Any]) -> BrokerConfig:
     """Return a place with what transport options say about its client."""
-    return place._replace(**{name: options[name] for name in ("session_ttl", "timeout") if name in options})
+    return config._replace(**{name: options[name] for name in ("session_ttl", "timeout") if name in options})
 
 
-def place_of_connection(connection: Any) -> Place:
+def connection_config(connection: Any) -> BrokerConfig:
     """Return where a `kombu.Connection` leads. Raises ValueError."""
     url = connection.hostname or SCHEME
     if "://" in url:
-        place = place_of(url, NAMESPACE)
+        config = parse_url(url, NAMESPACE)
     else:  # kombu has taken it apart: it is one of several URLs
         address = join_address(url, connection.port or PORT_DEFAULT)
         namespace = connection.virtual_host.strip("/") or NAMESPACE
-        place = Place(address, namespace, connection.password or connection.userid)
-    return with_settings(place, connection.transport_options)
+        config = BrokerConfig(address, namespace, connection.password or connection.userid)
+    return with_transport_options(config, connection.transport_options)
 
 
 class _Consumer(NamedTuple):
@@ -77,8 +84,8 @@ class Channel(virtual.Channel):
         self._transport, self._client = connection, connection.raftcoord
         self._by_tag: dict[str, _Consumer] = {}
         # By `no_ack`: the prefetch does not count for consumers that acknowledge nothing.
-        self._intakes: dict[bool, Prefetcher] = {}
-        self._unfollowed: set[bool] = set()  # those that do not know of their newest consumers yet
+        self._prefetchers: dict[bool, Prefetcher] = {}
+        self._dirty_prefetchers: set[bool] = set()  # those that do not know of their newest consumers yet
         self._unacknowledged: dict[int, Claim] = {}
 
     # Queues and bindings
@@ -89,8 +96,8 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str | None = None, passive: bool = False, **declared: Any) -> Any:
         name = queue or f"amq.gen-{uuid.uuid4()}"
         target = self._transport.declared(name) if passive else self._transport.declare(name, declared)
-        handle = queue_of(self._client, target)
-        with outages_as():
+        handle = queue_handle(self._client, target)
+        with raise_outages_as():
             if target.unused_ttl_ms is not None and not passive:
                 handle.configure(unused_ttl=target.unused_ttl_ms / 1000)
             return queue_declare_ok_t(name, handle.qsize(), 0)
@@ -109,7 +116,7 @@ class Channel(virtual.Channel):
     def queue_unbind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
         wanted = queue, routing_key or ""
         self._transport.unbind(
-            exchange or "amq.direct", lambda one: (one.target.name, one.routing_key) == wanted
+            exchange or "amq.direct", lambda binding: (binding.target.name, binding.routing_key) == wanted
         )
 
     def exchange_delete(self, exchange: str, **_: Any) -> None:
@@ -117,34 +124,34 @@ class Channel(virtual.Channel):
         self.state.exchanges.pop(exchange, None)
 
     def get_table(self, exchange: str) -> list[tuple[str, None, str]]:
-        with outages_as():
+        with raise_outages_as():
             return [
-                (one.routing_key, None, one.target.name)
-                for _, one in routing.bindings_of(self._client, exchange)
+                (binding.routing_key, None, binding.target.name)
+                for _, binding in routing.iter_bindings(self._client, exchange)
             ]
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        handle = queue_of(self._client, Target(queue))
-        with outages_as():
+        handle = queue_handle(self._client, Target(queue))
+        with raise_outages_as():
             if not (if_empty and handle.qsize()):
                 self._transport.unbind(None, lambda binding: binding.target.name == queue)
                 self._transport.forget(queue)
                 handle.close()
 
     def queue_purge(self, queue: str, **_: Any) -> int:
-        with outages_as():
-            return queue_of(self._client, Target(queue)).clear()
+        with raise_outages_as():
+            return queue_handle(self._client, Target(queue)).clear()
 
     # Publishing
 
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **_: Any) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
-        with outages_as():
+        with raise_outages_as():
             if exchange:
-                targets = publishing.targets_of(self._client, exchange, routing_key or "")
+                targets = publishing.matching_targets(self._client, exchange, routing_key or "")
             else:
                 targets = [self._transport.declared(routing_key)]
-            publishing.publish(self._client, message, targets, self._transport.place.timeout)
+            publishing.publish(self._client, message, targets, self._transport.config.timeout)
 
     def create_publish_batch(self, max_size: int) -> _Batch:
         """Return what publishes within `Producer.batch`."""
@@ -152,31 +159,33 @@ class Channel(virtual.Channel):
 
     # Consuming
 
-    def _intake(self, *, no_ack: bool) -> Prefetcher:
-        if no_ack not in self._intakes:
-            self._intakes[no_ack] = Prefetcher(self._client, self._transport.wake)
-        return self._intakes[no_ack]
+    def _prefetcher(self, *, no_ack: bool) -> Prefetcher:
+        if no_ack not in self._prefetchers:
+            self._prefetchers[no_ack] = Prefetcher(self._client, self._transport.wake)
+        return self._prefetchers[no_ack]
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
-        self._intake(no_ack=False).set_prefetch(prefetch_count)
+        self._prefetcher(no_ack=False).set_prefetch(prefetch_count)
 
-    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **how: Any) -> None:
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **options: Any
+    ) -> None:
         self._transport.listen()
         self._by_tag[consumer_tag] = _Consumer(queue, bool(no_ack), callback)
-        if how.get("nowait"):  # more queues follow, and one of them may have a more urgent message
-            self._unfollowed.add(bool(no_ack))
+        if options.get("nowait"):  # more queues follow, and one of them may have a more urgent message
+            self._dirty_prefetchers.add(bool(no_ack))
             self._transport.wake()
         else:
-            self._follow_consumers(no_ack=bool(no_ack))
+            self._sync_consumers(no_ack=bool(no_ack))
 
     def basic_cancel(self, consumer_tag: str) -> None:
         if (consumer := self._by_tag.pop(consumer_tag, None)) is not None:
-            self._follow_consumers(no_ack=consumer.no_ack)
+            self._sync_consumers(no_ack=consumer.no_ack)
 
-    def _follow_consumers(self, *, no_ack: bool) -> None:
-        self._unfollowed.discard(no_ack)
-        names = (QUEUES + one.queue for one in self._by_tag.values() if one.no_ack == no_ack)
-        self._intake(no_ack=no_ack).consume(dict.fromkeys(names))
+    def _sync_consumers(self, *, no_ack: bool) -> None:
+        self._dirty_prefetchers.discard(no_ack)
+        names = (QUEUES + consumer.queue for consumer in self._by_tag.values() if consumer.no_ack == no_ack)
+        self._prefetcher(no_ack=no_ack).consume(dict.fromkeys(names))
 
     @property
     def is_consuming(self) -> bool:
@@ -184,42 +193,44 @@ class Channel(virtual.Channel):
 
     def deliver(self) -> bool:
         """Call the consumer of a message that has arrived; return whether there was one."""
-        for no_ack in list(self._unfollowed):
-            self._follow_consumers(no_ack=no_ack)
-        for no_ack, intake in list(self._intakes.items()):
+        for no_ack in list(self._dirty_prefetchers):
+            self._sync_consumers(no_ack=no_ack)
+        for no_ack, prefetcher in list(self._prefetchers.items()):
             while True:
-                with outages_as():
-                    claim = intake.take()
+                with raise_outages_as():
+                    claim = prefetcher.take()
                 if claim is None:
                     break
                 queue = str(claim.name).removeprefix(QUEUES)
-                consumers = (one for one in list(self._by_tag.values()) if one[:2] == (queue, no_ack))
+                consumers = (
+                    candidate for candidate in list(self._by_tag.values()) if candidate[:2] == (queue, no_ack)
+                )
                 if (consumer := next(consumers, None)) is None:  # another thread has just cancelled it
-                    intake.settle(claim, give_back)
-                elif (message := self._message_of(claim, no_ack=no_ack)) is not None:
+                    prefetcher.settle(claim, requeue_claim)
+                elif (message := self._make_message(claim, no_ack=no_ack)) is not None:
                     consumer.callback(message)
                     return True
         return False
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
-        with outages_as():
-            while (claim := self._intake(no_ack=bool(no_ack)).take_now(QUEUES + queue)) is not None:
-                if (message := self._message_of(claim, no_ack=bool(no_ack))) is not None:
+        with raise_outages_as():
+            while (claim := self._prefetcher(no_ack=bool(no_ack)).take_now(QUEUES + queue)) is not None:
+                if (message := self._make_message(claim, no_ack=bool(no_ack))) is not None:
                     return message
         return None
 
-    def _message_of(self, claim: Claim, *, no_ack: bool) -> Any:
+    def _make_message(self, claim: Claim, *, no_ack: bool) -> Any:
         """Return a `kombu.Message`; None if the item is something else, which is dropped."""
-        intake = self._intake(no_ack=no_ack)
+        prefetcher = self._prefetcher(no_ack=no_ack)
         try:
-            payload = delivered(claim)
+            payload = delivered_payload(claim)
         except (ValueError, RaftcoordError):  # as Celery does; each worker in turn would fail at it
             logger.error("item_dropped queue=%r reason='it is no message of kombu'", claim.name)
-            intake.acknowledge_soon(claim)
+            prefetcher.acknowledge_soon(claim)
             return None
         payload["properties"]["delivery_tag"] = tag = next(_tags)
         if no_ack:
-            intake.acknowledge_soon(claim)
+            prefetcher.acknowledge_soon(claim)
         else:
             self._unacknowledged[tag] = claim
         return self.Message(payload, channel=self)
@@ -230,13 +241,13 @@ class Channel(virtual.Channel):
         )
         for tag in tags:
             if (claim := self._unacknowledged.pop(tag, None)) is not None:
-                self._intake(no_ack=False).acknowledge_soon(claim)
+                self._prefetcher(no_ack=False).acknowledge_soon(claim)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         if not requeue:
             self.basic_ack(delivery_tag)
         elif (claim := self._unacknowledged.pop(delivery_tag, None)) is not None:
-            self._intake(no_ack=False).settle(claim, give_back)
+            self._prefetcher(no_ack=False).settle(claim, requeue_claim)
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in list(self._unacknowledged):
@@ -245,8 +256,8 @@ class Channel(virtual.Channel):
     def close(self) -> None:
         self._by_tag.clear()
         self._unacknowledged.clear()
-        for intake in self._intakes.values():
-            intake.close()
+        for prefetcher in self._prefetchers.values():
+            prefetcher.close()
         super().close()
 
 
@@ -257,16 +268,16 @@ class _Batch:
         self.channel, self._size_max = channel, size_max
         self._waiting: list[tuple[Payload, dict[str, Any]]] = []
 
-    def publish(self, message: Payload, **where: Any) -> None:
-        self._waiting.append((message, where))
+    def publish(self, message: Payload, **route: Any) -> None:
+        self._waiting.append((message, route))
         if len(self._waiting) >= self._size_max:
             self.flush()
 
     def flush(self) -> None:
         waiting, self._waiting = self._waiting, []
         with publishing.pipeline():
-            for message, where in waiting:
-                self.channel.basic_publish(message, **where)
+            for message, route in waiting:
+                self.channel.basic_publish(message, **route)
 
     def discard(self) -> None:
         self._waiting.clear()
@@ -295,18 +306,18 @@ class Transport(virtual.Transport):
     recoverable_channel_errors = ()
 
     raftcoord: Client
-    place: Place
+    config: BrokerConfig
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self._id, self._generation = uuid.uuid4().hex, forking.generation
         self._declared: dict[str, Target] = {}
         self._temporary: set[str] = set()  # queues
-        self._own_bindings: set[Any] = set()  # the variables of those
+        self._temporary_bindings: set[Any] = set()  # the variables of those
         self._sockets: tuple[socket.socket, socket.socket] | None = None  # to read, to write
         self._hub: Any = None
-        self._turns = itertools.count()
-        self._is_lost = False
+        self._round_robin = itertools.count()
+        self._is_session_lost = False
 
     @property
     def default_connection_params(self) -> dict[str, Any]:
@@ -317,25 +328,25 @@ class Transport(virtual.Transport):
 
     def as_uri(self, uri: str | None, include_password: bool = False, mask: str = "**") -> str:
         if uri is None or "://" not in uri:
-            place = place_of_connection(self.client)
-            uri = f"{SCHEME}{f':{place.token}@' if place.token else ''}{place.address}/{place.namespace}"
-        return uri if include_password else without_token(uri, mask)
+            config = connection_config(self.client)
+            uri = f"{SCHEME}{f':{config.token}@' if config.token else ''}{config.address}/{config.namespace}"
+        return uri if include_password else redact_url(uri, mask)
 
     def establish_connection(self) -> Any:
-        self.place = place_of_connection(self.client)
-        self.raftcoord = client_at(self.place)
-        with outages_as():
+        self.config = connection_config(self.client)
+        self.raftcoord = client_for_config(self.config)
+        with raise_outages_as():
             self.raftcoord.connect(self.client.connect_timeout or None)
-        if (self.raftcoord.aio.cluster_version or VERSION_NEEDED) < VERSION_NEEDED:
+        if (self.raftcoord.aio.cluster_version or CLUSTER_VERSION_MIN) < CLUSTER_VERSION_MIN:
             raise UnsupportedVersion(
-                f"Celery needs version {VERSION_NEEDED} of the cluster: update the replicas, and run "
+                f"Celery needs version {CLUSTER_VERSION_MIN} of the cluster: update the replicas, and run "
                 "`raftcoord upgrade`"
             )
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)
-        bindings, self._own_bindings, self._is_lost = self._own_bindings, set(), False
+        bindings, self._temporary_bindings, self._is_session_lost = self._temporary_bindings, set(), False
         if self._sockets is not None:
             self.raftcoord.aio.remove_listener(self._on_state)
         if self._generation != forking.generation:  # the hub shares its poll set with the parent
@@ -372,20 +383,24 @@ class Transport(virtual.Transport):
     def bind(self, binding: Binding) -> None:
         """Store a binding."""
         is_temporary = binding.target.name in self._temporary
-        with outages_as():
+        with raise_outages_as():
             if is_temporary:
                 self.listen()
             variable = routing.bind(self.raftcoord, binding, self._id if is_temporary else None)
-        publishing.note_binding()
+        publishing.invalidate_bindings()
         if is_temporary:
-            self._own_bindings.add(variable.name)
+            self._temporary_bindings.add(variable.name)
 
-    def unbind(self, exchange: str | None, is_meant: Callable[[Binding], bool]) -> None:
+    def unbind(self, exchange: str | None, predicate: Callable[[Binding], bool]) -> None:
         """Delete some bindings of an exchange, or of all."""
-        with outages_as():
-            names = {name for name, one in routing.bindings_of(self.raftcoord, exchange) if is_meant(one)}
+        with raise_outages_as():
+            names = {
+                name
+                for name, binding in routing.iter_bindings(self.raftcoord, exchange)
+                if predicate(binding)
+            }
             self._delete(names)
-        self._own_bindings -= names
+        self._temporary_bindings -= names
 
     def _delete(self, names: set[Any]) -> None:
         with self.raftcoord.pipeline() as writes:
@@ -403,9 +418,9 @@ class Transport(virtual.Transport):
         return self._sockets[0]
 
     def _on_state(self, state: ClientState) -> None:
-        is_affected = self._own_bindings or any(channel.is_consuming for channel in list(self.channels))
+        is_affected = self._temporary_bindings or any(channel.is_consuming for channel in list(self.channels))
         if state is ClientState.LOST and is_affected and self._generation == forking.generation:
-            self._is_lost = True
+            self._is_session_lost = True
             self.wake()
 
     def wake(self) -> None:
@@ -415,19 +430,19 @@ class Transport(virtual.Transport):
                 sockets[1].send(b"!")
 
     def _deliver_one(self) -> bool:
-        if self._is_lost:
-            self._is_lost, self._own_bindings = False, set()
+        if self._is_session_lost:
+            self._is_session_lost, self._temporary_bindings = False, set()
             raise ConnectionError("the session has ended, and its messages have returned to their queues")
         channels = deque(self.channels)
-        channels.rotate(next(self._turns))  # so that a busy channel holds up no other
+        channels.rotate(next(self._round_robin))  # so that a busy channel holds up no other
         return any(channel.deliver() for channel in channels)
 
     def _wait(self, timeout_s: float | None) -> bool:
         """Return whether `wake` was called, after a wait of at most so long."""
-        waking = self.listen()
-        waking.settimeout(timeout_s)
+        wake_socket = self.listen()
+        wake_socket.settimeout(timeout_s)
         try:
-            waking.recv(4096)
+            wake_socket.recv(4096)
         except (BlockingIOError, TimeoutError):
             return False
         return True
@@ -451,7 +466,7 @@ class Transport(virtual.Transport):
     def _on_readable(self) -> None:
         self._wait(0)
         try:
-            for _ in range(AHEAD_MAX):  # the hub has timers, and the pool's answers, too
+            for _ in range(BUFFERED_MAX):  # the hub has timers, and the pool's answers, too
                 if not self._deliver_one():
                     return
         except BaseException:

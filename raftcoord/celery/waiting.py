@@ -2,7 +2,7 @@
 
 Invariants:
   1. Nothing is followed before somebody waits. A program that only publishes costs the cluster no wait.
-  2. A process has at most `FOLLOWED_MAX` waits for the members of groups. If it needs more, they take turns.
+  2. A process has at most `WATCHES_MAX` waits for the members of groups. If it needs more, they take turns.
   3. `cancel_for` takes no lock of this file: Celery calls it in `__del__`, at any moment, on any thread.
 """
 
@@ -23,19 +23,19 @@ from celery.result import ResultSet
 
 from raftcoord import UNSET, aio
 from raftcoord.client import forking
-from raftcoord.client.background import UnderWay
+from raftcoord.client.background import LoopLocal
 from raftcoord.protocol.errors import CallTimeout, Indeterminate, NotApplied
 from raftcoord.sync.loop_thread import submit
 
-FOLLOWED_MAX: Final = 1000
-TURN_S: Final = 10.0
+WATCHES_MAX: Final = 1000
+WATCH_SLICE_S: Final = 10.0
 _PAUSE_S: Final = 0.1  # after an outage
-_LOOKS_BELOW_S: Final = 1.0  # a wait that is longer needs no read of its own
+_READ_FIRST_BELOW_S: Final = 1.0  # a wait that is longer needs no read of its own
 
-_places: Final[UnderWay[asyncio.Semaphore]] = UnderWay()
+_watch_slots: Final[LoopLocal[asyncio.Semaphore]] = LoopLocal()
 
 
-class Stored(NamedTuple):
+class StoredResult(NamedTuple):
     """The value of a result's variable. Its state can be read without running a serializer of the user."""
 
     state: str | None
@@ -56,16 +56,18 @@ class ResultConsumer(BaseResultConsumer):
     def on_after_fork(self) -> None:
         self._generation = forking.generation
         self._wanted: dict[str, None] = {}  # task ids that are not followed yet, in their order
-        self._followed: dict[str, Future[None]] = {}
-        self._news: deque[tuple[str, Stored | Exception | None]] = deque()  # None: its client has closed
+        self._watches: dict[str, Future[None]] = {}
+        self._updates: deque[tuple[str, StoredResult | Exception | None]] = (
+            deque()
+        )  # None: its client has closed
         self._changed = threading.Condition()
         self._changes = 0
-        self._of_thread = threading.local()  # how many of them it has `seen`
+        self._thread_state = threading.local()  # how many of them it has `seen`
 
-    def _here(self) -> None:
+    def _check_fork(self) -> None:
         """Celery tells only its own children of a fork."""
         if self._generation != forking.generation:
-            wanted = [*self._wanted, *self._followed]
+            wanted = [*self._wanted, *self._watches]
             self.on_after_fork()
             self._wanted = dict.fromkeys(wanted)
 
@@ -73,7 +75,7 @@ class ResultConsumer(BaseResultConsumer):
         self.consume_from(initial_task_id)
 
     def stop(self) -> None:
-        for task_id in [*self._wanted, *self._followed]:
+        for task_id in [*self._wanted, *self._watches]:
             self.cancel_for(task_id)
 
     def consume_from(self, task_id: str) -> None:
@@ -81,99 +83,103 @@ class ResultConsumer(BaseResultConsumer):
 
     def cancel_for(self, task_id: str) -> None:
         self._wanted.pop(task_id, None)
-        following = self._followed.pop(task_id, None)
-        if following is not None and self._generation == forking.generation:
-            following.cancel()
+        watch = self._watches.pop(task_id, None)
+        if watch is not None and self._generation == forking.generation:
+            watch.cancel()
 
     def on_wait_for_pending(self, result: Any, timeout: float | None = None, **_: Any) -> None:
         """Take what is ready: a wait that times out at once would not look."""
-        self._here()
-        members = [one for one in _members(result) if not one.on_ready.ready]
-        for one in members:
-            if one.backend is not self.backend:  # a group waits through the backend of the present thread
-                self.backend.add_pending_result(one, weak=True).on_ready.then(
+        self._check_fork()
+        members = [member for member in _members(result) if not member.on_ready.ready]
+        for member in members:
+            if member.backend is not self.backend:  # a group waits through the backend of the present thread
+                self.backend.add_pending_result(member, weak=True).on_ready.then(
                     self.backend.remove_pending_result
                 )
-        task_ids = [one.id for one in members]
+        task_ids = [member.id for member in members]
         self._wanted.update(dict.fromkeys(task_ids))  # again, if an earlier wait has failed
         if task_ids and not isinstance(result, ResultSet):
-            self._follow(result.id, takes_turns=False)
-            if timeout is None or timeout >= _LOOKS_BELOW_S:
+            self._watch(result.id, is_time_sliced=False)
+            if timeout is None or timeout >= _READ_FIRST_BELOW_S:
                 return
-        for task_id, stored in zip(task_ids, self.backend.stored(task_ids), strict=True):
+        for task_id, stored in zip(task_ids, self.backend.read_results(task_ids), strict=True):
             if stored is not None and stored.is_ready:
-                self._learn(task_id, stored)
+                self._report_state(task_id, stored)
 
     def drain_events(self, timeout: float | None = None) -> None:
-        self._here()
+        self._check_fork()
         for task_id in list(self._wanted):
-            self._follow(task_id, takes_turns=True)
+            self._watch(task_id, is_time_sliced=True)
         with self._changed:  # another thread may have taken the result for which this one waits
-            seen = getattr(self._of_thread, "seen", None)
-            if not self._changed.wait_for(lambda: self._changes != seen or self._news, timeout):
+            seen = getattr(self._thread_state, "seen", None)
+            if not self._changed.wait_for(lambda: self._changes != seen or self._updates, timeout):
                 raise TimeoutError("no result came in time")
-            self._of_thread.seen = self._changes
-        while self._news:
+            self._thread_state.seen = self._changes
+        while self._updates:
             try:
-                task_id, news = self._news.popleft()
+                task_id, update = self._updates.popleft()
             except IndexError:
                 return
-            if isinstance(news, Exception):  # not as it is: Celery would take an OSError for an outage
+            if isinstance(update, Exception):  # not as it is: Celery would take an OSError for an outage
                 self.cancel_for(task_id)
-                raise BackendError(f"the result of task {task_id} cannot be read: {news}") from news
-            if task_id not in self._followed:
+                raise BackendError(f"the result of task {task_id} cannot be read: {update}") from update
+            if task_id not in self._watches:
                 continue
-            if news is None:
+            if update is None:
                 self.cancel_for(task_id)
                 self.consume_from(task_id)
             else:
-                self._learn(task_id, news)
+                self._report_state(task_id, update)
 
-    def _learn(self, task_id: str, stored: Stored) -> None:
+    def _report_state(self, task_id: str, stored: StoredResult) -> None:
         """Tell Celery the state of a task."""
         if stored.is_ready:
             self.cancel_for(task_id)
         self.on_state_change(self.backend.decode_result(stored.encoded), None)
-        self._tell_threads()
+        self._notify_threads()
 
-    def _tell_threads(self) -> None:
+    def _notify_threads(self) -> None:
         with self._changed:
             self._changes += 1
             self._changed.notify_all()
 
-    def _follow(self, task_id: str, *, takes_turns: bool) -> None:
+    def _watch(self, task_id: str, *, is_time_sliced: bool) -> None:
         self._wanted.pop(task_id, None)
-        if task_id not in self._followed:
+        if task_id not in self._watches:
             variable = self.backend.variable(self.backend.get_key_for_task(task_id))
-            self._followed[task_id] = submit(self._tell_changes(task_id, variable, takes_turns=takes_turns))
+            self._watches[task_id] = submit(
+                self._watch_loop(task_id, variable, is_time_sliced=is_time_sliced)
+            )
 
-    async def _tell_changes(self, task_id: str, variable: aio.Variable[Any], *, takes_turns: bool) -> None:
+    async def _watch_loop(self, task_id: str, variable: aio.Variable[Any], *, is_time_sliced: bool) -> None:
         """Runs on the loop thread, until the task is ready."""
-        if _places.here is None:
-            _places.here = asyncio.Semaphore(FOLLOWED_MAX)
-        place = _places.here if takes_turns else contextlib.nullcontext()
+        if _watch_slots.value is None:
+            _watch_slots.value = asyncio.Semaphore(WATCHES_MAX)
+        slot = _watch_slots.value if is_time_sliced else contextlib.nullcontext()
         revision = 0
         while not variable.client.closed:
-            news: Stored | Exception
+            update: StoredResult | Exception
             try:
-                async with place:
-                    value, revision = await variable.next_change(revision, TURN_S if takes_turns else None)
+                async with slot:
+                    value, revision = await variable.next_change(
+                        revision, WATCH_SLICE_S if is_time_sliced else None
+                    )
                 if value is UNSET:
                     continue
-                news = Stored(*value)
+                update = StoredResult(*value)
             except CallTimeout:
                 continue
             except (NotApplied, Indeterminate):
                 await asyncio.sleep(_PAUSE_S)
                 continue
             except Exception as error:
-                news = error
-            self._news.append((task_id, news))
-            self._tell_threads()
-            if isinstance(news, Exception) or news.is_ready:
+                update = error
+            self._updates.append((task_id, update))
+            self._notify_threads()
+            if isinstance(update, Exception) or update.is_ready:
                 return
-        self._news.append((task_id, None))
-        self._tell_threads()
+        self._updates.append((task_id, None))
+        self._notify_threads()
 
 
 def _members(result: Any) -> Iterator[Any]:

@@ -11,9 +11,9 @@ from celery.worker.consumer.mingle import Mingle
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 
-from raftcoord.brokers.clients import outages_as
-from raftcoord.celery.messages import is_task, payload_of
-from raftcoord.celery.routing import Target, queue_of
+from raftcoord.brokers.clients import raise_outages_as
+from raftcoord.celery.messages import decode_message, is_task
+from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.transport import Transport
 
 LISTED_MAX: Final = 1000  # delayed tasks in one answer
@@ -32,20 +32,20 @@ def _scheduled(state: Any, **options: Any) -> list[dict[str, Any]]:
     """List of currently scheduled ETA/countdown tasks."""
     tasks: list[dict[str, Any]] = control.scheduled(state, **options)
     if isinstance(state.consumer.connection.transport, Transport):
-        with outages_as():
-            tasks += itertools.islice(_delayed(state.consumer), LISTED_MAX)
+        with raise_outages_as():
+            tasks += itertools.islice(_iter_delayed_tasks(state.consumer), LISTED_MAX)
     return tasks
 
 
-def _delayed(consumer: Any) -> Iterator[dict[str, Any]]:
+def _iter_delayed_tasks(consumer: Any) -> Iterator[dict[str, Any]]:
     """Iterate over the first delayed tasks in the queues of a worker."""
     client, channel = consumer.connection.transport.raftcoord, consumer.connection.default_channel
     accepted = prepare_accept_content(consumer.app.conf.accept_content)  # a body is decoded only if it may be
     bytes_left = LISTED_BYTES_MAX
     for name in consumer.app.amqp.queues.consume_from:
-        for item in queue_of(client, Target(name)).items(delayed=True):
+        for item in queue_handle(client, Target(name)).items(delayed=True):
             try:
-                payload = payload_of(item.value)
+                payload = decode_message(item.value)
             except ValueError:
                 continue
             if not is_task(payload) or payload["headers"]["task"] not in consumer.app.tasks:

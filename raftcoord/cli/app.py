@@ -11,8 +11,8 @@ from typing import Final
 
 import click
 
-from raftcoord.cli.exits import EXPECTED_ERRORS, report
-from raftcoord.cli.output import accept_all_characters
+from raftcoord.cli.exits import EXPECTED_ERRORS, report_error
+from raftcoord.cli.output import escape_unencodable_output
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT
 from raftcoord.client.token_source import TOKEN_ENVIRONMENT, TOKEN_FILE_ENVIRONMENT
 from raftcoord.version import __version__
@@ -110,10 +110,10 @@ def run(arguments: list[str]) -> int:
     """Run one command line and return its exit code."""
     # Without a handler, Python would print warnings of the library between the output for users.
     logging.getLogger("raftcoord").addHandler(logging.NullHandler())
-    accept_all_characters()
+    escape_unencodable_output()
     try:
         code = int(cli.main(arguments, prog_name="raftcoord", standalone_mode=False) or 0)
         sys.stdout.flush()  # at the end of Python, a failure would be a traceback
         return code
     except EXPECTED_ERRORS as error:
-        return report(error)
+        return report_error(error)

@@ -9,13 +9,13 @@ from typing import Final
 
 import click
 
-from raftcoord.cli.exits import CommandError, Exit, interrupt, refuse_on_windows
-from raftcoord.cli.output import announce
+from raftcoord.cli.exits import CommandError, Exit, interrupt, reject_on_windows
+from raftcoord.cli.output import echo_best_effort
 from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, PORT_DEFAULT
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.local.replica_process import ProcessState
-from raftcoord.local.shared_cluster import UP, name_cluster
-from raftcoord.runtime.socket_owner import tells_users
+from raftcoord.local.shared_cluster import UP, register_cluster
+from raftcoord.runtime.socket_owner import supports_peer_uid
 
 _WATCH_INTERVAL_S: Final = 0.5
 _RESTARTS_MAX: Final = 5  # of a replica that never runs for `_STABLE_S`
@@ -57,19 +57,21 @@ def up(replicas: int, data_dir: str | None, port: int | None) -> None:
     try:
         port_preferred = PORT_DEFAULT if port is None else 0
         with LocalCluster(replicas, data_dir, port=port or 0, port_preferred=port_preferred) as cluster:
-            announce(f"{replicas} replicas are up. Ctrl-C stops them.")
-            announce(f"export {ADDRESS_ENVIRONMENT}={cluster.address}")
-            if not name_cluster(UP, cluster.address):
-                announce("Set this variable for your programs: they cannot find this cluster by themselves.")
-            if not tells_users():
-                announce("Other users of this machine get in, too, until the cluster has a token.")
-            _watch(cluster)
+            echo_best_effort(f"{replicas} replicas are up. Ctrl-C stops them.")
+            echo_best_effort(f"export {ADDRESS_ENVIRONMENT}={cluster.address}")
+            if not register_cluster(UP, cluster.address):
+                echo_best_effort(
+                    "Set this variable for your programs: they cannot find this cluster by themselves."
+                )
+            if not supports_peer_uid():
+                echo_best_effort("Other users of this machine get in, too, until the cluster has a token.")
+            _supervise(cluster)
     except KeyboardInterrupt:
         return
     raise CommandError("all replicas have ended")
 
 
-def _watch(cluster: LocalCluster) -> None:
+def _supervise(cluster: LocalCluster) -> None:
     """Start replicas again that end by themselves; return when all have ended too often."""
     restarts = [0] * cluster.replicas
     restarted_at = [0.0] * cluster.replicas
@@ -83,22 +85,22 @@ def _watch(cluster: LocalCluster) -> None:
                 or time.monotonic() < restarted_at[index] + pause_s
             ):
                 continue
-            what = f"replica {index} at {cluster.addresses[index]} {_end_of(cluster, index)}"
+            what = f"replica {index} at {cluster.addresses[index]} {_exit_reason(cluster, index)}"
             now = time.monotonic()
             if now - restarted_at[index] > _STABLE_S:
                 restarts[index] = 0
             if restarts[index] < _RESTARTS_MAX:
                 restarts[index] += 1
                 restarted_at[index] = now
-                announce(f"{what}. It is started again")
+                echo_best_effort(f"{what}. It is started again")
                 with contextlib.suppress(OSError):  # then it is still down in the next round
                     cluster.restart(index, wait=False)
             else:
                 down.add(index)
-                announce(f"{what}. It ended too often, and stays down until the next `raftcoord up`")
+                echo_best_effort(f"{what}. It ended too often, and stays down until the next `raftcoord up`")
 
 
-def _end_of(cluster: LocalCluster, index: int) -> str:
+def _exit_reason(cluster: LocalCluster, index: int) -> str:
     """Return why a replica is down. Only one that ended by itself has written the reason."""
     code = cluster.exit_code(index)
     if code is None:
@@ -116,7 +118,7 @@ def _end_of(cluster: LocalCluster, index: int) -> str:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def serve(arguments: tuple[str, ...]) -> int:
     """Run one replica of a cluster in the foreground. For its flags: raftcoord serve --help"""
-    refuse_on_windows("replicas run")
+    reject_on_windows("replicas run")
     from raftcoord.server.__main__ import main  # the only command that needs the whole server
 
     try:

@@ -7,7 +7,7 @@ import click
 from raftcoord import Event
 from raftcoord.cli.exits import CommandError, Exit
 from raftcoord.cli.options import Duration, address_option, connected_client
-from raftcoord.cli.output import say
+from raftcoord.cli.output import echo
 
 
 @click.group(no_args_is_help=False)
@@ -51,5 +51,5 @@ def status(name: str) -> int:
     """Print whether an event is `set` or `clear`. Exit code 1 if it is clear."""
     with connected_client() as client:
         is_set = Event(name, client=client).is_set()
-    say("set" if is_set else "clear")
+    echo("set" if is_set else "clear")
     return Exit.OK if is_set else Exit.NO

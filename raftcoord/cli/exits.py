@@ -19,10 +19,10 @@ from typing import Final, NoReturn
 
 import click
 
-from raftcoord.cli.output import discard, say
+from raftcoord.cli.output import echo, redirect_to_devnull
 from raftcoord.local.local_cluster import LocalClusterError
 from raftcoord.protocol.errors import LockLost, NotConnected, RaftcoordError
-from raftcoord.protocol.sanitize import text_of_error
+from raftcoord.protocol.sanitize import sanitize_error
 
 
 class Exit(IntEnum):
@@ -66,30 +66,30 @@ EXPECTED_ERRORS: tuple[type[BaseException], ...] = (
 )
 
 
-def refuse_on_windows(what: str) -> None:
+def reject_on_windows(what: str) -> None:
     """Refuse a command on Windows; `what` is what it would do there. Raises CommandError."""
     if sys.platform == "win32":
         raise CommandError(f"{what} on Linux and macOS, also in WSL and Docker")
 
 
-def interrupt(number: int, frame: FrameType | None) -> NoReturn:
+def interrupt(signum: int, frame: FrameType | None) -> NoReturn:
     """End as Ctrl-C does; for signals."""
     raise KeyboardInterrupt
 
 
-def report(error: BaseException) -> Exit:
+def report_error(error: BaseException) -> Exit:
     """Print one of `EXPECTED_ERRORS` in one line and return the exit code that stands for it."""
     notes = getattr(error, "__notes__", [])
     if isinstance(error, KeyboardInterrupt | click.Abort):
         if notes:
-            say(text_of_error(f"raftcoord: interrupted. {' '.join(notes)}"), sys.stderr)
+            echo(sanitize_error(f"raftcoord: interrupted. {' '.join(notes)}"), sys.stderr)
         return Exit.INTERRUPTED
     if isinstance(error, BrokenPipeError):
         # The reader of our output has ended, as `head` does. Nothing more can be printed.
-        discard(sys.stdout)
+        redirect_to_devnull(sys.stdout)
         return Exit.NO
     if isinstance(error, click.ClickException):
-        text = message_of(error)
+        text = format_usage_error(error)
     else:
         text = str(error) or type(error).__name__
     # The log of a failed replica is the only text of several lines: it explains more than the exit code.
@@ -97,14 +97,14 @@ def report(error: BaseException) -> Exit:
         text = " ".join(text.split())
     if notes:
         text = f"{text.rstrip('.')}. {' '.join(notes)}"
-    say(text_of_error(f"raftcoord: {text}"), sys.stderr)
+    echo(sanitize_error(f"raftcoord: {text}"), sys.stderr)
     if isinstance(error, CommandError):
         return error.code
     return next(code for kind, code in _CODE_BY_ERROR if isinstance(error, kind))
 
 
 # Words that people know from elsewhere, and what they are here.
-_SAME: Final = {
+_SYNONYMS: Final = {
     "show": ("get", "status"),
     "read": ("get",),
     "list": ("ls",),
@@ -112,44 +112,48 @@ _SAME: Final = {
     "remove": ("rm", "delete"),
     "delete": ("rm",),
 }
-_WORD: Final = re.compile(r"No such command '([^']*)'")
+_UNKNOWN_COMMAND: Final = re.compile(r"No such command '([^']*)'")
 
 
-def message_of(error: click.ClickException) -> str:
+def format_usage_error(error: click.ClickException) -> str:
     """Return what is wrong with a command line, and what to type instead."""
     text = error.format_message()
     context = error.ctx if isinstance(error, click.UsageError) else None
     if context is None or isinstance(error, click.NoSuchOption | click.BadOptionUsage):
         return text
     if not isinstance(context.command, click.Group):
-        example = _example_of(context) if isinstance(error, click.MissingParameter) else None
+        example = _first_example(context) if isinstance(error, click.MissingParameter) else None
         return f"{text} Example: `{example}`" if example else text
-    wrong = _WORD.match(text)
-    if wrong and (meant := _meant_by(wrong[1], context, context.command)):
-        text = f"{wrong[0]}. Perhaps you mean {' or '.join(f'`{each}`' for each in meant)}."
+    unknown = _UNKNOWN_COMMAND.match(text)
+    if unknown and (suggestions := _suggest_commands(unknown[1], context, context.command)):
+        text = f"{unknown[0]}. Perhaps you mean {' or '.join(f'`{command_path}`' for command_path in suggestions)}."
     return f"{text} Commands of `{context.command_path}`: {', '.join(context.command.list_commands(context))}"
 
 
-def _example_of(context: click.Context) -> str | None:
+def _first_example(context: click.Context) -> str | None:
     """Return the first example of a command."""
     lines = (line.strip() for line in (context.command.epilog or "").splitlines())
     return next((line for line in lines if line.startswith(f"{context.command_path} ")), None)
 
 
-def _meant_by(word: str, context: click.Context, group: click.Group) -> list[str]:
+def _suggest_commands(word: str, context: click.Context, group: click.Group) -> list[str]:
     """Return the commands that are called so, or like what the word means: in this group, else anywhere."""
-    words = (word, *_SAME.get(word, ()))
+    words = (word, *_SYNONYMS.get(word, ()))
     root = context.find_root()
     own = [f"{context.command_path} {name}" for name in group.list_commands(context) if name in words]
     if own or context is root:
-        return own or [each for each in _in_groups(context, group) if each.rpartition(" ")[2] in words]
+        return own or [
+            command_path
+            for command_path in _nested_commands(context, group)
+            if command_path.rpartition(" ")[2] in words
+        ]
     assert isinstance(root.command, click.Group)
-    return _meant_by(word, root, root.command)
+    return _suggest_commands(word, root, root.command)
 
 
-def _in_groups(context: click.Context, group: click.Group) -> Iterator[str]:
+def _nested_commands(context: click.Context, group: click.Group) -> Iterator[str]:
     """Yield the commands of the groups in a group."""
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         if isinstance(command, click.Group):
-            yield from (f"{context.command_path} {name} {each}" for each in command.commands)
+            yield from (f"{context.command_path} {name} {command_path}" for command_path in command.commands)

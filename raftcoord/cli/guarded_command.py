@@ -27,19 +27,23 @@ from typing import IO, Final, NamedTuple, TypeAlias, TypedDict
 import click
 
 from raftcoord import Client, Lock, MultiLock, OutcomeUnknown, RWLock, Semaphore, SemaphoreClosed
-from raftcoord.cli.exits import CommandError, Exit, refuse_on_windows
-from raftcoord.cli.options import Duration, all_of, connected_client
+from raftcoord.cli.exits import CommandError, Exit, reject_on_windows
+from raftcoord.cli.options import Duration, combine_options, connected_client
 from raftcoord.client.deadline import Deadline
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.protocol.errors import CallTimeout, LockLost, SessionLost
 
 # Windows has no SIGHUP.
-_FORWARDED: Final = (signal.SIGTERM, signal.SIGINT, *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else []))
+_FORWARDED_SIGNALS: Final = (
+    signal.SIGTERM,
+    signal.SIGINT,
+    *([signal.SIGHUP] if hasattr(signal, "SIGHUP") else []),
+)
 _SIGNAL_EXIT_BASE: Final = 128
-_ENDED_STATES: Final = (b"Z", b"X")
+_DEAD_STATES: Final = (b"Z", b"X")
 _GROUP_POLL_S: Final = 0.05  # nothing reports the end of a process group
 _KILLED_WAIT_S: Final = 1.0  # a process that is killed ends at once, unless the kernel is busy for it
-_WRITE_DASHES: Final = "Write the COMMAND after --, as in: NAME -- COMMAND..."
+_DASHES_HINT: Final = "Write the COMMAND after --, as in: NAME -- COMMAND..."
 
 EXIT_CODES: Final = """\b
 Exit codes:
@@ -52,8 +56,8 @@ Exit codes:
 """
 
 
-class Holding(TypedDict):
-    """The options of `holding_options`: durations in seconds."""
+class HoldOptions(TypedDict):
+    """The options of `hold_options`: durations in seconds."""
 
     timeout: float | None
     ttl: float
@@ -70,7 +74,7 @@ class Grant(NamedTuple):
     """
 
     environment: dict[str, str | bytes]
-    give_back: Callable[[int], object]
+    release: Callable[[int], object]
     stdin: bytes | None = None
 
 
@@ -91,7 +95,7 @@ class CommandAfterDashes(click.Command):
             if end < len(args):
                 raise
             # What it complains of may be a part of the COMMAND.
-            text = f"{error.format_message().rstrip('.')}. {_WRITE_DASHES}"
+            text = f"{error.format_message().rstrip('.')}. {_DASHES_HINT}"
             raise click.UsageError(text, ctx) from None
         ctx.params["command"] = tuple(args[end + 1 :])
         return rest
@@ -103,12 +107,12 @@ class CommandAfterDashes(click.Command):
 class Terminated(BaseException):
     """A signal to end came before the command was started."""
 
-    def __init__(self, number: int) -> None:
-        super().__init__(number)
-        self.number = number
+    def __init__(self, signum: int) -> None:
+        super().__init__(signum)
+        self.signum = signum
 
 
-holding_options: Final = all_of(
+hold_options: Final = combine_options(
     click.option("--timeout", type=Duration(), help="How long to wait.  [default: for ever]"),
     click.option(
         "--ttl",
@@ -128,18 +132,18 @@ holding_options: Final = all_of(
 )
 
 
-def grant_of(held: Lock | MultiLock | RWLock | Semaphore, **environment: str) -> Grant:
+def make_grant(handle: Lock | MultiLock | RWLock | Semaphore, **environment: str) -> Grant:
     """Return the newest grant of a handle; the command gets its fence besides `environment`."""
 
-    def give_back(status: int) -> None:
+    def release(status: int) -> None:
         try:
-            held.release()
+            handle.release()
         except OutcomeUnknown:
             pass  # the command held it to its end, and the end of the session releases it
         except SemaphoreClosed as error:
             raise CommandError(str(error), Exit.LOCK_LOST) from None
 
-    return Grant({**environment, "FENCE": str(held.fence)}, give_back)
+    return Grant({**environment, "FENCE": str(handle.fence)}, release)
 
 
 def run_while_held(
@@ -147,7 +151,7 @@ def run_while_held(
     command: tuple[str, ...],
     *,
     what: str,
-    variables: str,
+    env_prefix: str,
     timeout: float | None,
     ttl: float,
     kill_after: float,
@@ -161,78 +165,80 @@ def run_while_held(
         variables: the beginning of the names of the environment variables.
     """
     if not command:
-        raise click.UsageError(f"There is no COMMAND to run. {_WRITE_DASHES}")
-    refuse_on_windows("commands run under a lock")  # it cannot end all that a command has started
-    lost = _Loss()
-    with _ending_early(), connected_client(session_ttl=ttl) as client:
+        raise click.UsageError(f"There is no COMMAND to run. {_DASHES_HINT}")
+    reject_on_windows("commands run under a lock")  # it cannot end all that a command has started
+    lost = _LossFlag()
+    with _exit_on_signal(), connected_client(session_ttl=ttl) as client:
         try:
-            grant = _acquired(acquire, client, lost, Deadline(timeout, time.monotonic, what))
+            grant = _acquire_with_retry(acquire, client, lost, Deadline(timeout, time.monotonic, what))
         except TimeoutError as error:
             raise CommandError(f"{what}: {error}", Exit.LOCK_TIMEOUT) from None
         if grant is None:
             reason = f"was not acquired within {timeout:g} s" if timeout else "is not free"
             raise CommandError(f"{what} {reason}; the command was not started", Exit.LOCK_TIMEOUT)
-        with _file_of(grant.stdin) as stdin:
-            guarded = _Guarded(command, _environment(variables, grant), stdin)
+        with _stdin_file(grant.stdin) as stdin:
+            guarded = _GuardedProcess(command, _build_environment(env_prefix, grant), stdin)
             # Also while the grant is given back: if a signal ended that, an item whose work is done would
             # return to its queue.
-            with _handling(guarded.forward):
+            with _handle_signals(guarded.forward_signal):
                 status = guarded.run(lost, kill_after)
                 try:
-                    grant.give_back(status)
+                    grant.release(status)
                 except LockLost:
                     lost.set()  # too late for the command to notice, but it may have run without the grant
-    if lost.happened:
+    if lost.is_set:
         raise CommandError(f"{what} was lost", Exit.LOCK_LOST)
     return status
 
 
-def _acquired(acquire: Acquire, client: Client, lost: _Loss, deadline: Deadline) -> Grant | None:
+def _acquire_with_retry(
+    acquire: Acquire, client: Client, lost: _LossFlag, deadline: Deadline
+) -> Grant | None:
     """Acquire the grant; wait for it again if an outage ends the session meanwhile."""
     while True:
         try:
-            left_s = deadline.left_s()
+            remaining_s = deadline.left_s()
         except CallTimeout:
             return None
         with contextlib.suppress(SessionLost):
-            return acquire(client, lost.set, left_s)
+            return acquire(client, lost.set, remaining_s)
 
 
-def _environment(variables: str, grant: Grant) -> dict[str, str | bytes]:
+def _build_environment(env_prefix: str, grant: Grant) -> dict[str, str | bytes]:
     """Return our own environment with the variables of this grant, without those of an outer one."""
-    prefix = f"{variables}_"
+    prefix = f"{env_prefix}_"
     inherited = {name: text for name, text in os.environ.items() if not name.startswith(prefix)}
     return {**inherited, **{f"{prefix}{name}": text for name, text in grant.environment.items()}}
 
 
 @contextlib.contextmanager
-def _file_of(content: bytes | None) -> Iterator[IO[bytes] | None]:
+def _stdin_file(content: bytes | None) -> Iterator[IO[bytes] | None]:
     """Yield a file, in memory if possible: unlike a pipe, it needs no writer while the command reads."""
     if content is None:
         yield None
         return
-    in_memory: Callable[[str], int] | None = getattr(
+    memfd_create: Callable[[str], int] | None = getattr(
         os, "memfd_create", None
     )  # some builds of Python lack it
-    with open(in_memory("stdin"), "w+b") if in_memory else tempfile.TemporaryFile() as file:
+    with open(memfd_create("stdin"), "w+b") if memfd_create else tempfile.TemporaryFile() as file:
         file.write(content)
         file.seek(0)
         yield file
 
 
-class _Loss:
+class _LossFlag:
     """Whether the grant was lost, and an event for that or for the end of the command."""
 
     def __init__(self) -> None:
-        self.happened = False
+        self.is_set = False
         self.changed = threading.Event()
 
     def set(self) -> None:
-        self.happened = True
+        self.is_set = True
         self.changed.set()
 
 
-class _Guarded:
+class _GuardedProcess:
     """The command as a process, in a group of its own unless it needs the terminal."""
 
     def __init__(
@@ -248,19 +254,19 @@ class _Guarded:
         self._early_signals: list[int] = []
         self._was_signalled = False
 
-    def run(self, lost: _Loss, kill_after_s: float) -> int:
+    def run(self, lost: _LossFlag, kill_after_s: float) -> int:
         """Run the command to its end and return its exit status; end it if the grant is lost."""
         lifeline = Lifeline(None)
         try:
             process = self._start(lifeline)
-            threading.Thread(target=self._await_end, args=(process, lost.changed), daemon=True).start()
+            threading.Thread(target=self._wait_for_exit, args=(process, lost.changed), daemon=True).start()
             lost.changed.wait()
             if process.poll() is None:
-                self._send(signal.SIGTERM)
-                self._end_all(process, kill_after_s)
+                self._send_signal(signal.SIGTERM)
+                self._wait_or_kill(process, kill_after_s)
             elif self._was_signalled:
                 # A shell ends at once, while the program that it started still handles the signal.
-                self._end_all(process, kill_after_s)
+                self._wait_or_kill(process, kill_after_s)
             lifeline.forget(process.pid)
         finally:
             self._process = None
@@ -268,16 +274,16 @@ class _Guarded:
         code = process.returncode
         return code if code >= 0 else _SIGNAL_EXIT_BASE - code
 
-    def forward(self, number: int, frame: FrameType | None = None) -> None:
+    def forward_signal(self, signum: int, frame: FrameType | None = None) -> None:
         """Send a signal of this process to the command: when it has started, and not after its end."""
         if self._process is None:
-            self._early_signals.append(number)
-        elif number != signal.SIGINT or self._own_group:
-            self._pass_on(number)
+            self._early_signals.append(signum)
+        elif signum != signal.SIGINT or self._own_group:
+            self._relay_signal(signum)
 
-    def _pass_on(self, number: int) -> None:
+    def _relay_signal(self, signum: int) -> None:
         self._was_signalled = True
-        self._send(number)
+        self._send_signal(signum)
 
     def _start(self, lifeline: Lifeline) -> subprocess.Popen[bytes]:
         process = lifeline.start(
@@ -289,51 +295,51 @@ class _Guarded:
         self._process = process
         # Also Ctrl-C: when the terminal sent it, the process may not have existed. If it did, it is still in
         # `watched.py`, and has ended.
-        for number in self._early_signals:
-            self._pass_on(number)
+        for signum in self._early_signals:
+            self._relay_signal(signum)
         return process
 
     @staticmethod
-    def _await_end(process: subprocess.Popen[bytes], changed: threading.Event) -> None:
+    def _wait_for_exit(process: subprocess.Popen[bytes], changed: threading.Event) -> None:
         process.wait()
         changed.set()
 
-    def _end_all(self, process: subprocess.Popen[bytes], kill_after_s: float) -> None:
+    def _wait_or_kill(self, process: subprocess.Popen[bytes], kill_after_s: float) -> None:
         """Wait for the end of the command and of its group; kill what is left after that time."""
-        if sys.platform != "win32" and not self._all_end_within(process, kill_after_s):
-            self._send(signal.SIGKILL)
-            self._all_end_within(process, _KILLED_WAIT_S)
+        if sys.platform != "win32" and not self._wait_for_group(process, kill_after_s):
+            self._send_signal(signal.SIGKILL)
+            self._wait_for_group(process, _KILLED_WAIT_S)
             process.wait()
 
-    def _all_end_within(self, process: subprocess.Popen[bytes], wait_s: float) -> bool:
+    def _wait_for_group(self, process: subprocess.Popen[bytes], wait_s: float) -> bool:
         deadline = time.monotonic() + wait_s
-        while process.poll() is None or (self._own_group and _group_runs(process.pid)):
+        while process.poll() is None or (self._own_group and _is_group_alive(process.pid)):
             if time.monotonic() > deadline:
                 return False
             time.sleep(_GROUP_POLL_S)
         return True
 
-    def _send(self, number: int) -> None:
+    def _send_signal(self, signum: int) -> None:
         assert self._process is not None
         if self._own_group:
-            _signal_group(self._process.pid, number)
+            _signal_group(self._process.pid, signum)
         else:
             with contextlib.suppress(ProcessLookupError):
-                self._process.send_signal(number)
+                self._process.send_signal(signum)
 
 
-def _signal_group(leader: int, number: int) -> bool:
+def _signal_group(leader: int, signum: int) -> bool:
     """Send a signal to a process group; return whether it has a process that got it."""
     if sys.platform == "win32":
         return False
     try:
-        os.killpg(leader, number)
+        os.killpg(leader, signum)
     except (ProcessLookupError, PermissionError):  # macOS says the latter if all of them have ended
         return False
     return True
 
 
-def _group_runs(leader: int) -> bool:
+def _is_group_alive(leader: int) -> bool:
     """Return whether a process of a group still runs.
 
     Linux says that a group exists until somebody has waited for each member. In many containers, process 1
@@ -348,7 +354,7 @@ def _group_runs(leader: int) -> bool:
             with contextlib.suppress(OSError):  # it has ended since
                 with open(f"/proc/{name}/stat", "rb") as file:
                     state, _, group = file.read().rpartition(b")")[2].split()[:3]
-                if int(group) == leader and state not in _ENDED_STATES:
+                if int(group) == leader and state not in _DEAD_STATES:
                     return True
     return False
 
@@ -364,26 +370,26 @@ def _is_foreground() -> bool:
 
 
 @contextlib.contextmanager
-def _handling(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+def _handle_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
     """Handle the signals that are not ignored; `nohup` ignores one for this process and for the command."""
-    handled = [number for number in _FORWARDED if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, handler) for number in handled}
+    handled = [signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN]
+    before = {signum: signal.signal(signum, handler) for signum in handled}
     try:
         yield
     finally:
-        for number, old in before.items():
-            signal.signal(number, old)
+        for signum, old in before.items():
+            signal.signal(signum, old)
 
 
 @contextlib.contextmanager
-def _ending_early() -> Iterator[None]:
+def _exit_on_signal() -> Iterator[None]:
     """While waiting for the grant, end in an orderly way on a signal, so that the wait ends as well."""
 
-    def on_signal(number: int, frame: FrameType | None) -> None:
-        raise Terminated(number)
+    def on_signal(signum: int, frame: FrameType | None) -> None:
+        raise Terminated(signum)
 
     try:
-        with _handling(on_signal):
+        with _handle_signals(on_signal):
             yield
     except Terminated as end:
-        raise click.exceptions.Exit(_SIGNAL_EXIT_BASE + end.number) from None
+        raise click.exceptions.Exit(_SIGNAL_EXIT_BASE + end.signum) from None

@@ -14,14 +14,14 @@ from raftcoord.cli.guarded_command import (
     EXIT_CODES,
     CommandAfterDashes,
     Grant,
-    Holding,
-    grant_of,
-    holding_options,
+    HoldOptions,
+    hold_options,
+    make_grant,
     run_while_held,
 )
 from raftcoord.cli.options import address_option, connected_client
-from raftcoord.cli.output import say
-from raftcoord.console.rows import described
+from raftcoord.cli.output import echo
+from raftcoord.console.rows import client_row
 from raftcoord.console.texts import json_text
 
 LOCK_EPILOG = f"""\b
@@ -44,9 +44,9 @@ Examples:
 @click.command(cls=CommandAfterDashes, short_help="Run a command while holding a lock.", epilog=LOCK_EPILOG)
 @click.argument("name")
 @click.option("--status", is_flag=True, help="Print the holder of the lock and the waiting clients, as JSON.")
-@holding_options
+@hold_options
 @address_option
-def lock(name: str, command: tuple[str, ...], status: bool, **holding: Unpack[Holding]) -> int:
+def lock(name: str, command: tuple[str, ...], status: bool, **options: Unpack[HoldOptions]) -> int:
     """Run COMMAND while holding the lock NAME, and exit with its status.
 
     The command finds the name in RAFTCOORD_LOCK_NAME and the fence, a number that grows with every grant,
@@ -54,16 +54,16 @@ def lock(name: str, command: tuple[str, ...], status: bool, **holding: Unpack[Ho
     """
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
-        held = Lock(name, client=client, on_lost=on_lost)
-        return grant_of(held, NAME=name) if held.acquire(timeout=timeout) else None
+        handle = Lock(name, client=client, on_lost=on_lost)
+        return make_grant(handle, NAME=name) if handle.acquire(timeout=timeout) else None
 
     if not status:
-        return run_while_held(acquire, command, what=f"lock {name!r}", variables="RAFTCOORD_LOCK", **holding)
+        return run_while_held(acquire, command, what=f"lock {name!r}", env_prefix="RAFTCOORD_LOCK", **options)
     _check_no_command(command)
     with connected_client() as client:
-        shown = Lock(name, client=client)
-        holder, waiters = shown.holder(), shown.waiters()
-    say(json_text({"holder": described(holder), "waiters": [described(waiter) for waiter in waiters]}))
+        lock_handle = Lock(name, client=client)
+        holder, waiters = lock_handle.holder(), lock_handle.waiters()
+    echo(json_text({"holder": client_row(holder), "waiters": [client_row(waiter) for waiter in waiters]}))
     return 0
 
 
@@ -78,14 +78,14 @@ def _check_no_command(command: tuple[str, ...]) -> None:
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("--num-locks", type=click.IntRange(min=1), help="How many locks are needed.  [default: all]")
 @click.option("--status", is_flag=True, help="Print the holders of the locks, as JSON.")
-@holding_options
+@hold_options
 @address_option
 def multilock(
     names: tuple[str, ...],
     command: tuple[str, ...],
     num_locks: int | None,
     status: bool,
-    **holding: Unpack[Holding],
+    **options: Unpack[HoldOptions],
 ) -> int:
     """Run COMMAND while holding all the locks NAME..., or any --num-locks of them, and exit with its status.
 
@@ -95,21 +95,21 @@ def multilock(
     """
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
-        held = MultiLock(names, client=client, on_lost=on_lost)
-        if not held.acquire(timeout=timeout, num_locks=num_locks):
+        handle = MultiLock(names, client=client, on_lost=on_lost)
+        if not handle.acquire(timeout=timeout, num_locks=num_locks):
             return None
-        return grant_of(held, NAMES=json.dumps(held.names_held, ensure_ascii=False))
+        return make_grant(handle, NAMES=json.dumps(handle.names_held, ensure_ascii=False))
 
     if status:
         _check_no_command(command)
         with connected_client() as client:
             holders = MultiLock(names, client=client).holders()
-        say(json_text({name: described(holders.get(name)) for name in names}))
+        echo(json_text({name: client_row(holders.get(name)) for name in names}))
         return 0
     if num_locks is not None and num_locks > len(set(names)):
         raise click.UsageError("--num-locks is larger than the number of names")
     what = f"multilock {' '.join(names)!r:.200}"
-    return run_while_held(acquire, command, what=what, variables="RAFTCOORD_MULTILOCK", **holding)
+    return run_while_held(acquire, command, what=what, env_prefix="RAFTCOORD_MULTILOCK", **options)
 
 
 @click.group(no_args_is_help=False)
@@ -123,15 +123,15 @@ def rwlock() -> None:
     epilog=f"\b\nExample:\n  raftcoord rwlock read table --timeout 10s -- ./report.sh --full\n\n{EXIT_CODES}",
 )
 @click.argument("name")
-@holding_options
+@hold_options
 @address_option
-def read(name: str, command: tuple[str, ...], **holding: Unpack[Holding]) -> int:
+def read(name: str, command: tuple[str, ...], **options: Unpack[HoldOptions]) -> int:
     """Run COMMAND while holding the lock NAME together with other readers, and exit with its status.
 
     The command finds the name in RAFTCOORD_RWLOCK_NAME and the fence, a number that grows with every grant,
     in RAFTCOORD_RWLOCK_FENCE. If the lock is lost, the command gets SIGTERM and a little later SIGKILL.
     """
-    return _run_while_locked(name, True, command, holding)
+    return _run_while_locked(name, True, command, options)
 
 
 @rwlock.command(
@@ -140,20 +140,20 @@ def read(name: str, command: tuple[str, ...], **holding: Unpack[Holding]) -> int
     epilog=f"\b\nExample:\n  raftcoord rwlock write table -- ./import.sh\n\n{EXIT_CODES}",
 )
 @click.argument("name")
-@holding_options
+@hold_options
 @address_option
-def write(name: str, command: tuple[str, ...], **holding: Unpack[Holding]) -> int:
+def write(name: str, command: tuple[str, ...], **options: Unpack[HoldOptions]) -> int:
     """Run COMMAND while holding the lock NAME alone, and exit with its status; otherwise like `read`."""
-    return _run_while_locked(name, False, command, holding)
+    return _run_while_locked(name, False, command, options)
 
 
-def _run_while_locked(name: str, shared: bool, command: tuple[str, ...], holding: Holding) -> int:
+def _run_while_locked(name: str, shared: bool, command: tuple[str, ...], options: HoldOptions) -> int:
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
-        held = RWLock(name, client=client, on_lost=on_lost)
-        acquire = held.acquire_read if shared else held.acquire_write
-        return grant_of(held, NAME=name) if acquire(timeout=timeout) else None
+        handle = RWLock(name, client=client, on_lost=on_lost)
+        acquire = handle.acquire_read if shared else handle.acquire_write
+        return make_grant(handle, NAME=name) if acquire(timeout=timeout) else None
 
-    return run_while_held(acquire, command, what=f"rwlock {name!r}", variables="RAFTCOORD_RWLOCK", **holding)
+    return run_while_held(acquire, command, what=f"rwlock {name!r}", env_prefix="RAFTCOORD_RWLOCK", **options)
 
 
 @rwlock.command("status", epilog="\b\nExample:\n  raftcoord rwlock status table")
@@ -162,7 +162,7 @@ def _run_while_locked(name: str, shared: bool, command: tuple[str, ...], holding
 def rwlock_status(name: str) -> None:
     """Print the numbers of writers, readers and waiting calls as JSON."""
     with connected_client() as client:
-        say(json.dumps(RWLock(name, client=client).status()._asdict()))
+        echo(json.dumps(RWLock(name, client=client).status()._asdict()))
 
 
 @click.group(no_args_is_help=False)
@@ -183,9 +183,9 @@ def semaphore() -> None:
     show_default=True,
     help="How many commands may run at a time. All must use the same number.",
 )
-@holding_options
+@hold_options
 @address_option
-def run(name: str, command: tuple[str, ...], max_leases: int, **holding: Unpack[Holding]) -> int:
+def run(name: str, command: tuple[str, ...], max_leases: int, **options: Unpack[HoldOptions]) -> int:
     """Run COMMAND while holding a lease of the semaphore NAME, and exit with its status.
 
     The command finds the name in RAFTCOORD_SEMAPHORE_NAME and the number of the lease, which grows with every
@@ -194,11 +194,11 @@ def run(name: str, command: tuple[str, ...], max_leases: int, **holding: Unpack[
     """
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
-        held = Semaphore(max_leases, name, client=client, on_lost=on_lost)
-        return grant_of(held, NAME=name) if held.acquire(timeout=timeout) else None
+        handle = Semaphore(max_leases, name, client=client, on_lost=on_lost)
+        return make_grant(handle, NAME=name) if handle.acquire(timeout=timeout) else None
 
     what = f"semaphore {name!r}"
-    return run_while_held(acquire, command, what=what, variables="RAFTCOORD_SEMAPHORE", **holding)
+    return run_while_held(acquire, command, what=what, env_prefix="RAFTCOORD_SEMAPHORE", **options)
 
 
 @semaphore.command("status", epilog="\b\nExample:\n  raftcoord semaphore status downloads")
@@ -213,7 +213,7 @@ def semaphore_status(name: str) -> None:
         found = Semaphore(name=name, client=client).status()
     if found is None:
         raise CommandError(f"semaphore {name!r} does not exist")
-    say(json.dumps(found._asdict()))
+    echo(json.dumps(found._asdict()))
 
 
 @semaphore.command("close", epilog="\b\nExample:\n  raftcoord semaphore close downloads")

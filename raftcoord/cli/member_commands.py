@@ -7,9 +7,9 @@ from typing import Any
 import click
 
 from raftcoord.admin.admin import Admin
-from raftcoord.cli.operator import administrator, operator_options
-from raftcoord.cli.output import say
-from raftcoord.cli.tables import console_for_tables, table_of
+from raftcoord.cli.operator import make_admin, operator_options
+from raftcoord.cli.output import echo
+from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import json_text
 
 _COLUMNS = ("replica", "standing", "peer address", "client address", "behind", "problem")
@@ -28,11 +28,11 @@ def member() -> None:
 @operator_options
 def list_(as_json: bool) -> None:
     """Show all members, and the replicas that may join."""
-    members = administrator().members()
+    members = make_admin().members()
     if as_json:
-        say(json_text(members))
+        echo(json_text(members))
     else:
-        console_for_tables().print(table_of(_COLUMNS, map(_cells, members)))
+        table_console().print(make_table(_COLUMNS, map(_cells, members)))
 
 
 def _cells(member: dict[str, Any]) -> tuple[str, ...]:
@@ -56,10 +56,10 @@ def add(name: str, peer: str, learner: bool) -> None:
     Start it with an empty folder, and with the members under `peers` or `join` in its settings.
     It copies the data first, and becomes a voter by itself once it keeps up.
     """
-    cluster = administrator()
-    _warn(cluster.add_member(name, peer, learner=learner))
-    say(f"{name} may join now: start it at {peer} with an empty folder")
-    _print_join(cluster)
+    admin = make_admin()
+    _warn(admin.add_member(name, peer, learner=learner))
+    echo(f"{name} may join now: start it at {peer} with an empty folder")
+    _print_join(admin)
 
 
 @member.command("remove", epilog="\b\nExample:\n  raftcoord member remove r4")
@@ -67,8 +67,8 @@ def add(name: str, peer: str, learner: bool) -> None:
 @operator_options
 def remove(name: str) -> None:
     """Remove a replica for good. Its process stops, and its data folder cannot be used again."""
-    _warn(administrator().remove_member(name))
-    say(f"{name} is removed")
+    _warn(make_admin().remove_member(name))
+    echo(f"{name} is removed")
 
 
 @member.command("replace", epilog="\b\nExample:\n  raftcoord member replace r3 --peer host4:7401")
@@ -80,10 +80,10 @@ def replace(name: str, peer: str) -> None:
 
     Start the new one with an empty folder, the same name, and the members under `peers` or `join`.
     """
-    cluster = administrator()
-    _warn(cluster.replace_member(name, peer))
-    say(f"{name} may be replaced now: start the new one at {peer} with an empty folder")
-    _print_join(cluster)
+    admin = make_admin()
+    _warn(admin.replace_member(name, peer))
+    echo(f"{name} may be replaced now: start the new one at {peer} with an empty folder")
+    _print_join(admin)
 
 
 @member.command("move", epilog="\b\nExample:\n  raftcoord member move r2 --peer host5:7401")
@@ -92,8 +92,8 @@ def replace(name: str, peer: str) -> None:
 @operator_options
 def move(name: str, peer: str) -> None:
     """Tell the other replicas the new address of this one."""
-    _warn(administrator().move_member(name, peer))
-    say(f"the other replicas now look for {name} at {peer}")
+    _warn(make_admin().move_member(name, peer))
+    echo(f"the other replicas now look for {name} at {peer}")
 
 
 @member.command("lead", epilog="\b\nExample:\n  raftcoord member lead r2")
@@ -101,15 +101,15 @@ def move(name: str, peer: str) -> None:
 @operator_options
 def lead(name: str) -> None:
     """Let a replica lead, for example before the machine of the present leader restarts."""
-    administrator().lead_member(name)
-    say(f"{name} leads")
+    make_admin().lead_member(name)
+    echo(f"{name} leads")
 
 
-def _print_join(cluster: Admin) -> None:
+def _print_join(admin: Admin) -> None:
     """Print the line with which a replica that has lost its folder founds no cluster of its own."""
-    peers = dict.fromkeys(member["peer_address"] for member in cluster.members())
-    say("from now on, the settings of every replica begin with this line:")
-    say(f'join = "{",".join(peers)}"')
+    peers = dict.fromkeys(member["peer_address"] for member in admin.members())
+    echo("from now on, the settings of every replica begin with this line:")
+    echo(f'join = "{",".join(peers)}"')
 
 
 def _warn(warnings: list[str]) -> None:

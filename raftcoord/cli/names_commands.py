@@ -13,17 +13,17 @@ import click
 from raftcoord import AccessDenied, ObjectInfo, aio
 from raftcoord.admin.admin import Admin
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.operator import administrator, operator_client, operator_options
-from raftcoord.cli.options import REACH_WAIT_S, address_option, addresses, connected_client
-from raftcoord.cli.output import say
+from raftcoord.cli.operator import make_admin, operator_client, operator_options
+from raftcoord.cli.options import CONNECT_TIMEOUT_S, address_option, cluster_addresses, connected_client
+from raftcoord.cli.output import echo
 from raftcoord.client.client_info import client_infos
 from raftcoord.client.deadline import Deadline
-from raftcoord.console.rows import clients_text, row_of
+from raftcoord.console.rows import clients_text, object_row
 from raftcoord.console.texts import duration_text, json_text, name_text
 from raftcoord.console.viewer import Viewer
 from raftcoord.objects.store.names_handle import KINDS
 
-_DELETED_TOGETHER: Final = 200
+_DELETE_BATCH_SIZE: Final = 200
 _Delete: TypeAlias = "Callable[[Any, aio.Client], Coroutine[Any, Any, Any]]"
 _DELETE: Final[dict[str, _Delete]] = {  # locks and barriers go with the clients that use them
     "variable": lambda name, client: aio.Variable(name, client=client).delete(),
@@ -48,10 +48,10 @@ def ls(prefix: str, kind: str | None, values: bool, as_json: bool) -> None:
     """
     with connected_client() as client:
         for info in client.names(prefix, kind=kind, values=values):
-            say(json_text(row_of(info, values=values)) if as_json else _as_text(info, values))
+            echo(json_text(object_row(info, values=values)) if as_json else _format_object(info, values))
 
 
-def _as_text(info: ObjectInfo, values: bool) -> str:
+def _format_object(info: ObjectInfo, values: bool) -> str:
     line = f"{info.kind:<9} {info.size_bytes:>9}  {name_text(info.name)}"
     if values and info.kind == "variable":
         line += f" = {json_text(info.value)}"
@@ -85,23 +85,25 @@ def rm(name: str, prefix: str, kind: str | None, yes: bool) -> None:
     """
     if bool(name) == bool(prefix):
         raise click.UsageError("give either a name, or a --prefix that is not empty")
-    which = f"named {name}" if name else f"whose names begin with {prefix}"
+    selection = f"named {name}" if name else f"whose names begin with {prefix}"
     with connected_client() as client:
-        viewer = Viewer(client.aio, Admin(addresses()))
+        viewer = Viewer(client.aio, Admin(cluster_addresses()))
         found = (
-            client.run(viewer.one(client.aio.key_of(name))).objects
+            client.run(viewer.get_by_key(client.aio.key_of(name))).objects
             if name
             else client.names(prefix, kind=kind)
         )
         infos = [info for info in found if info.kind in _DELETE and kind in (None, info.kind)]
         if not infos:
-            raise CommandError(f"there is nothing to delete {which}; `raftcoord ls` shows what there is")
+            raise CommandError(f"there is nothing to delete {selection}; `raftcoord ls` shows what there is")
         counts = Counter(info.kind for info in infos)
-        what = ", ".join(f"{count} {one}{'s' if count > 1 else ''}" for one, count in counts.items())
+        what = ", ".join(
+            f"{count} {object_kind}{'s' if count > 1 else ''}" for object_kind, count in counts.items()
+        )
         if not yes:
-            _confirm(f"Delete {what} {which}?")
+            _confirm(f"Delete {what} {selection}?")
         client.run(_delete_all(infos, client.aio))
-    say(f"deleted {what}")
+    echo(f"deleted {what}")
 
 
 def _confirm(question: str) -> None:
@@ -117,9 +119,9 @@ def _confirm(question: str) -> None:
 
 
 async def _delete_all(infos: list[ObjectInfo], client: aio.Client) -> None:
-    for start in range(0, len(infos), _DELETED_TOGETHER):
-        part = infos[start : start + _DELETED_TOGETHER]
-        await asyncio.gather(*(_DELETE[info.kind](info.name, client) for info in part))
+    for start in range(0, len(infos), _DELETE_BATCH_SIZE):
+        batch = infos[start : start + _DELETE_BATCH_SIZE]
+        await asyncio.gather(*(_DELETE[info.kind](info.name, client) for info in batch))
 
 
 @click.command(
@@ -134,14 +136,14 @@ def end_session(session: int) -> None:
     lost its locks, and goes on with a new session.
     """
     with operator_client() as client:
-        client.connect(timeout=REACH_WAIT_S)
+        client.connect(timeout=CONNECT_TIMEOUT_S)
         name = client.run(_client_name(session, client.aio))
-    administrator().end_session(session)
+    make_admin().end_session(session)
     if name == "":
         raise CommandError(
             f"no client has the session {session}; `raftcoord lock --status NAME` shows who holds a lock"
         )
-    say(f"ended the session {session if name is None else f'of {name}'}")
+    echo(f"ended the session {session if name is None else f'of {name}'}")
 
 
 async def _client_name(session: int, client: aio.Client) -> str | None:

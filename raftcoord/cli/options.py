@@ -15,7 +15,7 @@ from raftcoord.client.addresses import ADDRESS_ENVIRONMENT, address_from_environ
 from raftcoord.client.timeouts import parse_timeout
 from raftcoord.local.shared_cluster import find_cluster
 
-REACH_WAIT_S: Final = 5.0
+CONNECT_TIMEOUT_S: Final = 5.0
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # as in JSON
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -64,7 +64,7 @@ class CommandWithValues(click.Command):
         return rest
 
 
-def all_of(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
     """Return a decorator that adds these options, in this order."""
 
     def decorate(command: _F) -> _F:
@@ -88,7 +88,7 @@ address_option: Final = click.option(  # `addresses` returns it
     expose_value=False,
     callback=_override_address,
 )
-wait_options: Final = all_of(  # without either, a command does not wait
+wait_options: Final = combine_options(  # without either, a command does not wait
     click.option("--timeout", type=Duration(), default=0.0, help="How long to wait (5, 200ms, 2m)."),
     click.option("--wait", is_flag=True, help="Wait for ever."),
 )
@@ -100,7 +100,7 @@ def root_option(name: str) -> str | None:
     return value
 
 
-def addresses() -> list[str]:
+def cluster_addresses() -> list[str]:
     """Return the addresses: from the command line, or where `Client()` finds them.
 
     Raises:
@@ -113,10 +113,10 @@ def addresses() -> list[str]:
             f"no cluster: run `raftcoord up`, use --address HOST:PORT,… or set {ADDRESS_ENVIRONMENT}",
             Exit.UNREACHABLE,
         )
-    return parsed(text)
+    return parse_address_option(text)
 
 
-def parsed(text: str) -> list[str]:
+def parse_address_option(text: str) -> list[str]:
     """Return the addresses in a text. Raises click.UsageError."""
     try:
         return list(parse_addresses(text))
@@ -129,8 +129,10 @@ def connected_client(**options: Any) -> Iterator[Client]:
     """Yield a client that has a session.
 
     Raises:
-        NotConnected: no leader could be reached within `REACH_WAIT_S` seconds.
+        NotConnected: no leader could be reached within `CONNECT_TIMEOUT_S` seconds.
     """
-    with contextlib.closing(Client(addresses(), namespace=root_option("namespace"), **options)) as client:
-        client.connect(timeout=REACH_WAIT_S)
+    with contextlib.closing(
+        Client(cluster_addresses(), namespace=root_option("namespace"), **options)
+    ) as client:
+        client.connect(timeout=CONNECT_TIMEOUT_S)
         yield client

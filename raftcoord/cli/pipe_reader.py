@@ -24,21 +24,23 @@ with contextlib.suppress(ImportError):  # Windows does not have them, or tell wh
     import termios
 
 _T = TypeVar("_T")
-_LATE_S: Final = 5.0  # who has read nothing for so long may wait for the end of this process before it reads
-_PAUSE_FIRST_S: Final = 0.00005  # where nothing reports that a pipe is empty
-_PAUSE_LAST_S: Final = 0.002
-_LOOK_S: Final = 0.1  # where that is reported: how often to look at all else
+_LAZY_READER_S: Final = (
+    5.0  # who has read nothing for so long may wait for the end of this process before it reads
+)
+_BACKOFF_MIN_S: Final = 0.00005  # where nothing reports that a pipe is empty
+_BACKOFF_MAX_S: Final = 0.002
+_POLL_TIMEOUT_S: Final = 0.1  # where that is reported: how often to look at all else
 
 
-class Reader:
+class PipeReader:
     """The reader of standard output, as it was when this object was made."""
 
     def __init__(self) -> None:
-        self._pipe = _pipe_of_stdout()
+        self._pipe = _stdout_pipe()
         self._has_read = False
-        self._reads_late = False
+        self._is_lazy = False
         self._is_interrupted = False
-        self._left: asyncio.Future[None] | None = None
+        self._closed: asyncio.Future[None] | None = None
 
     @contextlib.contextmanager
     def interrupted_if_unread(self) -> Iterator[None]:
@@ -46,8 +48,10 @@ class Reader:
 
         Between a write and the next look at the pipe, the reader may have taken everything.
         """
-        before = signal.getsignal(signal.SIGINT)
-        may_handle = threading.current_thread() is threading.main_thread() and before is not signal.SIG_IGN
+        previous_handler = signal.getsignal(signal.SIGINT)
+        may_handle = (
+            threading.current_thread() is threading.main_thread() and previous_handler is not signal.SIG_IGN
+        )
         if self._pipe is None or not may_handle:
             yield
             return
@@ -55,7 +59,7 @@ class Reader:
         try:
             yield
         finally:
-            signal.signal(signal.SIGINT, before)
+            signal.signal(signal.SIGINT, previous_handler)
         if self._is_interrupted:
             raise KeyboardInterrupt
 
@@ -68,32 +72,32 @@ class Reader:
         """Return when the reader has taken everything out of the pipe.
 
         Some programs read only after this process has ended. So if the reader has not read anything within
-        `_LATE_S`, this returns then, and at once from then on.
+        `_LAZY_READER_S`, this returns then, and at once from then on.
 
         Raises:
             BrokenPipeError: the reader has ended, and has not read everything.
             KeyboardInterrupt: ctrl-C came while this was printed, and it was not read at once.
         """
-        if self._pipe is None or self._reads_late:
+        if self._pipe is None or self._is_lazy:
             return
-        pause_s, deadline = _PAUSE_FIRST_S, time.monotonic() + _LATE_S
-        with _of_one_page(self._pipe):
-            while not _has_room(self._pipe) or _unread_bytes(self._pipe):
+        pause_s, deadline = _BACKOFF_MIN_S, time.monotonic() + _LAZY_READER_S
+        with _shrink_to_one_page(self._pipe):
+            while not _is_writable(self._pipe) or _unread_bytes(self._pipe):
                 if self._is_interrupted:
                     raise KeyboardInterrupt
                 if _has_no_reader(self._pipe, wait_ms=0):
                     raise BrokenPipeError
                 if not self._has_read and time.monotonic() > deadline:
-                    self._reads_late = True
+                    self._is_lazy = True
                     return
                 time.sleep(pause_s)
-                pause_s = min(pause_s * 2, _PAUSE_LAST_S)
+                pause_s = min(pause_s * 2, _BACKOFF_MAX_S)
         # macOS forgets what nobody can read any more. So the reader has taken it if it still runs now.
         if sys.platform == "darwin" and _has_no_reader(self._pipe, wait_ms=0):
             raise BrokenPipeError
         self._has_read = True
 
-    async def attend(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    async def run_while_open(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Await what is to be printed, for as long as somebody reads. Always call it on the same event loop.
 
         Raises:
@@ -101,12 +105,14 @@ class Reader:
         """
         if self._pipe is None:
             return await coroutine
-        if self._left is None:
-            self._left = asyncio.get_running_loop().create_future()
-            threading.Thread(target=self._await_end, args=(self._pipe, self._left), daemon=True).start()
+        if self._closed is None:
+            self._closed = asyncio.get_running_loop().create_future()
+            threading.Thread(
+                target=self._wait_for_close, args=(self._pipe, self._closed), daemon=True
+            ).start()
         task = asyncio.ensure_future(coroutine)
         try:
-            await asyncio.wait((task, self._left), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((task, self._closed), return_when=asyncio.FIRST_COMPLETED)
             if task.done():
                 return task.result()
             raise BrokenPipeError
@@ -116,13 +122,13 @@ class Reader:
                 await asyncio.wait((task,))
 
     @staticmethod
-    def _await_end(pipe: int, left: asyncio.Future[None]) -> None:
+    def _wait_for_close(pipe: int, closed: asyncio.Future[None]) -> None:
         if _has_no_reader(pipe, wait_ms=None):
             with contextlib.suppress(RuntimeError):  # the event loop has ended before
-                left.get_loop().call_soon_threadsafe(left.set_result, None)
+                closed.get_loop().call_soon_threadsafe(closed.set_result, None)
 
 
-def _pipe_of_stdout() -> int | None:
+def _stdout_pipe() -> int | None:
     if sys.platform == "win32":
         return None
     try:
@@ -144,7 +150,7 @@ def _unread_bytes(pipe: int) -> int:
 
 
 @contextlib.contextmanager
-def _of_one_page(pipe: int) -> Iterator[None]:
+def _shrink_to_one_page(pipe: int) -> Iterator[None]:
     """Have a pipe take one page meanwhile. Then it has room only if it is empty, and Linux reports that.
 
     It gets its size back. Otherwise all would wait for each other if a program reads only after this process.
@@ -162,13 +168,13 @@ def _of_one_page(pipe: int) -> Iterator[None]:
             fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, size_bytes)
 
 
-def _has_room(pipe: int) -> bool:
+def _is_writable(pipe: int) -> bool:
     """Wait a moment for room in a pipe; return whether there is some."""
     if sys.platform == "win32":
         return True
     poll = select.poll()
     poll.register(pipe, select.POLLOUT)
-    return any(events & select.POLLOUT for _, events in poll.poll(_LOOK_S * 1000))
+    return any(events & select.POLLOUT for _, events in poll.poll(_POLL_TIMEOUT_S * 1000))
 
 
 def _has_no_reader(pipe: int, wait_ms: int | None) -> bool:

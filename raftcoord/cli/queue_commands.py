@@ -24,23 +24,23 @@ from raftcoord.cli.guarded_command import (
     EXIT_CODES,
     CommandAfterDashes,
     Grant,
-    Holding,
-    holding_options,
+    HoldOptions,
+    hold_options,
     run_while_held,
 )
 from raftcoord.cli.options import (
     CommandWithValues,
     Duration,
     address_option,
-    all_of,
+    combine_options,
     connected_client,
     wait_options,
 )
-from raftcoord.cli.output import say
+from raftcoord.cli.output import echo
 from raftcoord.cli.queue_get import print_all_items, print_items
 from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
-from raftcoord.cli.values import parse_value, shown
-from raftcoord.console.rows import notes_of_item, row_of_item
+from raftcoord.cli.values import format_value, parse_value
+from raftcoord.console.rows import item_notes, item_row
 from raftcoord.console.texts import json_text
 from raftcoord.objects.queue.operations import DELIVERIES_MAX, PRIORITY_MAX
 from raftcoord.objects.queue.options_handle import ItemsOptions
@@ -53,7 +53,7 @@ _maxsize_option: Final = click.option(
 )
 
 
-_retry_options: Final = all_of(  # what a queue does with items whose delivery failed
+_retry_options: Final = combine_options(  # what a queue does with items whose delivery failed
     click.option(
         "--retry-delay",
         type=Duration(),
@@ -183,7 +183,7 @@ Examples:
 @click.argument("name")
 @_retry_options
 @click.option("--raw", is_flag=True, help="Give the command text without quotes, and bytes as they are.")
-@holding_options
+@hold_options
 @address_option
 def claim(
     name: str,
@@ -192,7 +192,7 @@ def claim(
     max_deliveries: int | None,
     dead_letters: str | None,
     raw: bool,
-    **holding: Unpack[Holding],
+    **options: Unpack[HoldOptions],
 ) -> int:
     """Run COMMAND with the first item of a queue, and exit with its status.
 
@@ -218,16 +218,16 @@ def claim(
             dead_letter=dead_letters,
         )
         try:
-            return _grant_of(source.claim(timeout, on_lost=on_lost), raw)
+            return _make_claim_grant(source.claim(timeout, on_lost=on_lost), raw)
         except (CallTimeout, InconsistentOptions, QueueClosed) as error:
             raise CommandError(str(error), Exit.LOCK_TIMEOUT) from None
 
     what = f"the claim on an item of queue {name!r}"
-    return run_while_held(acquire, command, what=what, variables="RAFTCOORD_QUEUE", **holding)
+    return run_while_held(acquire, command, what=what, env_prefix="RAFTCOORD_QUEUE", **options)
 
 
-def _grant_of(claimed: Claim, raw: bool) -> Grant:
-    item = shown(claimed.value, raw=raw)
+def _make_claim_grant(claimed: Claim, raw: bool) -> Grant:
+    item = format_value(claimed.value, raw=raw)
     content, line_end = (item, b"") if isinstance(item, bytes) else (item.encode(), b"\n")
     environment: dict[str, str | bytes] = {
         "NAME": str(claimed.name),
@@ -238,7 +238,7 @@ def _grant_of(claimed: Claim, raw: bool) -> Grant:
     if len(content) <= _ITEM_VARIABLE_BYTES_MAX and b"\0" not in content:
         environment["ITEM"] = content
 
-    def give_back(status: int) -> None:
+    def release(status: int) -> None:
         try:
             if status == 0:
                 claimed.ack()
@@ -248,7 +248,7 @@ def _grant_of(claimed: Claim, raw: bool) -> Grant:
             # Not the status of the command: 0 would mean that the item was removed.
             raise CommandError(str(error), Exit.LOCK_LOST) from None
 
-    return Grant(environment, give_back, content + line_end)
+    return Grant(environment, release, content + line_end)
 
 
 @queue.command(
@@ -311,9 +311,9 @@ def items(name: str, limit: int | None, dead_letters: bool, delayed: bool, as_js
             )
         for item in islice(source.items(delayed=delayed), limit):
             if as_json:
-                say(json_text(row_of_item(item)))
+                echo(json_text(item_row(item)))
             else:
-                say("  ".join([json_text(item.plain), *notes_of_item(item)]))
+                echo("  ".join([json_text(item.plain), *item_notes(item)]))
 
 
 @queue.command("clear", epilog="\b\nExample:\n  raftcoord queue clear jobs")
@@ -322,7 +322,7 @@ def items(name: str, limit: int | None, dead_letters: bool, delayed: bool, as_js
 def clear(name: str) -> None:
     """Remove the items that wait, delayed ones included, and print how many. Claims and options stay."""
     with connected_client() as client:
-        say(Queue(name, client=client).clear())
+        echo(Queue(name, client=client).clear())
 
 
 @queue.command("size", epilog="\b\nExample:\n  raftcoord queue size jobs")
@@ -331,4 +331,4 @@ def clear(name: str) -> None:
 def size(name: str) -> None:
     """Print how many items wait in a queue, delayed ones included; 0 if it does not exist."""
     with connected_client() as client:
-        say(Queue(name, client=client).qsize())
+        echo(Queue(name, client=client).qsize())

@@ -15,14 +15,14 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftcoord import CallTimeout, Client, WrongType, aio
-from raftcoord.cli.output import announce
-from raftcoord.cli.pipe_reader import Reader
+from raftcoord.cli.output import echo_best_effort
+from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.values import print_value
-from raftcoord.client.session.grant_handoff import IsThere, accepted_by, set_receipt
+from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by, set_receipt
 from raftcoord.client.typed_values import unpack_all
 from raftcoord.protocol.values import unpack_value
 
-_LOANS_FIRST: Final = 8
+_LOANS_INITIAL: Final = 8
 _LOANS_MAX: Final = 256
 _LOANS_BYTES: Final = 8 * 1024 * 1024  # about: as large as the largest item so far would make them
 
@@ -45,12 +45,12 @@ class _Loan:
         with accepted_by(self._accept):
             await queue.get(timeout, count)
 
-    async def _accept(self, blobs: list[bytes], is_there: IsThere) -> None:
+    async def _accept(self, blobs: list[bytes], is_there: GrantCheck) -> None:
         self.blobs.set_result(blobs)
         if not await self._was_read:
             raise _NotRead
 
-    async def begin(self) -> _Loan:
+    async def wait_for_items(self) -> _Loan:
         """Return when the items are there. Raises what `Queue.get` does if they do not come."""
         try:
             await asyncio.wait((self._call, self.blobs), return_when=asyncio.FIRST_COMPLETED)
@@ -61,46 +61,46 @@ class _Loan:
             await self._call
         return self
 
-    def keep(self) -> None:
+    def ack(self) -> None:
         """Take the items for good; from any thread."""
         self._was_read.get_loop().call_soon_threadsafe(self._was_read.set_result, True)
 
-    def give_back(self) -> None:
+    def requeue(self) -> None:
         """Return the items, unless they are kept."""
         if not self._was_read.done():
             self._was_read.set_result(False)
 
-    async def end(self) -> None:
+    async def wait_settled(self) -> None:
         """Wait until the items are kept or given back. Raises SessionLost if they have returned before."""
         with contextlib.suppress(_NotRead, WrongType):  # `_Printer` has told the latter
             await self._call
 
 
-async def _lend(queue: aio.Queue[Any], timeout: float | None, count: int) -> _Loan:
-    return await _Loan(queue, timeout, count).begin()
+async def _borrow(queue: aio.Queue[Any], timeout: float | None, count: int) -> _Loan:
+    return await _Loan(queue, timeout, count).wait_for_items()
 
 
-async def _lend_each(queue: aio.Queue[Any], count: int) -> list[_Loan]:
+async def _borrow_each(queue: aio.Queue[Any], count: int) -> list[_Loan]:
     """Take up to `count` items that are there, each as a loan of its own."""
-    begun = asyncio.gather(*(_lend(queue, 0, 1) for _ in range(count)), return_exceptions=True)
+    pending = asyncio.gather(*(_borrow(queue, 0, 1) for _ in range(count)), return_exceptions=True)
     try:
-        answers = await asyncio.shield(begun)
+        results = await asyncio.shield(pending)
     except asyncio.CancelledError:
-        await _settle([answer for answer in await begun if isinstance(answer, _Loan)])
+        await _settle([result for result in await pending if isinstance(result, _Loan)])
         raise
-    loans = [answer for answer in answers if isinstance(answer, _Loan)]
-    for answer in answers:
-        if isinstance(answer, BaseException) and not isinstance(answer, CallTimeout):
+    loans = [result for result in results if isinstance(result, _Loan)]
+    for result in results:
+        if isinstance(result, BaseException) and not isinstance(result, CallTimeout):
             await _settle(loans)
-            raise answer
+            raise result
     return loans
 
 
 async def _settle(loans: Sequence[_Loan]) -> None:
     """Give back what is not kept. Raises SessionLost if something returned that was read."""
     for loan in reversed(loans):  # the newest first: each one goes to the head
-        loan.give_back()
-    await asyncio.gather(*(loan.end() for loan in loans))
+        loan.requeue()
+    await asyncio.gather(*(loan.wait_settled() for loan in loans))
 
 
 def print_items(client: Client, name: str, count: int, timeout: float | None, *, raw: bool) -> None:
@@ -110,51 +110,53 @@ def print_items(client: Client, name: str, count: int, timeout: float | None, *,
         CallTimeout: there were too few.
     """
     printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
-    printer.hand_over([client.run(printer.reader.attend(_lend(queue, timeout, count)))])
+    printer.print_loans([client.run(printer.reader.run_while_open(_borrow(queue, timeout, count)))])
 
 
 def print_all_items(client: Client, name: str, *, raw: bool) -> None:
     """Take as many items as there are, and print them. Those that are not read return."""
     printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
-    left, at_a_time, largest = client.run(queue.qsize()), _LOANS_FIRST, 1
-    while left > 0:
-        loans = client.run(_lend_each(queue, min(left, at_a_time)))
+    remaining, batch_size, largest_bytes = client.run(queue.qsize()), _LOANS_INITIAL, 1
+    while remaining > 0:
+        loans = client.run(_borrow_each(queue, min(remaining, batch_size)))
         if not loans:
             client.run(queue.qsize())  # raises if nothing came because the cluster does not answer
             return
-        left -= len(loans)
-        largest = max(largest, *(len(blob) for loan in loans for blob in loan.blobs.result()))
-        at_a_time = max(1, min(_LOANS_MAX, _LOANS_BYTES // largest))
-        printer.hand_over(loans)
+        remaining -= len(loans)
+        largest_bytes = max(largest_bytes, *(len(blob) for loan in loans for blob in loan.blobs.result()))
+        batch_size = max(1, min(_LOANS_MAX, _LOANS_BYTES // largest_bytes))
+        printer.print_loans(loans)
 
 
 class _Printer:
     """Prints the items of loans for the reader of standard output."""
 
     def __init__(self, client: Client, *, raw: bool) -> None:
-        self.reader = Reader()
+        self.reader = PipeReader()
         self._client = client
         self._raw = raw
         self._has_warned = False
 
-    def hand_over(self, loans: Sequence[_Loan]) -> None:
+    def print_loans(self, loans: Sequence[_Loan]) -> None:
         """Print the items one by one, and keep the loans that were read."""
         try:
             for loan in loans:
                 with self.reader.interrupted_if_unread():
-                    for item in self._items_of(loan):
+                    for item in self._unpack_items(loan):
                         print_value(item, raw=self._raw)
                         self.reader.wait_until_read()
-                    loan.keep()
+                    loan.ack()
         finally:
             self._client.run(_settle(loans))
 
-    def _items_of(self, loan: _Loan) -> list[Any]:
+    def _unpack_items(self, loan: _Loan) -> list[Any]:
         try:
             return unpack_all(unpack_value, loan.blobs.result())
         except WrongType as error:
             if not self._has_warned:
-                announce(f"raftcoord: {error}. Items that cannot be read are printed packed", sys.stderr)
+                echo_best_effort(
+                    f"raftcoord: {error}. Items that cannot be read are printed packed", sys.stderr
+                )
             self._has_warned = True
             items: list[Any] = error.value
             return items

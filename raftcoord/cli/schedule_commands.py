@@ -11,17 +11,17 @@ import click
 from raftcoord.aio import Schedule
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import Duration, address_option, connected_client
-from raftcoord.cli.output import say
-from raftcoord.cli.tables import console_for_tables, table_of
+from raftcoord.cli.output import echo
+from raftcoord.cli.tables import make_table, table_console
 from raftcoord.cli.values import parse_value
 from raftcoord.client.client import Client
-from raftcoord.console.schedules import COLUMNS, SeenSchedule, time_text
+from raftcoord.console.schedules import COLUMNS, ScheduleView, time_text
 from raftcoord.console.texts import json_text, name_text
 from raftcoord.objects.schedule.handle import put_now
 from raftcoord.objects.schedule.operations import MISSED
 from raftcoord.protocol.values import Name
 
-_ASKED_TOGETHER: Final = 100
+_STATUS_BATCH_SIZE: Final = 100
 
 
 @click.group(no_args_is_help=False)
@@ -41,24 +41,24 @@ Examples:
 @address_option
 def ls(prefix: str, as_json: bool) -> None:
     """List the schedules, or those whose names begin with PREFIX: what they do, and when."""
-    table = table_of(COLUMNS)
+    table = make_table(COLUMNS)
     with connected_client() as client:
         names = (info.name for info in client.names(prefix, kind="schedule"))
-        while part := list(islice(names, _ASKED_TOGETHER)):
-            for seen in client.run(_seen(part, client.aio)):
+        while batch := list(islice(names, _STATUS_BATCH_SIZE)):
+            for view in client.run(_fetch_schedules(batch, client.aio)):
                 if as_json:
-                    say(json_text(seen.as_json()))
+                    echo(json_text(view.as_json()))
                 else:
-                    table.add_row(*seen.cells)
+                    table.add_row(*view.cells)
     if table.row_count:
-        console_for_tables().print(table)
+        table_console().print(table)
 
 
-async def _seen(names: list[Name], client: Client) -> list[SeenSchedule]:
+async def _fetch_schedules(names: list[Name], client: Client) -> list[ScheduleView]:
     """Look at schedules; leave out those that were removed meanwhile."""
-    found = await asyncio.gather(*(Schedule(name, client=client).status() for name in names))
+    statuses = await asyncio.gather(*(Schedule(name, client=client).status() for name in names))
     return [
-        SeenSchedule(name, status) for name, status in zip(names, found, strict=True) if status is not None
+        ScheduleView(name, status) for name, status in zip(names, statuses, strict=True) if status is not None
     ]
 
 
@@ -94,13 +94,13 @@ def add(
     value = None if item is None else parse_value(item, raw=False)
     with connected_client() as client:
         try:
-            made = Schedule(
+            handle = Schedule(
                 name, into, cron=cron, tz=tz, every=every, missed=missed, item=value, client=client.aio
             )
-            client.run(made.start())
+            client.run(handle.start())
         except (TypeError, ValueError) as error:
             raise click.UsageError(str(error)) from None
-        say(f"due next: {time_text(made.next_due())}")
+        echo(f"due next: {time_text(handle.next_due())}")
 
 
 @schedule.command("rm", epilog="\b\nExample:\n  raftcoord schedule rm report")
@@ -109,11 +109,11 @@ def add(
 def rm(name: str) -> None:
     """Remove a schedule. Programs that run it themselves go on."""
     with connected_client() as client:
-        found = Schedule(name, client=client.aio)
-        if client.run(found.stop()):
+        handle = Schedule(name, client=client.aio)
+        if client.run(handle.stop()):
             return
-        if client.run(found.status()) is None:
-            raise _unknown(name)
+        if client.run(handle.status()) is None:
+            raise _not_found_error(name)
     raise CommandError(f"schedule {name!r} ends with the programs that run it: nothing else keeps it")
 
 
@@ -125,9 +125,9 @@ def run(name: str) -> None:
     with connected_client() as client:
         queue = client.run(put_now(name, client.aio))
     if queue is None:
-        raise _unknown(name)
-    say(f"put into {name_text(queue)}")
+        raise _not_found_error(name)
+    echo(f"put into {name_text(queue)}")
 
 
-def _unknown(name: str) -> CommandError:
+def _not_found_error(name: str) -> CommandError:
     return CommandError(f"there is no schedule {name!r}; `raftcoord schedule ls` shows what there is")

@@ -18,15 +18,15 @@ from typing import Any, Final
 
 import click
 
-from raftcoord.cli.options import all_of
+from raftcoord.cli.options import combine_options
 from raftcoord.cli.values import parse_value
 from raftcoord.protocol.errors import ValueTooLarge
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
 from raftcoord.protocol.values import VALUE_BYTES_MAX, pack_value
-from raftcoord.runtime.bom import mark_of
+from raftcoord.runtime.bom import detect_bom
 
 STDIN: Final = 0
-_MARK: Final = "\ufeff"
+_BOM: Final = "\ufeff"
 _CHUNK_BYTES: Final = 1024 * 1024
 _BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # packed, it may take twice as much, and must fit into a frame
 _PAUSE_S: Final = 0.1  # lines that come without such a pause belong together
@@ -55,7 +55,7 @@ encoding_option: Final = click.option(
     callback=_check_encoding,
     help="Encoding of standard input, such as latin-1.  [default: UTF-8, or that of its byte-order mark]",
 )
-stdin_options: Final = all_of(  # of a command that takes values
+stdin_options: Final = combine_options(  # of a command that takes values
     click.option("--stdin", is_flag=True, help="Read the values from standard input, one a line."),
     encoding_option,
 )
@@ -74,7 +74,7 @@ def read_text(encoding: str | None) -> str:
         if size_bytes > _BURST_BYTES:
             raise click.UsageError(f"standard input has more than {_BURST_BYTES:,} bytes")
     text = _Decoder(encoding).decode(b"".join(parts), is_last=True)
-    return text.removeprefix(_MARK).removesuffix("\n").removesuffix("\r")
+    return text.removeprefix(_BOM).removesuffix("\n").removesuffix("\r")
 
 
 def put_lines(
@@ -94,28 +94,28 @@ def put_lines(
     done = 0
     try:
         for lines in _read_lines(encoding):
-            values = [_value(line, number, raw) for number, line in enumerate(lines, start=done + 1)]
-            waiting = [
+            values = [_parse_line(line, number, raw) for number, line in enumerate(lines, start=done + 1)]
+            pending = [
                 values[start : start + BATCH_ITEMS_MAX] for start in range(0, len(values), BATCH_ITEMS_MAX)
             ]
-            while waiting:
-                part = waiting.pop(0)
+            while pending:
+                batch = pending.pop(0)
                 try:
-                    put(part)
+                    put(batch)
                 except ValueTooLarge:
-                    if not may_split or len(part) == 1:
+                    if not may_split or len(batch) == 1:
                         raise
-                    middle = len(part) // 2
-                    waiting[:0] = [part[:middle], part[middle:]]
+                    middle = len(batch) // 2
+                    pending[:0] = [batch[:middle], batch[middle:]]
                 else:
-                    done += len(part)
+                    done += len(batch)
     except BaseException as error:
         if done:
             error.add_note(f"The first {done:,} lines were put")
         raise
 
 
-def _value(line: str, number: int, raw: bool) -> Any:
+def _parse_line(line: str, number: int, raw: bool) -> Any:
     value = parse_value(line, raw=raw)
     try:
         pack_value(value)
@@ -127,28 +127,28 @@ def _value(line: str, number: int, raw: bool) -> Any:
 def _read_lines(encoding: str | None) -> Iterator[list[str]]:
     """Yield the lines that come together."""
     decoder, rest = _Decoder(encoding), ""
-    for data, is_last in _bursts():
+    for data, is_last in _read_bursts():
         *lines, rest = (rest + decoder.decode(data, is_last=is_last)).split("\n")
         if len(rest) > _BURST_BYTES:
             raise click.UsageError(f"a line of standard input has more than {_BURST_BYTES:,} characters")
-        if is_last and rest not in ("", _MARK):
+        if is_last and rest not in ("", _BOM):
             lines.append(rest)
         # Files that were put together have a mark at the beginning of each part.
-        yield [line.removeprefix(_MARK).removesuffix("\r") for line in lines]
+        yield [line.removeprefix(_BOM).removesuffix("\r") for line in lines]
 
 
-def _bursts() -> Iterator[tuple[bytes, bool]]:
+def _read_bursts() -> Iterator[tuple[bytes, bool]]:
     """Yield what comes without a pause, or about `_BURST_BYTES` of it, and whether it is the last."""
     data = bytearray()
     while chunk := os.read(STDIN, _CHUNK_BYTES):
         data += chunk
-        if len(data) >= _BURST_BYTES or _is_pause():
+        if len(data) >= _BURST_BYTES or _is_input_idle():
             yield bytes(data), False
             data.clear()
     yield bytes(data), True
 
 
-def _is_pause() -> bool:
+def _is_input_idle() -> bool:
     """Return whether nothing comes for a moment. Windows tells that of sockets only: there, do not wait."""
     return sys.platform == "win32" or not select.select([STDIN], [], [], _PAUSE_S)[0]
 
@@ -164,22 +164,22 @@ class _Decoder:
     def decode(self, data: bytes, *, is_last: bool) -> str:
         """Return the text of the next part. Raises click.UsageError, which names the line."""
         if self._decoder is None:
-            self._decoder = codecs.getincrementaldecoder(self._encoding or mark_of(data)[1])()
+            self._decoder = codecs.getincrementaldecoder(self._encoding or detect_bom(data)[1])()
         try:
             text = self._decoder.decode(data, is_last)
         except UnicodeDecodeError as error:
             before = error.object[: error.start].decode(error.encoding, "replace")
             start = before.rpartition("\n")[2][-20:]
-            cure = "" if self._encoding else "; name its encoding, as in --encoding latin-1"
-            wrong = (
+            hint = "" if self._encoding else "; name its encoding, as in --encoding latin-1"
+            problem = (
                 f"is not {error.encoding}: after {start!r} comes the byte 0x{error.object[error.start]:02x}"
             )
-            raise self._refusal(before, wrong + cure) from None
+            raise self._usage_error(before, problem + hint) from None
         if self._encoding is None and "\0" in text:
-            wrong = "has a zero byte; if it is UTF-16, write --encoding utf-16-le"
-            raise self._refusal(text[: text.index("\0")], wrong)
+            problem = "has a zero byte; if it is UTF-16, write --encoding utf-16-le"
+            raise self._usage_error(text[: text.index("\0")], problem)
         self._line += text.count("\n")
         return text
 
-    def _refusal(self, before: str, wrong: str) -> click.UsageError:
-        return click.UsageError(f"line {self._line + before.count(chr(10))} of standard input {wrong}")
+    def _usage_error(self, before: str, problem: str) -> click.UsageError:
+        return click.UsageError(f"line {self._line + before.count(chr(10))} of standard input {problem}")

@@ -9,15 +9,15 @@ import click
 from raftcoord.admin.admin import Admin, Refusal
 from raftcoord.admin.summary import summarize
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.operator import administrator, operator_options
-from raftcoord.cli.options import Duration, all_of
-from raftcoord.cli.output import say
-from raftcoord.cli.tables import console_for_tables, table_of
+from raftcoord.cli.operator import make_admin, operator_options
+from raftcoord.cli.options import Duration, combine_options
+from raftcoord.cli.output import echo
+from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.texts import duration_text, json_text
 from raftcoord.protocol.errors import RaftcoordError
 
 _COLUMNS: Final = ("token", "read", "write", "admin", "sessions")
-_STATES: Final = {
+_AUTH_MODE_TEXTS: Final = {
     "open": "The cluster is open: nobody needs a token.",
     "observed": "The cluster is observed: nobody needs a token, and it is noted who would be refused.",
     "closed": "The cluster is closed: everybody needs a token.",
@@ -26,7 +26,7 @@ _STATES: Final = {
 }
 
 
-grant_options: Final = all_of(
+permission_options: Final = combine_options(
     click.option(
         "--read", multiple=True, metavar="GRANT", help="A prefix such as jobs/, a whole name, or '*'."
     ),
@@ -36,7 +36,7 @@ grant_options: Final = all_of(
 
 
 def _admin() -> Admin:
-    return administrator(needs_secret=True)
+    return make_admin(needs_secret=True)
 
 
 @click.group(no_args_is_help=False)
@@ -53,11 +53,11 @@ def token() -> None:
     "  raftcoord token add ops --admin --config /etc/raftcoord.toml",
 )
 @click.argument("name")
-@grant_options
+@permission_options
 @operator_options
 def add(name: str, read: list[str], write: list[str], admin: bool) -> None:
     """Add a token, and print it. Nobody can read it again later."""
-    say(_admin().add_token(name, read=read, write=write, admin=admin))
+    echo(_admin().add_token(name, read=read, write=write, admin=admin))
 
 
 @token.command("list", epilog="\b\nExample:\n  raftcoord token list")
@@ -67,9 +67,9 @@ def list_(as_json: bool) -> None:
     """Show what each token permits. No secret is shown."""
     tokens = _admin().tokens()
     if as_json:
-        say(json_text(tokens))
+        echo(json_text(tokens))
     else:
-        console_for_tables().print(table_of(_COLUMNS, map(_cells, tokens)))
+        table_console().print(make_table(_COLUMNS, map(_cells, tokens)))
 
 
 def _cells(token: dict[str, Any]) -> tuple[str, ...]:
@@ -79,17 +79,17 @@ def _cells(token: dict[str, Any]) -> tuple[str, ...]:
 
 @token.command("grant", epilog="\b\nExample:\n  raftcoord token grant worker --read reports/")
 @click.argument("name")
-@grant_options
+@permission_options
 @operator_options
 def grant(name: str, read: list[str], write: list[str], admin: bool) -> None:
     """Let a token permit more."""
     _admin().grant(name, read=read, write=write, admin=admin)
-    say(f"{name} has these grants now")
+    echo(f"{name} has these grants now")
 
 
 @token.command("revoke", epilog="\b\nExample:\n  raftcoord token revoke worker --write jobs/")
 @click.argument("name")
-@grant_options
+@permission_options
 @operator_options
 def revoke(name: str, read: list[str], write: list[str], admin: bool) -> None:
     """Take grants away from a token. Its sessions end, and their locks are released.
@@ -98,13 +98,15 @@ def revoke(name: str, read: list[str], write: list[str], admin: bool) -> None:
     """
     if not _admin().revoke(name, read=read, write=write, admin=admin):
         raise CommandError(f"{name} has none of these grants: `raftcoord token list` shows what it has")
-    say(f"{name} has lost these grants, and its sessions have ended")
+    echo(f"{name} has lost these grants, and its sessions have ended")
     try:
-        buried = _admin().ask_leader("token_buries", name)
+        dead_letter_routes = _admin().ask_leader("token_buries", name)
     except RaftcoordError:  # the leader has an older release
-        buried = []
-    for queue, letters in buried:
-        say(f"It still puts items into {letters}: they are the dead letters of {queue}, which it may write")
+        dead_letter_routes = []
+    for queue, dead_letter_queue in dead_letter_routes:
+        echo(
+            f"It still puts items into {dead_letter_queue}: they are the dead letters of {queue}, which it may write"
+        )
 
 
 @token.command("rotate", epilog="\b\nExample:\n  raftcoord token rotate worker --keep-old 24h")
@@ -116,7 +118,7 @@ def rotate(name: str, keep_old: float) -> None:
 
     Without --keep-old, programs with the old one are refused from now on.
     """
-    say(_admin().rotate_token(name, keep_old=keep_old))
+    echo(_admin().rotate_token(name, keep_old=keep_old))
 
 
 @token.command("remove", epilog="\b\nExample:\n  raftcoord token remove worker")
@@ -126,7 +128,7 @@ def remove(name: str) -> None:
     """Remove a token. Its sessions end, and their locks are released."""
     if not _admin().remove_token(name):
         raise CommandError(f"there is no token {name!r}")
-    say(f"{name} is removed, and its sessions have ended")
+    echo(f"{name} is removed, and its sessions have ended")
 
 
 @click.group(no_args_is_help=False)
@@ -142,9 +144,9 @@ def auth() -> None:
 @operator_options
 def show() -> None:
     """Show who needs a token, and who would be refused if everybody did."""
-    _say_access(_admin().access())
-    for refusal in _admin().refusals():
-        say(_described(refusal))
+    _print_auth_mode(_admin().access())
+    for denial in _admin().refusals():
+        echo(_format_denial(denial))
 
 
 @auth.command("observe", epilog="\b\nExample:\n  raftcoord auth observe")
@@ -154,7 +156,7 @@ def observe() -> None:
 
     A cluster that was closed closes again by itself after 24 hours. The same command gives it 24 more.
     """
-    _say_access(_admin().access("observe"))
+    _print_auth_mode(_admin().access("observe"))
 
 
 @auth.command("on", epilog="\b\nExample:\n  raftcoord auth on")
@@ -162,23 +164,23 @@ def observe() -> None:
 @operator_options
 def on(anyway: bool) -> None:
     """Refuse everybody without a token from now on. Exit code 1 if programs would be refused."""
-    refusals = [] if anyway else _admin().refusals()
-    if refusals:
-        listed = "; ".join(map(_described, refusals))
+    denials = [] if anyway else _admin().refusals()
+    if denials:
+        listed = "; ".join(map(_format_denial, denials))
         raise CommandError(
             f"nothing was changed, because programs would be refused: {listed}. Give them tokens, and run "
             "`raftcoord auth observe` to see whether there are others"
         )
-    say(_STATES[_admin().access("on")])
+    echo(_AUTH_MODE_TEXTS[_admin().access("on")])
 
 
-def _say_access(access: str) -> None:
+def _print_auth_mode(access: str) -> None:
     """Say who needs a token, and for how long that holds."""
-    say(_STATES[access])
+    echo(_AUTH_MODE_TEXTS[access])
     seconds = summarize(_admin().statuses())["observed_for_s"] if access == "observed" else None
     if seconds is not None:
-        say(f"It closes again in {duration_text(seconds)}, or with `raftcoord auth on`.")
+        echo(f"It closes again in {duration_text(seconds)}, or with `raftcoord auth on`.")
 
 
-def _described(refusal: Refusal) -> str:
-    return f"{refusal.who} lacks {refusal.missing} ({refusal.times} times)"
+def _format_denial(denial: Refusal) -> str:
+    return f"{denial.who} lacks {denial.missing} ({denial.times} times)"

@@ -10,8 +10,8 @@ import click
 from raftcoord import Pub, aio
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import CommandWithValues, Duration, address_option, connected_client
-from raftcoord.cli.output import announce, say
-from raftcoord.cli.pipe_reader import Reader
+from raftcoord.cli.output import echo, echo_best_effort
+from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import check_source, put_lines, stdin_options
 from raftcoord.cli.values import parse_value, print_value
 from raftcoord.console.texts import json_text
@@ -82,11 +82,11 @@ def publish(
             def put(lines: list[Any]) -> None:
                 offsets.append(pub.put_many(lines).start)
                 if len(offsets) == 1:
-                    announce(str(offsets[0]))
+                    echo_best_effort(str(offsets[0]))
 
             put_lines(put, encoding, raw=raw)
         else:
-            say(pub.put_many(values).start)
+            echo(pub.put_many(values).start)
 
 
 @topic.command(
@@ -117,21 +117,21 @@ def subscribe(
     if from_start and from_offset is not None:
         raise click.UsageError("--from-start and --from-offset exclude each other")
     with connected_client() as client:
-        where = START if from_start else from_offset
-        reader = Reader()
-        sub = aio.Sub[Any](name, where, client=client.aio, read_from_followers=from_followers)
-        seen, missed = 0, 0
-        while count is None or seen < count:
-            message = client.run(reader.attend(sub.get(timeout)))
-            seen += 1
+        start = START if from_start else from_offset
+        reader = PipeReader()
+        sub = aio.Sub[Any](name, start, client=client.aio, read_from_followers=from_followers)
+        received, missed = 0, 0
+        while count is None or received < count:
+            message = client.run(reader.run_while_open(sub.get(timeout)))
+            received += 1
             if raw:
                 print_value(message, raw=True)
                 continue
             if sub.missed > missed:
-                say(json.dumps({"missed": sub.missed - missed}), flush=True)
+                echo(json.dumps({"missed": sub.missed - missed}), flush=True)
                 missed = sub.missed
             line = {"offset": sub.offset - 1, "message": message}
-            say(json_text(line), flush=True)
+            echo(json_text(line), flush=True)
 
 
 @topic.command("status", epilog="\b\nExample:\n  raftcoord topic status news")
@@ -140,7 +140,7 @@ def subscribe(
 def status(name: str) -> None:
     """Print the offsets of the oldest and of the next message, and the bytes retained, as JSON."""
     with connected_client() as client:
-        say(json.dumps(Pub(name, client=client).status()._asdict()))
+        echo(json.dumps(Pub(name, client=client).status()._asdict()))
 
 
 @topic.command("delete", epilog="\b\nExample:\n  raftcoord topic delete news")

@@ -13,8 +13,8 @@ from pathlib import Path
 import click
 
 from raftcoord.cli.exits import CommandError, interrupt
-from raftcoord.cli.operator import operator_options, viewing_client
-from raftcoord.cli.output import announce
+from raftcoord.cli.operator import open_viewer, operator_options
+from raftcoord.cli.output import echo_best_effort
 from raftcoord.console.api import Api
 from raftcoord.console.web import WebServer
 
@@ -31,18 +31,22 @@ def ui(port: int, no_browser: bool) -> None:
     from another machine.
     """
     signal.signal(signal.SIGTERM, interrupt)
-    with viewing_client() as (client, viewer):
+    with open_viewer() as (client, viewer):
         try:
             server = WebServer(Api(viewer), client.run, port)
         except OSError as error:
             raise CommandError(f"port {port}: {error.strerror}") from None
-        with server, _opened(server.url, no_browser=no_browser), contextlib.suppress(KeyboardInterrupt):
-            announce(f"The cluster is at {server.url}\nCtrl-C ends this.")
+        with (
+            server,
+            _open_in_browser(server.url, no_browser=no_browser),
+            contextlib.suppress(KeyboardInterrupt),
+        ):
+            echo_best_effort(f"The cluster is at {server.url}\nCtrl-C ends this.")
             server.serve_forever()
 
 
 @contextlib.contextmanager
-def _opened(url: str, *, no_browser: bool) -> Iterator[None]:
+def _open_in_browser(url: str, *, no_browser: bool) -> Iterator[None]:
     """Open a page in the browser. Other users see the arguments of its process, so these have no secret."""
     if no_browser:
         yield
@@ -53,9 +57,11 @@ def _opened(url: str, *, no_browser: bool) -> Iterator[None]:
         return
     # Browsers of Ubuntu are snaps, with a /tmp of their own. In the home folder, they see what is not hidden.
     home = os.path.expanduser("~")
-    place = home if os.access(home, os.W_OK) else None
-    with tempfile.TemporaryDirectory(prefix="raftcoord-ui-", dir=place) as folder:  # only this user may enter
-        page = Path(folder, "open.html")
+    parent_dir = home if os.access(home, os.W_OK) else None
+    with tempfile.TemporaryDirectory(
+        prefix="raftcoord-ui-", dir=parent_dir
+    ) as directory:  # only this user may enter
+        page = Path(directory, "open.html")
         page.write_text(f'<!doctype html><meta http-equiv="refresh" content="0; url={url}">', "utf-8")
         os.chmod(page, 0o600)
         webbrowser.open(page.as_uri())

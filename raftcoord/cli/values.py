@@ -18,7 +18,7 @@ def parse_value(text: str, *, raw: bool) -> Any:
         return text
 
 
-def shown(value: Any, *, raw: bool) -> str | bytes:
+def format_value(value: Any, *, raw: bool) -> str | bytes:
     """Return a value as JSON; with `raw`, text without quotes and bytes as they are."""
     if raw and isinstance(value, str | bytes):
         return value
@@ -27,7 +27,7 @@ def shown(value: Any, *, raw: bool) -> str | bytes:
 
 def print_value(value: Any, *, raw: bool) -> None:
     """Print a value as `shown`: text as one line, bytes as they are."""
-    content = shown(value, raw=raw)
+    content = format_value(value, raw=raw)
     if isinstance(content, bytes):
         sys.stdout.flush()
         sys.stdout.buffer.write(content)

@@ -9,8 +9,8 @@ import click
 from raftcoord import Variable, aio
 from raftcoord.cli.exits import CommandError
 from raftcoord.cli.options import CommandWithValues, Duration, address_option, connected_client, wait_options
-from raftcoord.cli.output import say
-from raftcoord.cli.pipe_reader import Reader
+from raftcoord.cli.output import echo
+from raftcoord.cli.pipe_reader import PipeReader
 from raftcoord.cli.stdin_lines import encoding_option, read_text
 from raftcoord.cli.values import parse_value, print_value
 from raftcoord.console.texts import json_text
@@ -104,11 +104,11 @@ def watch(name: str, count: int | None, timeout: float | None, raw: bool) -> Non
     Values that are replaced quickly may be skipped; the newest value never is.
     """
     with connected_client() as client:
-        reader, followed = Reader(), aio.Variable[Any](name, client=client.aio)
-        seen, revision = 0, 0
-        while count is None or seen < count:
-            change = client.run(reader.attend(followed.next_change(revision, timeout)))
-            seen, revision = seen + 1, change.revision
+        reader, handle = PipeReader(), aio.Variable[Any](name, client=client.aio)
+        received, revision = 0, 0
+        while count is None or received < count:
+            change = client.run(reader.run_while_open(handle.next_change(revision, timeout)))
+            received, revision = received + 1, change.revision
             _print_change(change, raw=raw)
 
 
@@ -118,4 +118,4 @@ def _print_change(change: Versioned, *, raw: bool) -> None:
         print_value("" if deleted else change.value, raw=True)
         return
     content = {"deleted": True} if deleted else {"value": change.value}
-    say(json_text({"revision": change.revision, **content}), flush=True)
+    echo(json_text({"revision": change.revision, **content}), flush=True)

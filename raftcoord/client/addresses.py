@@ -30,15 +30,15 @@ def parse_addresses(address: str | Iterable[str]) -> Addresses:
     parts = list(parts) if isinstance(parts, Iterable) else [parts]
     if not all(isinstance(part, str) for part in parts):
         raise TypeError("addresses are texts such as 'host:7400,host:7400'")
-    found: dict[str, None] = {}
+    addresses: dict[str, None] = {}
     for part in parts:
         if part.strip():
-            found[join_address(*parse_address(part.strip(), PORT_DEFAULT))] = None
-    if not found:
+            addresses[join_address(*parse_address(part.strip(), PORT_DEFAULT))] = None
+    if not addresses:
         raise ValueError("no address given; write for example 'host:7400,host:7400,host:7400'")
-    if len(found) > ADDRESSES_MAX:
-        raise ValueError(f"{len(found)} addresses are over the limit of {ADDRESSES_MAX}")
-    return tuple(found)
+    if len(addresses) > ADDRESSES_MAX:
+        raise ValueError(f"{len(addresses)} addresses are over the limit of {ADDRESSES_MAX}")
+    return tuple(addresses)
 
 
 class Learned(NamedTuple):
@@ -48,7 +48,7 @@ class Learned(NamedTuple):
     cluster: str = ""
 
 
-NOTHING: Final = Learned()
+NOTHING_LEARNED: Final = Learned()
 
 
 class KnownReplicas:
@@ -71,60 +71,62 @@ class KnownReplicas:
 
     def __init__(
         self,
-        given: Iterable[str],
-        look: Callable[[], str | None] | None = None,
+        seeds: Iterable[str],
+        discover: Callable[[], str | None] | None = None,
         is_foreign: Callable[[int], bool] = lambda port: False,
     ) -> None:
-        self._look = look
+        self._discover = discover
         self.is_foreign = is_foreign
-        self.given: Addresses = tuple(given)
-        self._told: Addresses = ()
+        self.seeds: Addresses = tuple(seeds)
+        self._advertised: Addresses = ()
         self.cluster = ""
-        self.is_met = False
+        self.is_confirmed = False
         self._newest_session = 0
 
     def __repr__(self) -> str:
-        return f"<KnownReplicas given={','.join(self.given)} told={','.join(self._told)}>"
+        return f"<KnownReplicas given={','.join(self.seeds)} told={','.join(self._advertised)}>"
 
     @property
     def all(self) -> Addresses:
         """Every address, once."""
-        return tuple(dict.fromkeys((*self.given, *self._told)))
+        return tuple(dict.fromkeys((*self.seeds, *self._advertised)))
 
     @property
     def learned(self) -> Learned:
         """What only replicas told."""
-        return Learned(tuple(address for address in self._told if address not in self.given), self.cluster)
+        return Learned(
+            tuple(address for address in self._advertised if address not in self.seeds), self.cluster
+        )
 
     def add(self, learned: Learned) -> None:
         """Remember what another client of this cluster had learned, until a replica tells more."""
-        self._told = tuple(dict.fromkeys((*learned.addresses, *self._told)))[:ADDRESSES_MAX]
+        self._advertised = tuple(dict.fromkeys((*learned.addresses, *self._advertised)))[:ADDRESSES_MAX]
         self.cluster = self.cluster or learned.cluster
 
-    def look_again(self) -> None:
+    def rediscover(self) -> None:
         """No replica answers: go where the cluster is now, unless the user gave the addresses.
 
         As long as the old cluster runs, this finds no other one.
         """
-        found = self._look() if self._look is not None else None
-        if found is not None and parse_addresses(found) != self.given:
-            self.given, self._told, self.cluster = parse_addresses(found), (), ""
+        found = self._discover() if self._discover is not None else None
+        if found is not None and parse_addresses(found) != self.seeds:
+            self.seeds, self._advertised, self.cluster = parse_addresses(found), (), ""
 
-    def meet(self, cluster: str, session: int) -> bool:
+    def confirm_cluster(self, cluster: str, session: int) -> bool:
         """A replica that leads has attached a session. Return whether its cluster is no older one.
 
         A cluster without an identity may be any other one, whose sessions tell nothing.
         """
         if cluster and cluster == self.cluster and session < self._newest_session:
             return False
-        self.cluster, self.is_met, self._newest_session = cluster, True, session
+        self.cluster, self.is_confirmed, self._newest_session = cluster, True, session
         return True
 
-    def learn(self, told: Any) -> None:
+    def update_advertised(self, advertised: Any) -> None:
         """Remember the list of a replica in place of the one before; ignore one that is malformed."""
-        if isinstance(told, list) and 0 < len(told) <= ADDRESSES_MAX:
+        if isinstance(advertised, list) and 0 < len(advertised) <= ADDRESSES_MAX:
             with contextlib.suppress(TypeError, ValueError):
-                self._told = parse_addresses(told)
+                self._advertised = parse_addresses(advertised)
 
 
 def address_from_environment() -> str | None:

@@ -31,42 +31,42 @@ logger = get_logger(__name__)
 
 _T = TypeVar("_T")
 # What had no effect, and may work later: the store has room again, or the token its permission.
-REFUSED_FOR_NOW: Final = (NotApplied, StoreFull, LimitReached, AccessDenied, AuthenticationFailed)
-PAUSE_FIRST_S: Final = 0.25  # after a refusal; each further pause is longer
-PAUSE_LAST_S: Final = 3.0
+RETRYABLE_ERRORS: Final = (NotApplied, StoreFull, LimitReached, AccessDenied, AuthenticationFailed)
+BACKOFF_INITIAL_S: Final = 0.25  # after a refusal; each further pause is longer
+BACKOFF_MAX_S: Final = 3.0
 
 
-class OfProcess(Generic[_T]):
+class ProcessLocal(Generic[_T]):
     """Something that an object has in this process, such as a registration; a forked child has none."""
 
-    __slots__ = ("_began",)
+    __slots__ = ("_entry",)
 
     def __init__(self) -> None:
-        self._began: tuple[object, _T] | None = None
+        self._entry: tuple[object, _T] | None = None
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._began}>"
+        return f"<{type(self).__name__} {self._entry}>"
 
-    def _place(self) -> object:
+    def _scope_key(self) -> object:
         """Return what is another one where the object has nothing."""
         return forking.generation
 
     @property
-    def here(self) -> _T | None:
+    def value(self) -> _T | None:
         """What it is; None if there is nothing here."""
-        return None if self._began is None or self._began[0] != self._place() else self._began[1]
+        return None if self._entry is None or self._entry[0] != self._scope_key() else self._entry[1]
 
-    @here.setter
-    def here(self, present: _T | None) -> None:
-        self._began = None if present is None else (self._place(), present)
+    @value.setter
+    def value(self, value: _T | None) -> None:
+        self._entry = None if value is None else (self._scope_key(), value)
 
 
-class UnderWay(OfProcess[_T]):
+class LoopLocal(ProcessLocal[_T]):
     """Something that an object has in one event loop, such as a task; other loops and children have none."""
 
     __slots__ = ()
 
-    def _place(self) -> object:
+    def _scope_key(self) -> object:
         return asyncio.get_running_loop()
 
 
@@ -99,7 +99,7 @@ class BackgroundTasks:
         return [*self._tasks]
 
 
-class Refusals:
+class BackgroundRetry:
     """Counts how often something in the background was refused, for the pauses between the attempts.
 
     It says so once in the log, and once more when that works again.
@@ -110,22 +110,22 @@ class Refusals:
 
     def __init__(self, what: str, rng: Rng) -> None:
         self._what = what
-        self._backoff = Backoff(rng, PAUSE_FIRST_S, PAUSE_LAST_S)
-        self._is_refused = False
+        self._backoff = Backoff(rng, BACKOFF_INITIAL_S, BACKOFF_MAX_S)
+        self._is_failing = False
 
     def __repr__(self) -> str:
-        return f"<Refusals of {self._what} is_refused={self._is_refused} {self._backoff!r}>"
+        return f"<BackgroundRetry of {self._what} is_refused={self._is_failing} {self._backoff!r}>"
 
-    def pause_s(self, error: Exception) -> float:
+    def next_delay_s(self, error: Exception) -> float:
         """It was refused: return the seconds to wait before the next attempt."""
-        if not self._is_refused:
-            self._is_refused = True
+        if not self._is_failing:
+            self._is_failing = True
             logger.warning("refused_for_now object=%s error=%r", self._what, error)
         return self._backoff.next_s()
 
-    def end(self) -> None:
+    def reset(self) -> None:
         """It has worked."""
-        if self._is_refused:
-            self._is_refused = False
+        if self._is_failing:
+            self._is_failing = False
             self._backoff.reset()
             logger.warning("works_again object=%s", self._what)

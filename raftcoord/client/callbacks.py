@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-from raftcoord.client.current.scopes import in_these_scopes
+from raftcoord.client.current.scopes import bind_current_scopes
 
 Callback: TypeAlias = Callable[..., None]
 
@@ -21,16 +21,16 @@ def check_function(function: Any, what: str) -> None:
         raise TypeError(f"{what} takes a function, not {type(function).__qualname__}: do not call it there")
 
 
-def callback(function: Callable[..., object], what: str) -> Callback:
+def wrap_callback(function: Callable[..., object], what: str) -> Callback:
     """Return what calls a function of the user on the running loop, in the scopes around the caller.
 
     Raises: as `check_function`.
     """
     check_function(function, what)
-    return in_these_scopes(functools.partial(_call_back, function))
+    return bind_current_scopes(functools.partial(_run_callback, function))
 
 
-def _call_back(function: Callable[..., object], *arguments: object) -> None:
+def _run_callback(function: Callable[..., object], *arguments: object) -> None:
     """Call a function, which an `async def` may keep as a task of its own."""
     result = function(*arguments)
     if inspect.iscoroutine(result):

@@ -18,24 +18,24 @@ from typing import Any, Self
 from raftcoord.client import forking
 from raftcoord.client.addresses import (
     ADDRESSES_MAX,
-    NOTHING,
+    NOTHING_LEARNED,
     Addresses,
     KnownReplicas,
     Learned,
     address_from_environment,
     parse_addresses,
 )
-from raftcoord.client.callbacks import Callback, callback
+from raftcoord.client.callbacks import Callback, wrap_callback
 from raftcoord.client.core import Core
 from raftcoord.client.current.registry import Registry
-from raftcoord.client.current.spawn import told_by_parent
+from raftcoord.client.current.spawn import inherited_target
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.state import ClientSession
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import ClientClosed
-from raftcoord.protocol.operation import Answer, Operation
+from raftcoord.protocol.operation import Operation, ResultT
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN
 from raftcoord.protocol.values import Name, pack_name
 from raftcoord.runtime import Clock, Rng, Runtime
@@ -83,8 +83,8 @@ class Client:
             registry.set_default(self)
 
     def __repr__(self) -> str:
-        where = "no address yet" if self._replicas is None else self.address
-        return f"<aio.Client {self.name!r} {where} {'closed' if self._closed else self.state.value}>"
+        address = "no address yet" if self._replicas is None else self.address
+        return f"<aio.Client {self.name!r} {address} {'closed' if self._closed else self.state.value}>"
 
     @property
     def name(self) -> str:
@@ -97,7 +97,7 @@ class Client:
     @property
     def addresses(self) -> Addresses | None:
         """The addresses that the client was given; None if that were none, and it was not used yet."""
-        return None if self._replicas is None else self._replicas.given
+        return None if self._replicas is None else self._replicas.seeds
 
     @property
     def address(self) -> str:
@@ -130,13 +130,13 @@ class Client:
 
     def add_listener(self, listener: Listener) -> None:
         """Call `listener(state)` on every change of state, on the event loop; it must not block."""
-        self._listeners.append((listener, callback(listener, "add_listener")))
+        self._listeners.append((listener, wrap_callback(listener, "add_listener")))
 
     def remove_listener(self, listener: Listener) -> None:
         """Undo `add_listener`; an unknown listener is ignored."""
-        for known in self._listeners:
-            if known[0] == listener:
-                self._listeners.remove(known)
+        for entry in self._listeners:
+            if entry[0] == listener:
+                self._listeners.remove(entry)
                 break
 
     async def connect(self, timeout: Timeout = None) -> None:
@@ -166,8 +166,8 @@ class Client:
         if core is not None and core.is_inherited:
             forking.leak(core)
         elif core is not None:
-            is_here = core.loop is asyncio.get_running_loop()
-            await (core.close() if is_here else core.close_from_elsewhere())
+            is_same_loop = core.loop is asyncio.get_running_loop()
+            await (core.close() if is_same_loop else core.close_from_other_loop())
 
     async def __aenter__(self) -> Self:
         try:
@@ -185,7 +185,7 @@ class Client:
 
     def __reduce__(self) -> tuple[Any, ...]:
         replicas = self.replicas
-        return client_for_address, (",".join(replicas.given), self._namespace, replicas.learned)
+        return client_for_address, (",".join(replicas.seeds), self._namespace, replicas.learned)
 
     # For the objects
 
@@ -208,7 +208,7 @@ class Client:
         """The client's source of randomness, which the simulation controls."""
         return self._runtime.rng
 
-    def prove(self, token: TokenSource) -> None:
+    def set_token_source(self, token: TokenSource) -> None:
         """Prove something else than the token, such as the `secret`; before the first call."""
         self._token = token
 
@@ -218,7 +218,7 @@ class Client:
 
     def request(
         self,
-        operation: Operation[Answer],
+        operation: Operation[ResultT],
         timeout_s: float | None,
         *,
         session: ClientSession | None = None,
@@ -235,19 +235,21 @@ class Client:
             return self._open_and_request(operation, timeout_s, session)
         if self._reads_from_followers and operation.is_read and session is None:
             return core.read(operation, timeout_s)
-        return core.exchange.request(operation, timeout_s, session)
+        return core.dispatcher.request(operation, timeout_s, session)
 
     async def _open_and_request(
-        self, operation: Operation[Answer], timeout_s: float | None, session: ClientSession | None
+        self, operation: Operation[ResultT], timeout_s: float | None, session: ClientSession | None
     ) -> tuple[int, Any]:
         core = await self._open()
-        return await core.exchange.request(operation, timeout_s, session)
+        return await core.dispatcher.request(operation, timeout_s, session)
 
-    async def follow(self, operation: Operation[Any]) -> asyncio.Task[tuple[int, Any] | None]:
+    async def subscribe(self, operation: Operation[Any]) -> asyncio.Task[tuple[int, Any] | None]:
         """Begin a read that any replica may answer; see `FollowerReads.read`."""
-        return await self.ask_follower("follow", operation)
+        return await self.request_from_follower("follow", operation)
 
-    async def ask_follower(self, request: str, *arguments: Any) -> asyncio.Task[tuple[int, Any] | None]:
+    async def request_from_follower(
+        self, request: str, *arguments: Any
+    ) -> asyncio.Task[tuple[int, Any] | None]:
         """Begin a request that any replica may answer; see `FollowerReads.read`."""
         core = await self._open()
         core.start()
@@ -258,12 +260,12 @@ class Client:
         """The version of the cluster; None until a replica told it."""
         return None if self._core is None else self._core.cluster_version
 
-    def _send_together(self) -> None:
+    def _cork_writes(self) -> None:
         """The calls of tasks that are ready now leave in one write, and so share an entry of the log."""
-        if self._is_in_use and (connection := self.core.exchange.connection) is not None:
-            connection.send(b"", others_follow=True)
+        if self._is_in_use and (connection := self.core.dispatcher.connection) is not None:
+            connection.send(b"", cork=True)
 
-    def _lacks(self, operation: type[Operation[Any]]) -> bool:
+    def _is_unsupported(self, operation: type[Operation[Any]]) -> bool:
         """Whether the cluster is known to have a version before this operation."""
         return self.cluster_version is not None and self.cluster_version < operation.since
 
@@ -295,7 +297,7 @@ class Client:
                 ttl_s=self._ttl_s,
                 timeout_s=self._timeout_s,
                 runtime=self._runtime,
-                on_state=self._tell,
+                on_state=self._notify_listeners,
             )
         return self._core
 
@@ -312,21 +314,23 @@ class Client:
         from raftcoord.local import shared_cluster
 
         if self._replicas is None:
-            told = told_by_parent("sync") or told_by_parent("aio")
-            if told and told[0] != shared_cluster.find_cluster():  # the parent was given addresses
-                self._replicas = KnownReplicas(parse_addresses(told[0]))
+            inherited = inherited_target("sync") or inherited_target("aio")
+            if inherited and inherited[0] != shared_cluster.find_cluster():  # the parent was given addresses
+                self._replicas = KnownReplicas(parse_addresses(inherited[0]))
                 return
             if not self._token.is_given:
                 self._token = TokenSource(environment={})  # that of another cluster
-            given = parse_addresses(shared_cluster.cluster_address())
+            seeds = parse_addresses(shared_cluster.cluster_address())
             self._replicas = KnownReplicas(
-                given, lambda: shared_cluster.find_cluster(), lambda port: shared_cluster.is_foreign(port)
+                seeds,
+                lambda: shared_cluster.find_cluster(),
+                lambda port: shared_cluster.is_port_of_other_user(port),
             )
 
-    def _tell(self, state: ClientState) -> None:
-        for listener, tell in list(self._listeners):
+    def _notify_listeners(self, state: ClientState) -> None:
+        for listener, notify in list(self._listeners):
             try:
-                tell(state)
+                notify(state)
             except Exception:  # a failing listener must not end the session
                 logger.exception("listener_failed listener=%r state=%s", listener, state.value)
 
@@ -373,7 +377,9 @@ def get_client() -> Client:
     return registry.current()
 
 
-def client_for_address(address: str, namespace: str | None = None, learned: Learned = NOTHING) -> Client:
+def client_for_address(
+    address: str, namespace: str | None = None, learned: Learned = NOTHING_LEARNED
+) -> Client:
     """Return this process's asyncio client for an address (how clients and handles are unpickled)."""
     client = registry.for_addresses(parse_addresses(address), namespace=namespace)
     client.replicas.add(learned)

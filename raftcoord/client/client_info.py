@@ -23,14 +23,14 @@ class ClientInfo(NamedTuple):
 
 async def client_infos(client: Client, sessions: Sequence[int], deadline: Deadline) -> list[ClientInfo]:
     """Return the client of each of these sessions. Raises CallTimeout."""
-    found: list[ClientInfo] = []
+    infos: list[ClientInfo] = []
     for start in range(0, len(sessions), BATCH_ITEMS_MAX):
-        part = list(sessions[start : start + BATCH_ITEMS_MAX])
-        code, names = await client.request(ClientNames(part), deadline.left_s() or None)
+        batch = list(sessions[start : start + BATCH_ITEMS_MAX])
+        code, names = await client.request(ClientNames(batch), deadline.left_s() or None)
         if code:
             raise exception_for(
                 code,
                 f"the names of the clients are not available: {names or 'the replicas refused the call'}",
             )
-        found += map(ClientInfo, part, names)
-    return found
+        infos += map(ClientInfo, batch, names)
+    return infos

@@ -18,7 +18,7 @@ import os
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftcoord.runtime.rng import seed_anew
+from raftcoord.runtime.rng import reseed
 
 generation = 0
 
@@ -32,14 +32,14 @@ _in_child: Final[list[Callable[[], None]]] = []
 def watch(owner: object, descriptor: int) -> None:
     """Remember a descriptor that a child must not share, until `unwatch`."""
     if descriptor >= 0:
-        _watched[id(owner)] = descriptor, _file_of(descriptor)
+        _watched[id(owner)] = descriptor, _file_identity(descriptor)
 
 
 def unwatch(owner: object) -> None:
     _watched.pop(id(owner), None)
 
 
-def _file_of(descriptor: int) -> tuple[int, int]:
+def _file_identity(descriptor: int) -> tuple[int, int]:
     """Return the identity of the open file behind a descriptor; (0, 0) if there is none."""
     try:
         status = os.fstat(descriptor)
@@ -53,22 +53,22 @@ def call_in_child(function: Callable[[], None]) -> None:
     _in_child.append(function)
 
 
-def leak(thing: object) -> None:
+def leak(inherited_object: object) -> None:
     """Keep a thing that a child inherited for ever, so that no destructor touches what is shared."""
-    _leaked_after_fork.append(thing)
+    _leaked_after_fork.append(inherited_object)
 
 
 def _after_fork_in_child() -> None:
     global generation
     generation += 1
-    inherited = {descriptor for descriptor, file in _watched.values() if _file_of(descriptor) == file}
+    inherited = {descriptor for descriptor, file in _watched.values() if _file_identity(descriptor) == file}
     _watched.clear()
     if inherited:
-        nothing = os.open(os.devnull, os.O_RDWR)
+        devnull = os.open(os.devnull, os.O_RDWR)
         for descriptor in inherited:
-            os.dup2(nothing, descriptor, inheritable=False)
-        os.close(nothing)
-    seed_anew()
+            os.dup2(devnull, descriptor, inheritable=False)
+        os.close(devnull)
+    reseed()
     for function in _in_child:
         function()
 

@@ -13,14 +13,14 @@ from raftcoord.client.client import Client, client_for_address, get_client
 from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, exception_for
-from raftcoord.protocol.operation import Answer, Operation, without_waiting
+from raftcoord.protocol.operation import Operation, ResultT, without_waiting
 from raftcoord.protocol.values import Name, pack_name
 
 _T = TypeVar("_T")
-_MADE_UP: Final = re.compile(r"[a-z]+-[0-9a-f]{32}")
+_GENERATED_NAME: Final = re.compile(r"[a-z]+-[0-9a-f]{32}")
 
 Errors: TypeAlias = Mapping[int, tuple[type[RaftcoordError], str]]
-LateTexts: TypeAlias = Mapping[type[Operation[Any]], str]
+TimeoutMessages: TypeAlias = Mapping[type[Operation[Any]], str]
 
 # Each text goes on after the name of the object: "variable 'x' is not set".
 _TEXT_BY_CODE = {
@@ -38,7 +38,7 @@ _TEXT_BY_CODE = {
 
 # What methods of other libraries are called here, for the error about one that does not exist.
 _LOCK: Final = {"is_acquired": "`locked()`", "owned": "`locked()`", "is_locked": "`locked()`"}
-_OTHER_NAMES: Final[Mapping[str, Mapping[str, str]]] = {
+_METHOD_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
     "Queue": {
         "put_nowait": "`put(value, timeout=0)`",
         "empty": "`qsize() == 0`",
@@ -80,7 +80,7 @@ class Handle:
     # For codes that need another text or class here. A text can name {answer}, the payload, and {handle}.
     ERRORS: ClassVar[Errors] = {}
     # What did not happen if a wait times out: "variable 'x' was not set within 1 s".
-    LATE: ClassVar[LateTexts] = {}
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {}
 
     def __init__(self, name: Name | None = None, client: Client | None = None) -> None:
         self._name: Name = f"{self.KIND}-{uuid.uuid4().hex}" if name is None else name
@@ -98,7 +98,7 @@ class Handle:
     @property
     def is_named(self) -> bool:
         """Whether the user gave the name; else this handle, or its original, made a random one."""
-        return type(self._name) is not str or _MADE_UP.fullmatch(self._name) is None
+        return type(self._name) is not str or _GENERATED_NAME.fullmatch(self._name) is None
 
     @property
     def client(self) -> Any:  # a `raftcoord.aio.Client`, which stands above the objects
@@ -110,11 +110,11 @@ class Handle:
     if not TYPE_CHECKING:  # a checker would take any name for one of these
 
         def __getattr__(self, name: str) -> Any:
-            raise missing(self, name)
+            raise missing_attribute_error(self, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        _, where = self._client.__reduce__()
-        return _restore, (type(self), self._options(), *where)
+        _, client_args = self._client.__reduce__()
+        return _restore, (type(self), self._options(), *client_args)
 
     def _options(self) -> dict[str, Any]:
         """Return the arguments, besides the client, that make an equal handle."""
@@ -132,26 +132,26 @@ class Handle:
         """
         return pack_name(name) if client is None else client.key_of(name)
 
-    def _refuse(self, code: int, payload: Any) -> NoReturn:
+    def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
         """Raise the exception for an answer that is not OK; it may be given in place of the payload."""
         if isinstance(payload, RaftcoordError):
             raise payload
-        known = self.ERRORS.get(code)
-        if known is not None:
-            kind, text = known
+        entry = self.ERRORS.get(code)
+        if entry is not None:
+            kind, text = entry
             raise kind(f"{self._what} {text.format(handle=self, answer=payload)}")
         if code in _TEXT_BY_CODE:
             raise exception_for(code, f"{self._what} {_TEXT_BY_CODE[Code(code)]}")
         reason = f"{payload:.400}" if isinstance(payload, str) else f"the replicas answered with code {code}"
         raise exception_for(code, f"{self._what}: {reason}")
 
-    def _late_error(self, what_did_not_happen: str, timeout: Timeout | Deadline) -> CallTimeout:
+    def _timeout_error(self, message: str, timeout: Timeout | Deadline) -> CallTimeout:
         """Return the exception for a call that timed out."""
         timeout_s = timeout.timeout_s if isinstance(timeout, Deadline) else parse_timeout(timeout)
         if timeout_s is None:
-            return CallTimeout(f"{self._what} {what_did_not_happen} in time")
+            return CallTimeout(f"{self._what} {message} in time")
         within = f"within {round(timeout_s, 3):g} s" if timeout_s else "at once"
-        return CallTimeout(f"{self._what} {what_did_not_happen} {within}")
+        return CallTimeout(f"{self._what} {message} {within}")
 
     def _deadline(self, timeout: Timeout) -> Deadline:
         """Return the common deadline of several calls."""
@@ -166,7 +166,7 @@ class Handle:
                 raise ValueError(f"{error}. This is the timeout: {self._what} has its name already") from None
             raise
 
-    async def _call(self, operation: Operation[Answer], timeout: Timeout | Deadline) -> Answer:
+    async def _call(self, operation: Operation[ResultT], timeout: Timeout | Deadline) -> ResultT:
         """Make a call and return its answer.
 
         An operation that can wait does so for ever if the timeout is None, and not at all if it is 0. For all
@@ -182,18 +182,20 @@ class Handle:
         code, payload = await self._client.request(operation, timeout_s)
         if code:
             if code == Code.CANCELLED and code not in self.ERRORS:
-                payload = self._late_error(self.LATE.get(type(operation), "was not ready"), timeout)
-            self._refuse(code, payload)
-        answer: Answer = payload
-        return answer
+                payload = self._timeout_error(
+                    self.TIMEOUT_MESSAGES.get(type(operation), "was not ready"), timeout
+                )
+            self._raise_for_code(code, payload)
+        result: ResultT = payload
+        return result
 
 
-def missing(of: Any, name: str) -> AttributeError:
+def missing_attribute_error(instance: Any, name: str) -> AttributeError:
     """Return the error for an attribute that an object lacks, with what is meant here, if that is known."""
-    kind = type(of).__name__
-    known = _OTHER_NAMES.get(kind, {}).get(name)
+    kind = type(instance).__name__
+    hint = _METHOD_HINTS.get(kind, {}).get(name)
     text = f"{kind!r} object has no attribute {name!r}"
-    return AttributeError(f"{text}: use {known}" if known else text, name=name, obj=of)
+    return AttributeError(f"{text}: use {hint}" if hint else text, name=name, obj=instance)
 
 
 def full_name(client: object) -> str:
@@ -228,5 +230,5 @@ def each_of(values: Iterable[_T]) -> Iterator[_T]:
     raise TypeError(f"give several values, such as a list, and not a single {kind}, which `put` takes")
 
 
-def _restore(kind: type[Handle], options: dict[str, Any], *where: Any) -> Handle:
-    return kind(client=client_for_address(*where), **options)
+def _restore(kind: type[Handle], options: dict[str, Any], *client_args: Any) -> Handle:
+    return kind(client=client_for_address(*client_args), **options)

@@ -16,11 +16,11 @@ from typing import Any
 
 from msgspec import Struct
 
-from raftcoord.client.callbacks import callback
+from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import Client
 from raftcoord.client.core import Core
 from raftcoord.client.logs import get_logger
-from raftcoord.client.ownership import Owner, current_owner, current_starter, is_running
+from raftcoord.client.ownership import Owner, current_owner, is_running, parent_owner
 from raftcoord.client.session.state import ClientSession
 from raftcoord.protocol.errors import LockLost, NotHolder
 
@@ -43,7 +43,7 @@ class Hold(Struct, frozen=True, eq=False):
         return self.core.is_alive(self.session)
 
 
-def hold_of(client: Client, fence: int, detail: Any = None) -> Hold:
+def new_hold(client: Client, fence: int, detail: Any = None) -> Hold:
     """Return the hold for a grant that was just made to the caller."""
     core = client.core
     return Hold(fence, core.session, core, current_owner(), detail)
@@ -59,10 +59,10 @@ class Holdings:
 
     def __init__(self, what: str, on_lost: Callable[[], object] | None) -> None:
         self._what = what
-        self._on_lost = None if on_lost is None else callback(on_lost, "on_lost")
+        self._on_lost = None if on_lost is None else wrap_callback(on_lost, "on_lost")
         self._holds: dict[Hold, None] = {}
         self._by_owner: dict[Owner, list[Hold]] = {}  # a handle may have thousands of holds
-        self._told: ClientSession | None = None
+        self._reported_session: ClientSession | None = None
 
     def __repr__(self) -> str:
         return f"<Holdings of {self._what}: {[hold.fence for hold in self._holds]}>"
@@ -77,21 +77,21 @@ class Holdings:
             self._drop(other for other in self if not (other.is_alive() or is_running(other.owner)))
         self._holds[hold] = None
         self._by_owner.setdefault(hold.owner, []).append(hold)
-        hold.core.call_when_lost(hold, lambda: self._lost(hold), hold.owner)
+        hold.core.call_when_lost(hold, lambda: self._on_hold_lost(hold), hold.owner)
         return hold
 
     def forget_lost_before(self, hold: Hold) -> None:
         """Forget what the owner of a hold has lost before."""
-        own = self._by_owner[hold.owner]
-        if len(own) > 1:
-            self._drop([other for other in own if other is not hold and not other.is_alive()])
+        owned = self._by_owner[hold.owner]
+        if len(owned) > 1:
+            self._drop([other for other in owned if other is not hold and not other.is_alive()])
 
     def _drop(self, holds: Iterable[Hold]) -> None:
         for hold in holds:
             del self._holds[hold]
-            own = self._by_owner[hold.owner]
-            own.remove(hold)
-            if not own:
+            owned = self._by_owner[hold.owner]
+            owned.remove(hold)
+            if not owned:
                 del self._by_owner[hold.owner]
 
     def forget(self, hold: Hold) -> None:
@@ -121,15 +121,15 @@ class Holdings:
         candidates: the newest hold of the task that started it (a clean-up may run in a task of its own), and
         the holds of tasks and threads that have ended. If there are several candidates, the answer is None.
         """
-        own = self.newest_of(current_owner())
-        if own is not None:
-            return own
-        starter = current_starter()
-        of_starter = None if starter is None else self.newest_of(starter)
-        left = [hold for hold in self if hold.owner is not starter and not is_running(hold.owner)]
-        if of_starter is not None:
-            left.append(of_starter)
-        return left[0] if len(left) == 1 else None
+        owned = self.newest_of(current_owner())
+        if owned is not None:
+            return owned
+        parent = parent_owner()
+        parent_hold = None if parent is None else self.newest_of(parent)
+        candidates = [hold for hold in self if hold.owner is not parent and not is_running(hold.owner)]
+        if parent_hold is not None:
+            candidates.append(parent_hold)
+        return candidates[0] if len(candidates) == 1 else None
 
     def current(self, hold: Hold | None = None) -> Hold:
         """Return a hold, by default the one that a use of the handle is about, if it is held.
@@ -163,17 +163,17 @@ class Holdings:
         return hold
 
     def lost_error(self, hold: Hold) -> LockLost:
-        reason = hold.core.why_lost(hold.session)
+        reason = hold.core.loss_reason(hold.session)
         return LockLost(
             f"{self._what} (fence {hold.fence}) is lost, because the client's session ended: {reason}"
         )
 
-    def _lost(self, hold: Hold) -> None:
-        if hold not in self._holds or self._told is hold.session:
+    def _on_hold_lost(self, hold: Hold) -> None:
+        if hold not in self._holds or self._reported_session is hold.session:
             return
         if hold.core.is_closing and hold.owner is current_owner():
             return  # it closes the client itself, and so releases what it holds
-        self._told = hold.session
+        self._reported_session = hold.session
         level = logging.INFO if hold.core.is_closing else logging.WARNING  # a close releases all holds
         logger.log(level, "lease_lost object=%s fence=%d", self._what, hold.fence)
         if self._on_lost is not None:

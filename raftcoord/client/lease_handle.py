@@ -17,19 +17,19 @@ from typing import Any, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, 
 
 from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle
-from raftcoord.client.holdings import Hold, Holdings, hold_of
+from raftcoord.client.holdings import Hold, Holdings, new_hold
 from raftcoord.client.logs import get_logger
 from raftcoord.client.ownership import (
     Owner,
     current_owner,
-    ends_for_its_beginner,
-    for_its_caller,
     on_behalf_of,
+    owned_by_block_opener,
+    owned_by_caller,
 )
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.protocol.errors import CallTimeout, Code, RaftcoordError, SessionLost
-from raftcoord.protocol.operation import Answer, Operation, without_waiting
+from raftcoord.protocol.operation import Operation, ResultT, without_waiting
 from raftcoord.protocol.values import Name
 
 logger = get_logger(__name__)
@@ -69,7 +69,9 @@ class LeaseHandle(Handle):
         """
         return self._holdings.current().fence
 
-    async def _ask(self, operation: Operation[Answer], blocking: bool, timeout: Timeout) -> Answer | None:
+    async def _request_grant(
+        self, operation: Operation[ResultT], blocking: bool, timeout: Timeout
+    ) -> ResultT | None:
         """Ask for a grant; return the answer, or None if it was refused, or did not come in time.
 
         So it is also in an outage, through which programs go on. The log says why nobody answers (`Core`).
@@ -89,20 +91,20 @@ class LeaseHandle(Handle):
         if code in _NOT_GRANTED:
             return None
         if code:
-            self._refuse(code, payload)
-        answer: Answer = payload
-        return answer
+            self._raise_for_code(code, payload)
+        result: ResultT = payload
+        return result
 
     def _remember(self, fence: int, detail: Any = None) -> Hold:
-        hold = self._holdings.add(hold_of(self._client, fence, detail))
+        hold = self._holdings.add(new_hold(self._client, fence, detail))
         undo_unless_accepted(lambda: self._holdings.forget(hold))
         return hold
 
-    def _levels(self, owner: Owner) -> int:
+    def _hold_count(self, owner: Owner) -> int:
         """Return how often an owner would have to release until it holds nothing."""
         return self._holdings.count_of(owner)
 
-    async def _give_back(
+    async def _release_hold(
         self, hold: Hold | None, operation_for: Callable[[int], Operation[None]], timeout: Timeout
     ) -> None:
         """Release a hold, by default the present one.
@@ -110,7 +112,7 @@ class LeaseHandle(Handle):
         Args:
             operation_for: makes the operation that releases the grant with a fence.
         """
-        timeout_s = self._seconds_to_release(timeout)
+        timeout_s = self._release_timeout_s(timeout)
         hold = self._holdings.remove(hold)
         try:
             operation = operation_for(hold.fence)
@@ -118,9 +120,9 @@ class LeaseHandle(Handle):
         except SessionLost:
             raise self._holdings.lost_error(hold) from None
         if code:
-            self._refuse(code, payload)
+            self._raise_for_code(code, payload)
 
-    def _seconds_to_release(self, timeout: Timeout) -> float | None:
+    def _release_timeout_s(self, timeout: Timeout) -> float | None:
         """Return the timeout of a release in seconds. An invalid call must raise here: it costs no hold."""
         self._client._check_loop()
         return parse_timeout(timeout) or None
@@ -177,7 +179,7 @@ class Acquired(int):
         self.check()
         return self._handle
 
-    @ends_for_its_beginner
+    @owned_by_block_opener
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -200,7 +202,7 @@ def acquires(
 ) -> Callable[Concatenate[_H, _P], Coroutine[Any, Any, bool]]:
     """Mark a method that acquires something for its caller; what it returns can begin a block."""
 
-    @for_its_caller
+    @owned_by_caller
     @functools.wraps(method)
     async def acquire(self: _H, /, *args: _P.args, **kwargs: _P.kwargs) -> bool:
         return Acquired.by(self, await method(self, *args, **kwargs))
@@ -229,7 +231,7 @@ class Block(Generic[_H]):
         """Whether the block has its grant, and has not released it."""
         return self._hold in tuple(self._handle._holdings)
 
-    def again(self) -> Self:
+    def clone(self) -> Self:
         """Return an equal one for another block."""
         return type(self)(self._handle, self._enter)
 
@@ -258,7 +260,7 @@ class Block(Generic[_H]):
 
         @functools.wraps(function)
         async def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-            async with self.again():
+            async with self.clone():
                 return await function(*args, **kwargs)
 
         return call
@@ -273,7 +275,7 @@ class LeaseBlock(LeaseHandle):
 
     async def _enter(self, timeout: Timeout) -> None:
         if not await self.acquire(timeout=timeout):
-            raise self._late_error("was not acquired", timeout)
+            raise self._timeout_error("was not acquired", timeout)
 
     async def _enter_held(self, timeout: Timeout) -> Hold:
         await self._enter(timeout)
@@ -285,7 +287,7 @@ class LeaseBlock(LeaseHandle):
         await self._enter(None)
         return self
 
-    @ends_for_its_beginner
+    @owned_by_block_opener
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

@@ -4,7 +4,7 @@ A log handler belongs to the user. It may use the client, or hold a lock while i
 client. On that event loop, it would then wait for ever.
 
 Invariants:
-  1. No record of these loggers is handled on a thread that `keep_handlers_off` names. Another thread handles
+  1. No record of these loggers is handled on a thread that `defer_handlers_on` names. Another thread handles
      it soon, and in order.
   2. Handlers get what replicas and other programs say as `protocol/sanitize.py` shows it.
 """
@@ -18,22 +18,22 @@ import threading
 from typing import Final
 
 from raftcoord.client import forking
-from raftcoord.protocol.sanitize import visible
+from raftcoord.protocol.sanitize import escape_controls
 
-_LAST_RECORDS_S: Final = 1.0  # how long an exit waits for a handler
+_FLUSH_TIMEOUT_S: Final = 1.0  # how long an exit waits for a handler
 
 
-class _Handed:
+class _DeferredLogFilter:
     """Records that wait for the thread that handles them."""
 
     def __init__(self) -> None:
-        self.loops: set[int] = set()  # the threads that handle none themselves
-        self._start_over()
-        forking.call_in_child(self._start_over)
+        self.loop_threads: set[int] = set()  # the threads that handle none themselves
+        self._reset()
+        forking.call_in_child(self._reset)
         atexit.register(self._finish)  # runs after the clients were closed, and before `logging` ends
 
-    def _start_over(self) -> None:
-        self.loops.clear()
+    def _reset(self) -> None:
+        self.loop_threads.clear()
         self._records: queue.SimpleQueue[logging.LogRecord | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._is_finishing = False
@@ -41,8 +41,8 @@ class _Handed:
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether the present thread handles a record; if not, hand it over."""
         if isinstance(record.args, tuple):  # the message stays: tools find equal ones by it
-            record.args = tuple(_shown(each) for each in record.args)
-        if threading.get_ident() not in self.loops:
+            record.args = tuple(_sanitize(argument) for argument in record.args)
+        if threading.get_ident() not in self.loop_threads:
             return True
         self._records.put(record)
         if self._thread is None and not self._is_finishing:
@@ -64,17 +64,17 @@ class _Handed:
         self._is_finishing = True
         self._records.put(None)
         if self._thread is not None:
-            self._thread.join(_LAST_RECORDS_S)
+            self._thread.join(_FLUSH_TIMEOUT_S)
         if self._thread is None or not self._thread.is_alive():
             self._records.put(None)
             self._handle_all()
 
 
-class _Shown(str):
+class _SanitizedArgument(str):
     """An argument without what a terminal obeys. Its `repr`, which escapes by itself, stays as it was."""
 
-    def __new__(cls, argument: object) -> _Shown:
-        return super().__new__(cls, visible(str(argument)))
+    def __new__(cls, argument: object) -> _SanitizedArgument:
+        return super().__new__(cls, escape_controls(str(argument)))
 
     def __init__(self, argument: object) -> None:
         self._repr = repr(argument)
@@ -83,26 +83,26 @@ class _Shown(str):
         return self._repr
 
 
-def _shown(argument: object) -> object:
+def _sanitize(argument: object) -> object:
     """Return an argument of a message as handlers may have it."""
-    return _Shown(argument) if isinstance(argument, str | BaseException) else argument
+    return _SanitizedArgument(argument) if isinstance(argument, str | BaseException) else argument
 
 
-_handed: Final = _Handed()
+_log_filter: Final = _DeferredLogFilter()
 
 
 def get_logger(name: str) -> logging.Logger:
     """Return the logger with this name; see the invariants."""
     logger = logging.getLogger(name)
-    logger.addFilter(_handed)  # does nothing if it has it
+    logger.addFilter(_log_filter)  # does nothing if it has it
     return logger
 
 
-def keep_handlers_off(thread_id: int) -> None:
+def defer_handlers_on(thread_id: int) -> None:
     """Run no log handlers on this thread, until `allow_handlers_on`."""
-    _handed.loops.add(thread_id)
+    _log_filter.loop_threads.add(thread_id)
 
 
 def allow_handlers_on(thread_id: int) -> None:
-    """Undo `keep_handlers_off`."""
-    _handed.loops.discard(thread_id)
+    """Undo `defer_handlers_on`."""
+    _log_filter.loop_threads.discard(thread_id)

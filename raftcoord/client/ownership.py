@@ -55,15 +55,15 @@ def current_owner() -> Owner:
     return task or threading.current_thread()
 
 
-def current_starter() -> Owner | None:
+def parent_owner() -> Owner | None:
     """Return the owner that made calls and then started this task, directly or not; None if none did."""
     lineage = _lineage.get()
     if lineage is None:
         return None
-    last, before = lineage
+    last, previous = lineage
     if last() is not current_owner():
         return last()
-    return None if before is None else before()
+    return None if previous is None else previous()
 
 
 def is_running(owner: Owner) -> bool:
@@ -71,7 +71,7 @@ def is_running(owner: Owner) -> bool:
     return owner.is_alive() if isinstance(owner, threading.Thread) else not owner.done()
 
 
-def for_its_caller(
+def owned_by_caller(
     method: Callable[_P, Coroutine[Any, Any, _T]],
 ) -> Callable[_P, Coroutine[Any, Any, _T]]:
     """Make the caller of a coroutine method the owner of its calls, whichever task awaits the coroutine."""
@@ -81,12 +81,12 @@ def for_its_caller(
         owner, lineage = current_owner(), _lineage.get()
         if lineage is None or lineage[0]() is not owner:
             _lineage.set((ref(owner), None if lineage is None else lineage[0]))
-        return _call_for(owner, method, *args, **kwargs)
+        return _call_as(owner, method, *args, **kwargs)
 
     return call
 
 
-class ends_for_its_beginner:  # noqa: N801  # a decorator
+class owned_by_block_opener:  # noqa: N801  # a decorator
     """Make whoever begins an `async with` block the owner of the call of `__aexit__` at its end.
 
     If a generator is not read to its end, the event loop closes it in another task.
@@ -100,29 +100,29 @@ class ends_for_its_beginner:  # noqa: N801  # a decorator
         """Return the method for a block that begins now: `async with` looks it up first."""
         if block is None:
             return self._method
-        return functools.partial(_call_for, current_owner(), self._method, block)
+        return functools.partial(_call_as, current_owner(), self._method, block)
 
 
-def _call_for(
+def _call_as(
     owner: Owner, method: Callable[_P, Coroutine[Any, Any, _T]], *args: _P.args, **kwargs: _P.kwargs
 ) -> Coroutine[Any, Any, _T]:
-    coroutine = _run_for(owner, method, *args, **kwargs)
+    coroutine = _run_as(owner, method, *args, **kwargs)
     # Python shows this name if the coroutine is never awaited.
     coroutine.__qualname__ = method.__qualname__  # type: ignore[attr-defined]
     return coroutine
 
 
-async def _run_for(
+async def _run_as(
     owner: Owner, method: Callable[_P, Coroutine[Any, Any, _T]], *args: _P.args, **kwargs: _P.kwargs
 ) -> _T:
     if current_owner() is owner:
         return await method(*args, **kwargs)
-    before = _calling_task.get()
+    previous = _calling_task.get()
     _calling_task.set((asyncio.current_task(), owner))
     try:
         return await method(*args, **kwargs)
     finally:
-        _calling_task.set(before)
+        _calling_task.set(previous)
 
 
 def set_caller(owner: Owner) -> None:
@@ -131,7 +131,7 @@ def set_caller(owner: Owner) -> None:
         _caller.set(owner)
 
 
-def acts_for(task: asyncio.Task[Any], owner: Owner) -> None:
+def set_task_owner(task: asyncio.Task[Any], owner: Owner) -> None:
     """Make another owner that of the calls of a task, whose context this is; not of tasks that it starts."""
     _calling_task.set((task, owner))
 

@@ -14,10 +14,10 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 
 _PAUSE_S: Final = 0.1  # before the next attempt, if no replica can be asked
-_AGAIN: Final = frozenset({Code.NOT_LEADER, Code.BUSY, Code.SHUTTING_DOWN})
+_RETRY_CODES: Final = frozenset({Code.NOT_LEADER, Code.BUSY, Code.SHUTTING_DOWN})
 
 
-class Looked(NamedTuple):
+class StaleRead(NamedTuple):
     """An answer.
 
     Attributes:
@@ -29,22 +29,24 @@ class Looked(NamedTuple):
     age_s: float | None = None
 
 
-async def look(client: Client, operation: Operation[Any], deadline: Deadline) -> Looked:
+async def stale_read(client: Client, operation: Operation[Any], deadline: Deadline) -> StaleRead:
     """Make a read at any replica. Raises CallTimeout."""
-    code, payload = await ask_any(client, deadline, "look", operation)
+    code, payload = await request_any_replica(client, deadline, "look", operation)
     if code:
-        return Looked(code, payload)
-    age_ms, answer = payload
-    return Looked(code, answer, None if age_ms is None else age_ms / 1000)
+        return StaleRead(code, payload)
+    age_ms, result = payload
+    return StaleRead(code, result, None if age_ms is None else age_ms / 1000)
 
 
-async def ask_any(client: Client, deadline: Deadline, request: str, *arguments: Any) -> tuple[int, Any]:
+async def request_any_replica(
+    client: Client, deadline: Deadline, request: str, *arguments: Any
+) -> tuple[int, Any]:
     """Make a request that every replica answers, until one does. Raises CallTimeout."""
     while True:
-        task = await client.ask_follower(request, *arguments)
+        task = await client.request_from_follower(request, *arguments)
         await asyncio.wait({task}, timeout=deadline.left_s())
-        answer = task.result() if task.done() and not task.cancelled() else None
-        if answer is not None and answer[0] not in _AGAIN:
-            return answer
+        response = task.result() if task.done() and not task.cancelled() else None
+        if response is not None and response[0] not in _RETRY_CODES:
+            return response
         if task.done():
             await asyncio.sleep(_PAUSE_S)

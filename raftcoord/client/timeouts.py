@@ -17,8 +17,10 @@ from raftcoord.protocol.operation import TTL_MS_MAX
 
 Timeout: TypeAlias = float | int | str | datetime.timedelta | None
 
-_TEXT: Final = re.compile(r"\s*([0-9]*\.?[0-9]+(?:e[+-]?[0-9]+)?)\s*([a-zµ]*)\s*", re.IGNORECASE)
-_ENDS: Final = ": 0 does not wait, and None waits for ever"  # true of timeouts, and not of other durations
+_DURATION_PATTERN: Final = re.compile(r"\s*([0-9]*\.?[0-9]+(?:e[+-]?[0-9]+)?)\s*([a-zµ]*)\s*", re.IGNORECASE)
+_TIMEOUT_HINT: Final = (
+    ": 0 does not wait, and None waits for ever"  # true of timeouts, and not of other durations
+)
 _SECONDS_BY_UNIT: Final[dict[str, float]] = {
     "": 1.0,
     "us": 1e-6,
@@ -57,10 +59,10 @@ def parse_timeout(timeout: Timeout) -> float | None:
     elif isinstance(timeout, int | float | Decimal | Real) and not isinstance(timeout, bool):
         seconds = float(timeout)
     else:
-        given = str(timeout) if isinstance(timeout, bool) else type(timeout).__qualname__
-        raise TypeError(f"a timeout must be a number, str, timedelta or None, not {given}{_ENDS}")
+        actual = str(timeout) if isinstance(timeout, bool) else type(timeout).__qualname__
+        raise TypeError(f"a timeout must be a number, str, timedelta or None, not {actual}{_TIMEOUT_HINT}")
     if math.isnan(seconds) or seconds < 0:
-        raise ValueError(f"a timeout must be 0 or more, not {timeout!r}{_ENDS}")
+        raise ValueError(f"a timeout must be 0 or more, not {timeout!r}{_TIMEOUT_HINT}")
     return None if math.isinf(seconds) else seconds
 
 
@@ -72,8 +74,8 @@ def check_blocking(blocking: bool, timeout: Timeout) -> None:
         ValueError: it does not wait, and there is a timeout.
     """
     if type(blocking) not in (bool, int) or blocking not in (0, 1):
-        meant = f"timeout={blocking!r:.50}" if _is_timeout(blocking) else "timeout=… for a time"
-        raise TypeError(f"blocking is True or False, not {blocking!r:.50}: write {meant}")
+        suggestion = f"timeout={blocking!r:.50}" if _is_timeout(blocking) else "timeout=… for a time"
+        raise TypeError(f"blocking is True or False, not {blocking!r:.50}: write {suggestion}")
     if not blocking and parse_timeout(timeout) is not None:
         raise ValueError("blocking=False does not wait, so it takes no timeout")
 
@@ -90,7 +92,7 @@ def parse_duration(duration: Timeout, *, what: str) -> float:
     try:
         seconds = parse_timeout(duration)
     except (TypeError, ValueError) as error:
-        raise type(error)(f"{what}: {str(error).removesuffix(_ENDS)}") from None
+        raise type(error)(f"{what}: {str(error).removesuffix(_TIMEOUT_HINT)}") from None
     if seconds is None or seconds == 0:
         raise ValueError(f"{what} must be a finite duration above 0, not {duration!r}")
     return seconds
@@ -113,7 +115,7 @@ def parse_delay_ms(delay: Timeout, *, what: str) -> int:
 
 
 def _parse_text(text: str) -> float:
-    match = _TEXT.fullmatch(text)
+    match = _DURATION_PATTERN.fullmatch(text)
     unit = _SECONDS_BY_UNIT.get(match[2].lower()) if match else None
     if match is None or unit is None:
         raise ValueError(f"{text!r} is not a duration; write for example '200ms', '10s' or '2m'")

@@ -14,15 +14,15 @@ from collections.abc import Mapping
 from typing import Final
 
 from raftcoord.protocol.authentication import Credential
-from raftcoord.protocol.sanitize import without_tokens
-from raftcoord.protocol.tokens import SECRET_BEARER, Token
-from raftcoord.runtime.bom import text_of
+from raftcoord.protocol.sanitize import redact_tokens
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL, Token
+from raftcoord.runtime.bom import decode_text
 
 TOKEN_ENVIRONMENT: Final = "RAFTCOORD_TOKEN"
 TOKEN_FILE_ENVIRONMENT: Final = "RAFTCOORD_TOKEN_FILE"
 _TOKEN_BYTES_MAX: Final = 4096
 _SETTING: Final = re.compile(r"(?:export\s+|set(?:x)?\s+|\$env:)?RAFTCOORD_TOKEN\s*[=\s]\s*", re.IGNORECASE)
-_AROUND: Final = " \t\r\n\ufeff\u200b\xa0;\"'`\u201c\u201d\u201e\u2018\u2019\u00ab\u00bb"
+_STRIP_CHARS: Final = " \t\r\n\ufeff\u200b\xa0;\"'`\u201c\u201d\u201e\u2018\u2019\u00ab\u00bb"
 
 
 class TokenSource:
@@ -47,7 +47,7 @@ class TokenSource:
     def of_secret(cls, secret: str) -> TokenSource:
         """Return the source for an administrator who knows the `secret` of the replicas."""
         source = cls()
-        source._given = Credential(SECRET_BEARER, secret.encode())
+        source._given = Credential(SECRET_PRINCIPAL, secret.encode())
         return source
 
     @property
@@ -65,9 +65,9 @@ class TokenSource:
             return self._given
         text = self._environment.get(TOKEN_ENVIRONMENT, "").strip()
         if text:
-            return _explained(TOKEN_ENVIRONMENT, text)
+            return _parse_from_source(TOKEN_ENVIRONMENT, text)
         path = self._environment.get(TOKEN_FILE_ENVIRONMENT, "").strip()
-        return _explained(without_tokens(path), _text_of(path)) if path else None
+        return _parse_from_source(redact_tokens(path), _read_token_file(path)) if path else None
 
     def problem(self) -> str:
         """Return why there is no token to prove although one was named; "" if all is well."""
@@ -78,34 +78,34 @@ class TokenSource:
         return ""
 
 
-def _text_of(path: str) -> str:
+def _read_token_file(path: str) -> str:
     try:
         with open(path, "rb") as file:
-            return text_of(file.read(_TOKEN_BYTES_MAX))
+            return decode_text(file.read(_TOKEN_BYTES_MAX))
     except OSError as error:
-        raise ValueError(f"cannot read the token in {without_tokens(repr(path))}: {error.strerror}") from None
+        raise ValueError(f"cannot read the token in {redact_tokens(repr(path))}: {error.strerror}") from None
     except ValueError as error:
         raise ValueError(f"{path!r} has no token: it {error}") from None
 
 
-def _explained(where: str, text: str) -> Credential:
+def _parse_from_source(source: str, text: str) -> Credential:
     try:
         return _parse(text)
     except ValueError as error:
-        raise ValueError(f"{where}: {error}") from None
+        raise ValueError(f"{source}: {error}") from None
 
 
 def _parse(text: str) -> Credential:
     if not isinstance(text, str):
         raise TypeError(f"a token is a str, not {type(text).__qualname__}")
-    token = Token.parse(_bare(text))
+    token = Token.parse(_strip_token(text))
     return Credential(token.name, token.secret)
 
 
-def _bare(text: str) -> str:
+def _strip_token(text: str) -> str:
     """Return a token without what people put around it; comments and empty lines do not count."""
-    lines = [line.partition("#")[0].strip(_AROUND) for line in text.splitlines()]
+    lines = [line.partition("#")[0].strip(_STRIP_CHARS) for line in text.splitlines()]
     lines = [line for line in lines if line]
     if len(lines) > 1:  # a file with several settings
         lines = [line for line in lines if _SETTING.match(line)] or lines
-    return _SETTING.sub("", lines[0], count=1).strip(_AROUND) if len(lines) == 1 else text
+    return _SETTING.sub("", lines[0], count=1).strip(_STRIP_CHARS) if len(lines) == 1 else text

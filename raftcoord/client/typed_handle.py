@@ -33,9 +33,9 @@ class TypedHandle(Handle, Generic[T]):
         self._pack: Callable[[T], bytes]
         self._unpack: Callable[[bytes], T]
         self._pack, self._unpack = converters(type, self._what)
-        self._unpack_now = self._unpack  # also after `leave_conversion`
+        self._unpack_now = self._unpack  # also after `detach_converters`
 
-    def leave_conversion(self) -> tuple[Callable[[T], bytes], Callable[[bytes], T]] | None:
+    def detach_converters(self) -> tuple[Callable[[T], bytes], Callable[[bytes], T]] | None:
         """Take and return values as `Stored` from now on, and return how to convert them.
 
         Returns None, and changes nothing, if the user has named no type: then no code of the user runs.

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args, get_type_hin
 import msgspec
 
 from raftcoord.protocol.errors import RaftcoordError, WrongType
-from raftcoord.protocol.value_subclasses import plain_form
+from raftcoord.protocol.value_subclasses import to_base_type
 from raftcoord.protocol.values import pack_value, unpack_value
 
 if TYPE_CHECKING:  # Python 3.13 has defaults of type variables; type checkers know them in all versions
@@ -57,8 +57,8 @@ def converters(kind: Any, what: str) -> tuple[Callable[[Any], bytes], Callable[[
     """
     if kind is None:
         return pack_value, unpack_value
-    form = _Form(kind, what)
-    return form.pack, form.unpack
+    codec = _TypedCodec(kind, what)
+    return codec.pack, codec.unpack
 
 
 class Stored(NamedTuple):
@@ -95,40 +95,40 @@ def plain_or_packed(blob: bytes) -> Any:
         return blob
 
 
-class _Form:
+class _TypedCodec:
     """How values of one type are stored."""
 
     def __init__(self, kind: Any, what: str) -> None:
         self._kind = kind
         self._what = what
         try:
-            self._read(None)
+            self._convert(None)
         except msgspec.ValidationError:
             pass  # None is not of this type
         except TypeError as error:
-            raise TypeError(f"{what}: cannot read values of type={_shown(kind)}: {error}") from None
+            raise TypeError(f"{what}: cannot read values of type={_type_name(kind)}: {error}") from None
 
-    def _read(self, plain: Any) -> Any:
+    def _convert(self, plain: Any) -> Any:
         return msgspec.convert(plain, self._kind, builtin_types=_STORABLE)
 
     def pack(self, value: Any) -> bytes:
         """Return a value as a blob. Raises TypeError, besides what `pack_value` does."""
         try:
-            plain = _plain(value)
+            plain = _to_plain(value)
         except RecursionError:
             raise ValueError("value is nested too deep") from None
         blob = pack_value(plain)
         try:
-            found = self._read(plain)
+            decoded = self._convert(plain)
         except msgspec.ValidationError as error:
-            raise self._misfit(value, str(error)) from None
-        if not _is_same(value, found):
-            raise self._misfit(value, f"{value!r:.200} would come back as {found!r:.200}")
+            raise self._mismatch_error(value, str(error)) from None
+        if not _is_same(value, decoded):
+            raise self._mismatch_error(value, f"{value!r:.200} would come back as {decoded!r:.200}")
         return blob
 
-    def _misfit(self, value: Any, reason: str) -> TypeError:
+    def _mismatch_error(self, value: Any, reason: str) -> TypeError:
         """Return the error for a value that does not fit. Two classes of one name would look alike there."""
-        named = {each.__qualname__: each for each in _classes_named_by(self._kind)}
+        named = {item.__qualname__: item for item in _classes_named_by(self._kind)}
         for given in _classes_in(value):
             other = named.get(given.__qualname__, given)
             if given is other:
@@ -136,24 +136,24 @@ class _Form:
             reason = f"the value has a {_full_name(given)}, not a {_full_name(other)}"
             if _full_name(given) == _full_name(other):
                 reason = (
-                    f"the value has another class {_shown(given)}. The code that defines it ran again, as a "
+                    f"the value has another class {_type_name(given)}. The code that defines it ran again, as a "
                     f"cell of a notebook does: create the {self._what.split()[0]} again, too"
                 )
-        return TypeError(f"{self._what} has type={_shown(self._kind)}: {reason}")
+        return TypeError(f"{self._what} has type={_type_name(self._kind)}: {reason}")
 
     def unpack(self, blob: bytes) -> Any:
         """Return the value in a blob. Raises WrongType, besides what `unpack_value` does."""
         plain = unpack_value(blob)
         try:
-            return self._read(plain)
+            return self._convert(plain)
         except Exception as error:  # also of the user's own `__post_init__`
-            text = f"{self._what} has type={_shown(self._kind)}, and holds {plain!r:.200}: {error}"
+            text = f"{self._what} has type={_type_name(self._kind)}, and holds {plain!r:.200}: {error}"
             wrong_type = WrongType(text)
             wrong_type.value = plain
             raise wrong_type from None
 
 
-def _shown(kind: Any) -> str:
+def _type_name(kind: Any) -> str:
     if isinstance(kind, str):
         return repr(kind)
     return kind.__qualname__ if type(kind) in (type, enum.EnumMeta) else str(kind)
@@ -165,32 +165,32 @@ def _full_name(kind: type) -> str:
 
 def _classes_in(value: Any) -> set[type]:
     """Return the classes of a value and of all that it contains."""
-    found, pending = set(), [value]
+    classes, pending = set(), [value]
     while pending:
-        each = pending.pop()
-        found.add(type(each))
-        members = _members(each) or (each if isinstance(each, dict) else None)
-        if members is not None:
-            pending += [*members, *members.values()]
-        elif isinstance(each, list | tuple | set | frozenset):
-            pending += each
-    return found
+        item = pending.pop()
+        classes.add(type(item))
+        fields = _fields_by_name(item) or (item if isinstance(item, dict) else None)
+        if fields is not None:
+            pending += [*fields, *fields.values()]
+        elif isinstance(item, list | tuple | set | frozenset):
+            pending += item
+    return classes
 
 
 def _classes_named_by(kind: Any) -> set[type]:
     """Return the classes in a type, such as `Job` in `list[Job]`, and those of their members."""
-    found, pending = set(), [kind]
+    classes, pending = set(), [kind]
     while pending:
-        each = pending.pop()
-        pending += get_args(each)
-        if isinstance(each, type) and each not in found:
-            found.add(each)
+        item = pending.pop()
+        pending += get_args(item)
+        if isinstance(item, type) and item not in classes:
+            classes.add(item)
             with contextlib.suppress(Exception):  # names that cannot be resolved
-                pending += get_type_hints(each).values()
-    return found
+                pending += get_type_hints(item).values()
+    return classes
 
 
-def _members(value: Any) -> dict[str, Any] | None:
+def _fields_by_name(value: Any) -> dict[str, Any] | None:
     """Return the fields of a dataclass or Struct by their names in the store; None for others."""
     if isinstance(value, msgspec.Struct):
         names = zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True)
@@ -200,7 +200,7 @@ def _members(value: Any) -> dict[str, Any] | None:
     return None
 
 
-def _plain(value: Any) -> Any:
+def _to_plain(value: Any) -> Any:
     """Return a value in terms of what can be stored; what it does not know stays as it is."""
     kind = type(value)
     if kind in _PLAIN:
@@ -208,16 +208,16 @@ def _plain(value: Any) -> Any:
     if isinstance(value, enum.Enum):
         return value.value
     if kind is dict:
-        return {_plain(key): _plain(item) for key, item in value.items()}
+        return {_to_plain(key): _to_plain(item) for key, item in value.items()}
     if kind in (list, set, frozenset):
-        return kind(map(_plain, value))
+        return kind(map(_to_plain, value))
     if kind is tuple or hasattr(kind, "_fields"):
-        return tuple(map(_plain, value))
-    members = _members(value)
-    if members is None:
-        plain = plain_form(value)
-        return value if plain is value else _plain(plain)
-    plain = {name: _plain(item) for name, item in members.items()}
+        return tuple(map(_to_plain, value))
+    fields = _fields_by_name(value)
+    if fields is None:
+        plain = to_base_type(value)
+        return value if plain is value else _to_plain(plain)
+    plain = {name: _to_plain(item) for name, item in fields.items()}
     if isinstance(value, msgspec.Struct):
         config = value.__struct_config__
         if config.tag is not None:
@@ -227,19 +227,19 @@ def _plain(value: Any) -> Any:
     return plain
 
 
-def _is_same(value: Any, found: Any) -> bool:
+def _is_same(value: Any, decoded: Any) -> bool:
     """Whether a value came back equal and of the same type, all the way down."""
     kind = type(value)
-    if kind is not type(found):
-        plain = plain_form(value)
+    if kind is not type(decoded):
+        plain = to_base_type(value)
         if plain is not value:  # such as a `StrEnum` where a str is expected
-            return _is_same(plain, found)
-        return kind is int and type(found) is float and value == found  # an int where a float is expected
+            return _is_same(plain, decoded)
+        return kind is int and type(decoded) is float and value == decoded  # an int where a float is expected
     if kind is dict:
-        return value.keys() == found.keys() and all(_is_same(value[key], found[key]) for key in value)
+        return value.keys() == decoded.keys() and all(_is_same(value[key], decoded[key]) for key in value)
     if isinstance(value, list | tuple):
-        return len(value) == len(found) and all(map(_is_same, value, found))
-    members = _members(value)
-    if members is not None:
-        return _is_same(members, _members(found))
-    return bool(value == found or value != value)  # NaN
+        return len(value) == len(decoded) and all(map(_is_same, value, decoded))
+    fields = _fields_by_name(value)
+    if fields is not None:
+        return _is_same(fields, _fields_by_name(decoded))
+    return bool(value == decoded or value != value)  # NaN

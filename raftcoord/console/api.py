@@ -21,10 +21,10 @@ import msgspec
 
 from raftcoord import ClientInfo, ObjectInfo, aio
 from raftcoord.admin.admin import LastRefusal
-from raftcoord.console.health import label_of, role_of
-from raftcoord.console.overview import Overview, overview_of
-from raftcoord.console.rows import held_for_text, notes_of_item
-from raftcoord.console.schedules import SeenSchedule, removing, time_text
+from raftcoord.console.health import replica_label, replica_role
+from raftcoord.console.overview import Overview, fetch_overview
+from raftcoord.console.rows import held_for_text, item_notes
+from raftcoord.console.schedules import ScheduleView, removal_command, time_text
 from raftcoord.console.texts import (
     duration_text,
     json_lines,
@@ -33,21 +33,21 @@ from raftcoord.console.texts import (
     name_text,
     parse_json,
 )
-from raftcoord.console.viewer import Place, Viewer
+from raftcoord.console.viewer import Cursor, Viewer
 from raftcoord.objects.queue.operations import Place as ItemPlace
 from raftcoord.objects.store.names_handle import KINDS
 from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError
-from raftcoord.protocol.sanitize import visible
+from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.values import Name, pack_value, unpack_value
 
-SHOWN_MAX: Final = 200  # rows of one table
+TABLE_ROWS_MAX: Final = 200  # rows of one table
 SUBSCRIBERS_MAX: Final = 10  # of one topic
 NAMES_MAX: Final = 20  # of what one client holds
-FOUND_MAX: Final = 20  # rows of one answer to a search
+SEARCH_ROWS_MAX: Final = 20  # rows of one answer to a search
 ITEMS_MAX: Final = 20  # of a queue, in one answer
-ITEM_LETTERS_MAX: Final = 1000  # of each
-Ask: TypeAlias = Callable[..., Coroutine[Any, Any, dict[str, Any]]]
-_HELD: Final = ("lock", "semaphore", "latch", "barrier", "limit")
+ITEM_CHARS_MAX: Final = 1000  # of each
+ApiHandler: TypeAlias = Callable[..., Coroutine[Any, Any, dict[str, Any]]]
+_HELD_KINDS: Final = ("lock", "semaphore", "latch", "barrier", "limit")
 
 
 class Api:
@@ -60,8 +60,8 @@ class Api:
 
     def __init__(self, viewer: Viewer) -> None:
         self._viewer, self._client = viewer, viewer.client
-        self._refusal = ""  # of questions for administrators; each further one would be another refusal
-        self.questions: Mapping[str, Ask] = {
+        self._admin_denial = ""  # of questions for administrators; each further one would be another refusal
+        self.read_handlers: Mapping[str, ApiHandler] = {
             "overview": self._overview,
             "clients": self._clients,
             "find": self._find,
@@ -69,24 +69,26 @@ class Api:
             "items": self._items,
             "access": self._access,
         }
-        self.changes: Mapping[str, Ask] = {"set": self._set, "put_back": self._put_back}
+        self.write_handlers: Mapping[str, ApiHandler] = {"set": self._set, "put_back": self._requeue}
 
     async def _overview(self) -> dict[str, Any]:
-        seen = await overview_of(self._viewer)
+        overview = await fetch_overview(self._viewer)
         return {
-            "head": seen.head,
-            "status": seen.summary,
-            "replicas": _replicas_of(seen.summary),
-            "problems": [{**problem._asdict(), "text": visible(problem.text)} for problem in seen.problems],
-            "refusal": seen.refusal,
-            "is_whole": seen.is_whole,
-            "age_s": seen.age_s,
-            "held": self._table(seen, _HELD),
-            "queues": await self._queues(seen),
-            "topics": await self._topics(seen),
+            "head": overview.headline,
+            "status": overview.summary,
+            "replicas": _replica_rows(overview.summary),
+            "problems": [
+                {**problem._asdict(), "text": escape_controls(problem.text)} for problem in overview.problems
+            ],
+            "refusal": overview.read_error,
+            "is_whole": overview.is_complete,
+            "age_s": overview.age_s,
+            "held": self._table(overview, _HELD_KINDS),
+            "queues": await self._queues(overview),
+            "topics": await self._topics(overview),
             "schedules": {
-                "rows": [self._schedule_row(one) for one in seen.schedules],
-                "count": seen.schedule_count,
+                "rows": [self._schedule_row(view) for view in overview.schedules],
+                "count": overview.schedule_count,
             },
         }
 
@@ -94,98 +96,107 @@ class Api:
         """Return what each client holds. That looks at every variable, so it can take seconds."""
         listings = [await self._viewer.objects(kind="variable", held=True), *await self._viewer.in_use()]
         found = [info for listing in listings for info in listing.objects]
-        return {**_clients_of(found), "is_whole": all(listing.rest is None for listing in listings)}
+        return {**_client_table(found), "is_whole": all(listing.next_cursor is None for listing in listings)}
 
     async def _find(self, begin: str, place: str) -> dict[str, Any]:
         """Return objects of all kinds whose names begin so, from a place on that an earlier answer named."""
         area, _, after = place.partition(":")
-        start = Place(int(area), _packed(after) or None) if place else None
-        found = await self._viewer.objects(begin, place=start, rows_max=FOUND_MAX)
-        rest = found.rest and f"{found.rest.area}:{_text(found.rest.after or b'')}"
-        return {"rows": [self._row(info) for info in found.objects], "rest": rest, "age_s": found.age_s}
+        start = Cursor(int(area), _decode_key(after) or None) if place else None
+        found = await self._viewer.objects(begin, cursor=start, rows_max=SEARCH_ROWS_MAX)
+        next_cursor = (
+            found.next_cursor and f"{found.next_cursor.area}:{_encode_key(found.next_cursor.after or b'')}"
+        )
+        return {
+            "rows": [self._row(info) for info in found.objects],
+            "rest": next_cursor,
+            "age_s": found.age_s,
+        }
 
     async def _object(self, key: str) -> dict[str, Any]:
         """Return all objects with one name, with their values."""
-        found = await self._viewer.one(_packed(key))
-        rows = [self._whole_row(info) for info in found.objects]
+        found = await self._viewer.get_by_key(_decode_key(key))
+        rows = [self._detail_row(info) for info in found.objects]
         for row in rows:
-            status = await self._viewer.schedule(_packed(key)) if row["kind"] == "schedule" else None
-            row["schedule"] = status and self._schedule_row(SeenSchedule(self._name(key), status))
+            status = await self._viewer.schedule(_decode_key(key)) if row["kind"] == "schedule" else None
+            row["schedule"] = status and self._schedule_row(ScheduleView(self._name(key), status))
         rows.sort(key=lambda row: row["schedule"] is None)  # before the variable that goes with it
         return {"name": name_text(self._name(key)), "rows": rows}
 
     async def _items(self, key: str, place: str) -> dict[str, Any]:
         """Return items that wait in a queue, from a place on that an earlier answer named."""
-        after = msgspec.msgpack.decode(_packed(place), type=ItemPlace) if place else None
-        page, _ = await self._viewer.items(_packed(key), after, ITEMS_MAX)
+        after = msgspec.msgpack.decode(_decode_key(place), type=ItemPlace) if place else None
+        page, _ = await self._viewer.items(_decode_key(key), after, ITEMS_MAX)
         texts = [json_text(item.plain) for item in page.items]
         rows = [
             {
-                "value": text if len(text) <= ITEM_LETTERS_MAX else f"{text[:ITEM_LETTERS_MAX]}…",
-                "notes": ", ".join(notes_of_item(item)),
+                "value": text if len(text) <= ITEM_CHARS_MAX else f"{text[:ITEM_CHARS_MAX]}…",
+                "notes": ", ".join(item_notes(item)),
             }
             for text, item in zip(texts, page.items, strict=True)
         ]
-        rest = None if page.place is None else _text(msgspec.msgpack.encode(page.place))
-        return {"rows": rows, "rest": rest, "size_bytes": sum(map(len, texts))}
+        next_cursor = None if page.cursor is None else _encode_key(msgspec.msgpack.encode(page.cursor))
+        return {"rows": rows, "rest": next_cursor, "size_bytes": sum(map(len, texts))}
 
     async def _access(self) -> dict[str, Any]:
         """Return the tokens, and who was refused last; or why the caller may not see them."""
         admin = self._viewer.admin
-        nothing: dict[str, Any] = {"tokens": [], "refusals": []}
-        if self._refusal:
-            return {"refusal": self._refusal, **nothing}
+        empty: dict[str, Any] = {"tokens": [], "refusals": []}
+        if self._admin_denial:
+            return {"refusal": self._admin_denial, **empty}
         try:
             tokens = await asyncio.to_thread(admin.tokens)
-            refusals = await asyncio.to_thread(admin.last_refusals)
+            denials = await asyncio.to_thread(admin.last_refusals)
         except AccessDenied as error:
             is_open = (await self._viewer.status())["access"] == "open"
-            self._refusal = "Nobody needs a token here." if is_open else visible(str(error))
-            return {"refusal": self._refusal, **nothing}
+            self._admin_denial = "Nobody needs a token here." if is_open else escape_controls(str(error))
+            return {"refusal": self._admin_denial, **empty}
         except RaftcoordError as error:
-            return {"refusal": visible(str(error)), **nothing}
+            return {"refusal": escape_controls(str(error)), **empty}
         names = {token["name"] for token in tokens}
         rows = [
             {
-                "ago": duration_text(one.ago_s),
-                "who": visible(one.token or one.who),
-                "what": visible(one.what),
-                "times": one.times,
-                "missing": visible(one.missing),
-                "command": self._granting(one) if one.token in names else "",
+                "ago": duration_text(denial.ago_s),
+                "who": escape_controls(denial.token or denial.who),
+                "what": escape_controls(denial.what),
+                "times": denial.times,
+                "missing": escape_controls(denial.missing),
+                "command": self._grant_command(denial) if denial.token in names else "",
             }
-            for one in refusals[:SHOWN_MAX]
+            for denial in denials[:TABLE_ROWS_MAX]
         ]
         return {"refusal": "", "tokens": tokens, "refusals": rows}
 
-    def _granting(self, refusal: LastRefusal) -> str:
+    def _grant_command(self, denial: LastRefusal) -> str:
         """Return the command that permits what was refused; "" if no grant does."""
         try:
-            grant = shlex.split(refusal.missing)
+            grant = shlex.split(denial.missing)
         except ValueError:
             return ""
         if grant != ["--admin"] and (len(grant) != 2 or grant[0] not in ("--read", "--write")):
             return ""
-        return self._viewer.commands("token", "grant", refusal.token, *grant)
+        return self._viewer.commands("token", "grant", denial.token, *grant)
 
     async def _set(self, key: str, revision: int, text: str) -> dict[str, Any]:
-        found = await self._viewer.one(_packed(key))
+        found = await self._viewer.get_by_key(_decode_key(key))
         info = next((info for info in found.objects if info.kind == "variable"), None)
         if info is None:
             raise ValueError("the variable is not set any more")
-        if why := why_not_editable(info):
-            raise ValueError(why)
+        if reason := read_only_reason(info):
+            raise ValueError(reason)
         await set_variable(self._client, info.name, revision, text)
         return {}
 
-    async def _put_back(self, source: str, target: str) -> dict[str, Any]:
-        return {"moved": await put_back(self._client, self._name(source), self._name(target))}
+    async def _requeue(self, source: str, target: str) -> dict[str, Any]:
+        return {"moved": await requeue(self._client, self._name(source), self._name(target))}
 
     # Rows.
 
-    def _table(self, seen: Overview, kinds: Sequence[str]) -> dict[str, Any]:
-        found = [info for info in seen.objects if info.kind in kinds]
-        return {"rows": [self._row(info) for info in found[:SHOWN_MAX]], "count": _count(seen, kinds, found)}
+    def _table(self, overview: Overview, kinds: Sequence[str]) -> dict[str, Any]:
+        found = [info for info in overview.objects if info.kind in kinds]
+        return {
+            "rows": [self._row(info) for info in found[:TABLE_ROWS_MAX]],
+            "count": _count(overview, kinds, found),
+        }
 
     def _row(self, info: ObjectInfo) -> dict[str, Any]:
         return {
@@ -194,71 +205,73 @@ class Api:
             "kind": info.kind,
             "size_bytes": info.size_bytes,
             "length": info.length,
-            "holders": _described(info.holders),
+            "holders": _client_rows(info.holders),
             "waiting": info.waiting,
-            "waiters": _described(info.waiters),
+            "waiters": _client_rows(info.waiters),
             "held_for": held_for_text(info),
             "waiting_for": "" if info.waiting_for_s is None else duration_text(info.waiting_for_s),
         }
 
-    def _whole_row(self, info: ObjectInfo) -> dict[str, Any]:
+    def _detail_row(self, info: ObjectInfo) -> dict[str, Any]:
         is_variable = info.kind == "variable"
         return {
             **self._row(info),
             "revision": info.revision,
             "dead_letters": None if info.dead_letters is None else name_text(info.dead_letters),
             "value": json_lines(info.value) if is_variable else None,
-            "why_not_editable": why_not_editable(info),
+            "why_not_editable": read_only_reason(info),
             "ending": [
                 {
-                    "name": visible(one.name),
-                    "command": self._viewer.commands("end-session", str(one.session_id)),
+                    "name": escape_controls(holder.name),
+                    "command": self._viewer.commands("end-session", str(holder.session_id)),
                 }
-                for one in (() if is_variable else info.holders)
+                for holder in (() if is_variable else info.holders)
             ],
         }
 
-    def _schedule_row(self, seen: SeenSchedule) -> dict[str, Any]:
-        status, client = seen.status, self._client
+    def _schedule_row(self, view: ScheduleView) -> dict[str, Any]:
+        status, client = view.status, self._client
         return {
-            "key": self._key(seen.name),
-            "name": name_text(seen.name),
+            "key": self._key(view.name),
+            "name": name_text(view.name),
             "kind": "schedule",
-            "times": visible(status.times),
+            "times": escape_controls(status.times),
             "into": {"key": self._key(status.into), "name": name_text(status.into), "kind": "queue of"},
             "next": time_text(status.next),
             "last": time_text(status.last),
             "missed": status.missed,
-            "notes": visible(seen.notes),
+            "notes": escape_controls(view.notes),
             "is_prevented": status.obstacle is not None,
-            "removing": removing(seen.name, client.namespace, self._viewer.commands)
+            "removing": removal_command(view.name, client.namespace, self._viewer.commands)
             if status.is_kept or not status.running
             else "",
         }
 
-    async def _topics(self, seen: Overview) -> dict[str, Any]:
+    async def _topics(self, overview: Overview) -> dict[str, Any]:
         """Return the topics with their subscribers."""
-        table = self._table(seen, ("topic",))
+        table = self._table(overview, ("topic",))
         try:
             subscribers = await self._viewer.subscribers() if table["rows"] else []
         except RaftcoordError:  # an older release, or the cluster is out of reach: the rest is worth showing
             subscribers = []
         by_key: dict[str, list[dict[str, Any]]] = {}
-        for behind, topic, who in subscribers:
-            by_key.setdefault(self._key(topic), []).append({"name": visible(who), "behind": behind})
+        for lag, topic, subscriber in subscribers:
+            by_key.setdefault(self._key(topic), []).append(
+                {"name": escape_controls(subscriber), "behind": lag}
+            )
         for row in table["rows"]:
             found = by_key.get(row["key"], [])
             row["subscribers"], row["subscriber_count"] = found[:SUBSCRIBERS_MAX], len(found)
         return table
 
-    async def _queues(self, seen: Overview) -> dict[str, Any]:
+    async def _queues(self, overview: Overview) -> dict[str, Any]:
         """Return the queues with how many dead letters each has; those with any come first."""
-        queues = [info for info in seen.objects if info.kind == "queue"]
+        queues = [info for info in overview.objects if info.kind == "queue"]
         lengths = {info.name: info.length for info in queues}
-        if not seen.is_whole:
+        if not overview.is_complete:
             dead = {info.dead_letters for info in queues if info.dead_letters is not None}
             with contextlib.suppress(RaftcoordError):
-                found = await self._viewer.named(dead - lengths.keys())
+                found = await self._viewer.get_by_names(dead - lengths.keys())
                 lengths |= {info.name: info.length for info in found if info.kind == "queue"}
         rows = []
         for info in queues:
@@ -272,15 +285,15 @@ class Api:
                 }
             rows.append(row)
         rows.sort(key=lambda row: -((row.get("dead_letters") or {}).get("length") or 0))
-        return {"rows": rows[:SHOWN_MAX], "count": _count(seen, ("queue",), queues)}
+        return {"rows": rows[:TABLE_ROWS_MAX], "count": _count(overview, ("queue",), queues)}
 
     # Names.
 
     def _key(self, name: Any) -> str:
-        return _text(self._client.key_of(name))
+        return _encode_key(self._client.key_of(name))
 
     def _name(self, key: str) -> Any:
-        packed = _packed(key)
+        packed = _decode_key(key)
         name: Any = unpack_value(packed)
         if self._client.namespace is not None and type(name) is tuple:
             name = name[-1]
@@ -289,13 +302,13 @@ class Api:
         return name
 
 
-def _replicas_of(summary: dict[str, Any]) -> list[dict[str, Any]]:
+def _replica_rows(summary: dict[str, Any]) -> list[dict[str, Any]]:
     """Return a row for each replica, of all clusters if there are several."""
     return [
         {
-            "name": label_of(row, cluster["replicas"]) if row["name"] else row["address"],
+            "name": replica_label(row, cluster["replicas"]) if row["name"] else row["address"],
             "address": row["address"],
-            "role": role_of(row),
+            "role": replica_role(row),
             "lag": row.get("lag"),
             "version": row.get("version", ""),
         }
@@ -304,48 +317,53 @@ def _replicas_of(summary: dict[str, Any]) -> list[dict[str, Any]]:
     ]
 
 
-def _count(seen: Overview, kinds: Iterable[str], found: Sequence[ObjectInfo]) -> int:
+def _count(overview: Overview, kinds: Iterable[str], found: Sequence[ObjectInfo]) -> int:
     """Return how many objects of these kinds there are."""
-    counts = seen.summary["objects"]
+    counts = overview.summary["objects"]
     return (
         len(found)
-        if seen.is_whole
+        if overview.is_complete
         else sum(counts.get(plural, 0) for plural, kind in KINDS.items() if kind in kinds)
     )
 
 
-def _described(clients: Iterable[ClientInfo]) -> list[dict[str, Any]]:
-    return [{"session": one.session_id, "name": visible(one.name)} for one in clients]
+def _client_rows(clients: Iterable[ClientInfo]) -> list[dict[str, Any]]:
+    return [{"session": client.session_id, "name": escape_controls(client.name)} for client in clients]
 
 
-def _clients_of(objects: Iterable[ObjectInfo]) -> dict[str, Any]:
+def _client_table(objects: Iterable[ObjectInfo]) -> dict[str, Any]:
     """Return the clients that hold something or wait, with the names of that; the busiest first."""
     clients: dict[int, dict[str, Any]] = {}
     for info in objects:
         for role, infos in (("holds", info.holders), ("waits", info.waiters)):
-            for one in infos:
-                new = {"session": one.session_id, "name": visible(one.name), "holds": [], "waits": []}
-                clients.setdefault(one.session_id, new)[role].append(name_text(info.name))
+            for client in infos:
+                new = {
+                    "session": client.session_id,
+                    "name": escape_controls(client.name),
+                    "holds": [],
+                    "waits": [],
+                }
+                clients.setdefault(client.session_id, new)[role].append(name_text(info.name))
     rows = sorted(clients.values(), key=lambda row: (-len(row["holds"]), row["name"], row["session"]))
     for row in rows:
         for role in ("holds", "waits"):
             row[f"{role}_count"], row[role] = len(row[role]), row[role][:NAMES_MAX]
-    return {"rows": rows[:SHOWN_MAX], "count": len(rows)}
+    return {"rows": rows[:TABLE_ROWS_MAX], "count": len(rows)}
 
 
-def _text(key: bytes) -> str:
+def _encode_key(key: bytes) -> str:
     return base64.urlsafe_b64encode(key).decode()
 
 
-def _packed(text: str) -> bytes:
+def _decode_key(text: str) -> bytes:
     return base64.b64decode(text, altchars=b"-_", validate=True)
 
 
-PUT_BACK_MAX: Final = 500  # items by one request
+REQUEUE_MAX: Final = 500  # items by one request
 EDITED_BYTES_MAX: Final = 256 * 1024
 
 
-def why_not_editable(info: ObjectInfo) -> str | None:
+def read_only_reason(info: ObjectInfo) -> str | None:
     """Return why a variable can only be read here; None if it can be edited as JSON."""
     if info.kind != "variable":
         return "Programs change it by their calls"
@@ -375,7 +393,7 @@ async def set_variable(client: aio.Client, name: Name, revision: int, text: str)
         raise Conflict("another program has changed the variable meanwhile: look at it again")
 
 
-async def put_back(client: aio.Client, source: Name, target: Name) -> int:
+async def requeue(client: aio.Client, source: Name, target: Name) -> int:
     """Move the items of one queue to the end of another one, with their headers; return how many.
 
     It ends with the items that were there at first: some may fail again at once, and come back.
@@ -384,7 +402,7 @@ async def put_back(client: aio.Client, source: Name, target: Name) -> int:
         CallTimeout: the other queue is full.
     """
     failed, queue = aio.Queue[Any](source, client=client), aio.Queue[Any](target, client=client)
-    count, moved = min(await failed.qsize(), PUT_BACK_MAX), 0
+    count, moved = min(await failed.qsize(), REQUEUE_MAX), 0
     if count:
         async for claim in failed.claims(timeout=0):
             async with claim:

@@ -12,13 +12,13 @@ import shlex
 from dataclasses import dataclass
 from typing import Final
 
-from raftcoord.protocol.sanitize import visible
+from raftcoord.protocol.sanitize import escape_controls
 
 _PROGRAM: Final = "raftcoord"
 
 
 @dataclass(frozen=True, slots=True)
-class Commands:
+class CommandFormatter:
     """Writes commands of raftcoord for one cluster.
 
     Attributes:
@@ -29,9 +29,9 @@ class Commands:
 
     def __call__(self, *words: str) -> str:
         """Return a command, which can be typed as it stands; "" if there is none that is safe."""
-        where = ("--address", self.address) if self.address else ()
-        line = shlex.join((_PROGRAM, *where, *words))
-        return line if line == visible(line) else ""
+        address_option = ("--address", self.address) if self.address else ()
+        line = shlex.join((_PROGRAM, *address_option, *words))
+        return line if line == escape_controls(line) else ""
 
 
-ANYWHERE: Final = Commands()  # for whoever finds the cluster by himself
+DEFAULT_FORMATTER: Final = CommandFormatter()  # for whoever finds the cluster by himself

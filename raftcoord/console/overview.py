@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftcoord import ObjectInfo
-from raftcoord.console.health import Problem, problems_of
-from raftcoord.console.rows import row_of
-from raftcoord.console.schedules import SeenSchedule, problems_of_schedules
+from raftcoord.console.health import Problem, find_problems
+from raftcoord.console.rows import object_row
+from raftcoord.console.schedules import ScheduleView, find_schedule_problems
 from raftcoord.console.viewer import Listing, Viewer
 from raftcoord.protocol.errors import RaftcoordError
-from raftcoord.protocol.sanitize import visible
+from raftcoord.protocol.sanitize import escape_controls
 
-_NOBODY: Final[tuple[Any, Any]] = (([], "No replica answers."), ([], True))
+_UNREACHABLE_RESULT: Final[tuple[Any, Any]] = (([], "No replica answers."), ([], True))
 _NOT_APPLIED: Final = "What is held is not known before a replica leads."
 
 
@@ -37,92 +37,98 @@ class Overview:
     problems: list[Problem]
     objects: list[ObjectInfo]
     age_s: float | None
-    is_whole: bool
-    refusal: str
-    schedules: list[SeenSchedule]
+    is_complete: bool
+    read_error: str
+    schedules: list[ScheduleView]
     schedule_count: int
 
     @property
-    def head(self) -> str:
+    def headline(self) -> str:
         """The state of the cluster in one line."""
-        seen = self.summary
-        nobody = "none" if seen["reachable"] else "unknown"
+        summary = self.summary
+        no_leader = "none" if summary["reachable"] else "unknown"
         line = (
-            f"leader: {visible(seen['leader'] or nobody)}   replicas: {seen['reachable']} of "
-            f"{len(seen['replicas'])}"
+            f"leader: {escape_controls(summary['leader'] or no_leader)}   replicas: {summary['reachable']} of "
+            f"{len(summary['replicas'])}"
         )
-        if seen["is_applied"]:
-            limit = seen["store_bytes_max"]
-            used = f"{100 * seen['store_bytes'] / limit:.0f} %" if limit else "?"
-            line += f"   sessions: {seen['sessions']:,}   waits: {seen['waiters']:,}   store: {used} full"
-        if self.refusal:
+        if summary["is_applied"]:
+            limit = summary["store_bytes_max"]
+            used = f"{100 * summary['store_bytes'] / limit:.0f} %" if limit else "?"
+            line += (
+                f"   sessions: {summary['sessions']:,}   waits: {summary['waiters']:,}   store: {used} full"
+            )
+        if self.read_error:
             return line
         age = "of unknown age" if self.age_s is None else f"{self.age_s:.0f} s old" if self.age_s >= 2 else ""
         return (
-            line + (f"   objects: {age}" if age else "") + ("" if self.is_whole else "   (not all objects)")
+            line
+            + (f"   objects: {age}" if age else "")
+            + ("" if self.is_complete else "   (not all objects)")
         )
 
     @property
-    def why_empty(self) -> str:
+    def empty_message(self) -> str:
         """What to say if there is no object to show."""
-        return self.refusal or "Nothing is held, and nobody waits."
+        return self.read_error or "Nothing is held, and nobody waits."
 
     def as_json(self) -> dict[str, Any]:
         """Return all of it as values of JSON."""
         return {
             "status": self.summary,
             "problems": [problem._asdict() for problem in self.problems],
-            "objects": [row_of(info) for info in self.objects],
-            "schedules": [seen.as_json() for seen in self.schedules],
+            "objects": [object_row(info) for info in self.objects],
+            "schedules": [view.as_json() for view in self.schedules],
             "age_s": self.age_s,
-            "is_whole": self.is_whole,
-            "refusal": self.refusal or None,
+            "is_whole": self.is_complete,
+            "refusal": self.read_error or None,
         }
 
 
-async def overview_of(viewer: Viewer) -> Overview:
+async def fetch_overview(viewer: Viewer) -> Overview:
     """Look at a cluster. What cannot be read is said in the result."""
-    looking = asyncio.create_task(_objects(viewer))
+    fetch_task = asyncio.create_task(_fetch_objects(viewer))
     summary = await viewer.status()
     if not summary["reachable"]:
-        looking.cancel()  # else it would wait for an answer until its time is up
-    await asyncio.wait({looking})
-    (listings, refusal), (schedules, has_all) = _NOBODY if looking.cancelled() else looking.result()
+        fetch_task.cancel()  # else it would wait for an answer until its time is up
+    await asyncio.wait({fetch_task})
+    (listings, read_error), (schedules, has_all) = (
+        _UNREACHABLE_RESULT if fetch_task.cancelled() else fetch_task.result()
+    )
     ages = [listing.age_s for listing in listings]
     if not (summary["is_applied"] or any(listing.objects for listing in listings)):
-        refusal = refusal or _NOT_APPLIED
+        read_error = read_error or _NOT_APPLIED
     return Overview(
         summary,
-        [*problems_of(summary, viewer.commands), *problems_of_schedules(schedules, viewer.commands)],
-        in_order(info for listing in listings for info in listing.objects),
+        [*find_problems(summary, viewer.commands), *find_schedule_problems(schedules, viewer.commands)],
+        sort_by_contention(info for listing in listings for info in listing.objects),
         None if None in ages else max((age_s for age_s in ages if age_s is not None), default=None),
-        all(listing.rest is None for listing in listings),
-        refusal,
+        all(listing.next_cursor is None for listing in listings),
+        read_error,
         schedules,
         len(schedules) if has_all else summary["objects"].get("schedules", 0),
     )
 
 
-async def _objects(viewer: Viewer) -> tuple[tuple[list[Listing], str], tuple[list[SeenSchedule], bool]]:
-    in_use, schedules = await asyncio.gather(_in_use(viewer), _schedules(viewer))
+async def _fetch_objects(viewer: Viewer) -> tuple[tuple[list[Listing], str], tuple[list[ScheduleView], bool]]:
+    in_use, schedules = await asyncio.gather(_fetch_in_use(viewer), _fetch_schedules(viewer))
     return in_use, schedules
 
 
-async def _in_use(viewer: Viewer) -> tuple[list[Listing], str]:
+async def _fetch_in_use(viewer: Viewer) -> tuple[list[Listing], str]:
     try:
         return await viewer.in_use(), ""
     except RaftcoordError as error:
-        return [], visible(str(error))
+        return [], escape_controls(str(error))
 
 
-async def _schedules(viewer: Viewer) -> tuple[list[SeenSchedule], bool]:
+async def _fetch_schedules(viewer: Viewer) -> tuple[list[ScheduleView], bool]:
     try:
         return await viewer.schedules()
     except RaftcoordError:  # as for the other objects, which say why
         return [], True
 
 
-def in_order(objects: Iterable[ObjectInfo]) -> list[ObjectInfo]:
+def sort_by_contention(objects: Iterable[ObjectInfo]) -> list[ObjectInfo]:
     """Return what is waited for, then what is held, then the rest; in each part the longest first.
 
     Fences say what was acquired first.

@@ -7,18 +7,18 @@ from typing import Any
 
 from raftcoord import ClientInfo, ObjectInfo, QueueItem
 from raftcoord.console.texts import duration_text, json_text, jsonable, name_text
-from raftcoord.protocol.sanitize import visible
+from raftcoord.protocol.sanitize import escape_controls
 
 
-def row_of(info: ObjectInfo, *, values: bool = False) -> dict[str, Any]:
+def object_row(info: ObjectInfo, *, values: bool = False) -> dict[str, Any]:
     """Return an object as values of JSON; with `values`, also the value of a variable."""
     row: dict[str, Any] = {
         "name": jsonable(info.name),
         "kind": info.kind,
         "size_bytes": info.size_bytes,
-        "holders": [described(holder) for holder in info.holders],
+        "holders": [client_row(holder) for holder in info.holders],
         "waiting": info.waiting,
-        "waiters": [described(waiter) for waiter in info.waiters],
+        "waiters": [client_row(waiter) for waiter in info.waiters],
         "revision": info.revision,
     }
     if info.length is not None:
@@ -33,7 +33,7 @@ def row_of(info: ObjectInfo, *, values: bool = False) -> dict[str, Any]:
     return row
 
 
-def row_of_item(item: QueueItem) -> dict[str, Any]:
+def item_row(item: QueueItem) -> dict[str, Any]:
     """Return an item of a queue as values of JSON."""
     return {
         "value": jsonable(item.plain),
@@ -46,7 +46,7 @@ def row_of_item(item: QueueItem) -> dict[str, Any]:
     }
 
 
-def notes_of_item(item: QueueItem) -> list[str]:
+def item_notes(item: QueueItem) -> list[str]:
     """Return what is worth saying of an item besides its value."""
     notes = []
     if item.priority:
@@ -64,7 +64,7 @@ def notes_of_item(item: QueueItem) -> list[str]:
     return notes
 
 
-def described(info: ClientInfo | None) -> dict[str, object] | None:
+def client_row(info: ClientInfo | None) -> dict[str, object] | None:
     """Return a client as values of JSON."""
     return None if info is None else {"session": info.session_id, "client": info.name}
 
@@ -84,4 +84,4 @@ def waits_text(info: ObjectInfo) -> str:
 
 def clients_text(clients: Iterable[ClientInfo]) -> str:
     """Return the names of clients as one text; the number of its session for one without a name."""
-    return ", ".join(visible(client.name) or str(client.session_id) for client in clients)
+    return ", ".join(escape_controls(client.name) or str(client.session_id) for client in clients)

@@ -7,17 +7,17 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from raftcoord import ScheduleStatus
-from raftcoord.console.commands import Commands
+from raftcoord.console.commands import CommandFormatter
 from raftcoord.console.health import Problem
 from raftcoord.console.texts import jsonable, name_text
-from raftcoord.protocol.sanitize import visible
+from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.values import Name
 
 COLUMNS: Final = ("schedule", "due", "into", "next", "last", "missed", "")
-_LATE: Final = timedelta(minutes=1)  # a queue may be full for a moment
+_LATE_AFTER: Final = timedelta(minutes=1)  # a queue may be full for a moment
 
 
-class SeenSchedule(NamedTuple):
+class ScheduleView(NamedTuple):
     """A schedule, as it was at one moment."""
 
     name: Name
@@ -33,7 +33,7 @@ class SeenSchedule(NamedTuple):
     def is_late(self) -> bool:
         """Whether its item has been prevented for so long that somebody should know."""
         due = self.status.next
-        return self.status.obstacle is not None and due is not None and datetime.now(UTC) - due > _LATE
+        return self.status.obstacle is not None and due is not None and datetime.now(UTC) - due > _LATE_AFTER
 
     @property
     def notes(self) -> str:
@@ -51,7 +51,7 @@ class SeenSchedule(NamedTuple):
         status = self.status
         return (
             name_text(self.name),
-            visible(status.times),
+            escape_controls(status.times),
             name_text(status.into),
             time_text(status.next),
             time_text(status.last),
@@ -64,9 +64,9 @@ class SeenSchedule(NamedTuple):
         return {key: jsonable(value) for key, value in {"name": self.name, **self.status._asdict()}.items()}
 
 
-def problems_of_schedules(schedules: Iterable[SeenSchedule], commands: Commands) -> list[Problem]:
+def find_schedule_problems(schedules: Iterable[ScheduleView], commands: CommandFormatter) -> list[Problem]:
     """Return one problem for all schedules that are late."""
-    late = [one for one in schedules if one.is_late]
+    late = [view for view in schedules if view.is_late]
     if not late:
         return []
     others = len(late) - 1
@@ -75,7 +75,7 @@ def problems_of_schedules(schedules: Iterable[SeenSchedule], commands: Commands)
     return [Problem(text, False, commands("schedule", "ls"))]
 
 
-def removing(name: Name, namespace: str | None, commands: Commands) -> str:
+def removal_command(name: Name, namespace: str | None, commands: CommandFormatter) -> str:
     """Return the command that removes a schedule; "" if its name cannot be typed.
 
     Args:
@@ -85,8 +85,8 @@ def removing(name: Name, namespace: str | None, commands: Commands) -> str:
         namespace, name = name
     if type(name) is not str or type(namespace) not in (str, type(None)):
         return ""
-    where = () if namespace is None else ("--namespace", namespace)
-    return commands(*where, "schedule", "rm", *(("--",) if name.startswith("-") else ()), name)
+    namespace_option = () if namespace is None else ("--namespace", namespace)
+    return commands(*namespace_option, "schedule", "rm", *(("--",) if name.startswith("-") else ()), name)
 
 
 def time_text(time: datetime | None) -> str:

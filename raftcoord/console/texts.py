@@ -14,25 +14,25 @@ import math
 import uuid
 from typing import Any, NoReturn
 
-from raftcoord.protocol.sanitize import OBEYED, visible, visible_lines
+from raftcoord.protocol.sanitize import CONTROL_CHARS, escape_controls, escape_lines
 
 
 def json_text(value: Any) -> str:
     """Return a stored value as JSON on one line."""
-    return visible(json.dumps(jsonable(value), ensure_ascii=False))
+    return escape_controls(json.dumps(jsonable(value), ensure_ascii=False))
 
 
 def json_lines(value: Any) -> str:
     """Return a stored value as JSON on several lines."""
-    return visible_lines(json.dumps(jsonable(value), ensure_ascii=False, indent=2))
+    return escape_lines(json.dumps(jsonable(value), ensure_ascii=False, indent=2))
 
 
 def parse_json(text: str) -> Any:
     """Return the value that is written as JSON. Raises ValueError or RecursionError."""
-    return json.loads(text, parse_constant=_refuse, parse_float=_finite)
+    return json.loads(text, parse_constant=_reject_constant, parse_float=_parse_finite_float)
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     """Return a number; refuse one that would become infinite, such as a commit's hash 1234e567."""
     number = float(text)
     if math.isinf(number):
@@ -40,7 +40,7 @@ def _finite(text: str) -> float:
     return number
 
 
-def _refuse(constant: str) -> NoReturn:
+def _reject_constant(constant: str) -> NoReturn:
     raise ValueError(f"{constant} is not JSON")
 
 
@@ -54,7 +54,7 @@ def duration_text(seconds: float) -> str:
 
 def name_text(name: Any) -> str:
     """Return the name of an object: as it is, or as JSON if that would not show it."""
-    return name if isinstance(name, str) and name and not OBEYED.search(name) else json_text(name)
+    return name if isinstance(name, str) and name and not CONTROL_CHARS.search(name) else json_text(name)
 
 
 def jsonable(value: Any) -> Any:

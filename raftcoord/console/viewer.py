@@ -18,30 +18,40 @@ import msgspec
 from raftcoord import Admin, ObjectInfo, ScheduleStatus, aio
 from raftcoord.admin.summary import summarize_all
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.stale_reads import ask_any, look
-from raftcoord.console.commands import ANYWHERE, Commands
-from raftcoord.console.schedules import SeenSchedule
-from raftcoord.objects.queue.listed_handle import NOT_LISTED, ItemPage, page_of
+from raftcoord.client.stale_reads import request_any_replica, stale_read
+from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
+from raftcoord.console.schedules import ScheduleView
+from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, decode_page
 from raftcoord.objects.queue.operations import PAGE_ITEMS_MAX, Items
 from raftcoord.objects.queue.operations import Place as ItemPlace
-from raftcoord.objects.schedule.handle import status_of
+from raftcoord.objects.schedule.handle import decode_status
 from raftcoord.objects.schedule.operations import Look
-from raftcoord.objects.store.names_handle import Area, Names, info_of, name_within
+from raftcoord.objects.store.names_handle import NameListing, NameScope, strip_namespace, to_object_info
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, Find
 from raftcoord.protocol.errors import CallTimeout, Code, Indeterminate, NotConnected, exception_for
-from raftcoord.protocol.permissions import EVERYTHING, Rights
+from raftcoord.protocol.permissions import WILDCARD, Permissions
 from raftcoord.protocol.values import Name, unpack_value
 
-TIME_S: Final = 3.0  # for one read
-_FIRST_S: Final = 6.0  # for the first one: a replica that is silent, and perhaps busy, is left after 4 s
-_RIGHTS_S: Final = 5.0  # how long to go by the same ones; the replicas judge each read in any case
-_LEADER_S: Final = 1.0  # how long to wait for the leader, where any replica would do
+READ_TIMEOUT_S: Final = 3.0  # for one read
+_FIRST_READ_TIMEOUT_S: Final = (
+    6.0  # for the first one: a replica that is silent, and perhaps busy, is left after 4 s
+)
+_RIGHTS_TTL_S: Final = 5.0  # how long to go by the same ones; the replicas judge each read in any case
+_LEADER_TIMEOUT_S: Final = 1.0  # how long to wait for the leader, where any replica would do
 ROWS_MAX: Final = 1000
 SCHEDULES_MAX: Final = 100  # each is a read of its own
-IN_USE: Final = ("lock", "semaphore", "queue", "topic", "latch", "barrier", "limit")  # others wait for these
+IN_USE_KINDS: Final = (
+    "lock",
+    "semaphore",
+    "queue",
+    "topic",
+    "latch",
+    "barrier",
+    "limit",
+)  # others wait for these
 
 
-class Place(NamedTuple):
+class Cursor(NamedTuple):
     """Where a list goes on: in which of the areas that the token permits, and after which name there."""
 
     area: int = 0
@@ -58,40 +68,42 @@ class Listing(NamedTuple):
 
     objects: list[ObjectInfo]
     age_s: float | None
-    rest: Place | None
+    next_cursor: Cursor | None
 
 
 class Viewer:
     """Looks at one cluster for one caller; `commands` writes what he can type to change it."""
 
-    def __init__(self, client: aio.Client, admin: Admin, commands: Commands = ANYWHERE) -> None:
+    def __init__(
+        self, client: aio.Client, admin: Admin, commands: CommandFormatter = DEFAULT_FORMATTER
+    ) -> None:
         self.client, self.admin, self.commands = client, admin, commands
-        self._known_rights: tuple[float, Rights] | None = None  # when they were asked for
+        self._cached_rights: tuple[float, Permissions] | None = None  # when they were asked for
 
     async def status(self) -> dict[str, Any]:
         """Return what `raftcoord status --json` prints."""
         return summarize_all(await asyncio.to_thread(self.admin.statuses))
 
-    async def rights(self) -> Rights:
+    async def rights(self) -> Permissions:
         """Return what the token permits, or did a moment ago. Raises CallTimeout or a refusal."""
         now = asyncio.get_running_loop().time()
-        if self._known_rights is not None and now - self._known_rights[0] < _RIGHTS_S:
-            return self._known_rights[1]
-        deadline = Deadline(_FIRST_S, asyncio.get_running_loop().time, "the rights of the token")
-        code, payload = await ask_any(self.client, deadline, "rights")
+        if self._cached_rights is not None and now - self._cached_rights[0] < _RIGHTS_TTL_S:
+            return self._cached_rights[1]
+        deadline = Deadline(_FIRST_READ_TIMEOUT_S, asyncio.get_running_loop().time, "the rights of the token")
+        code, payload = await request_any_replica(self.client, deadline, "rights")
         if code:
             raise exception_for(code, f"what the token permits is not known: {payload}")
-        self._known_rights = now, msgspec.convert(payload, Rights)
-        return self._known_rights[1]
+        self._cached_rights = now, msgspec.convert(payload, Permissions)
+        return self._cached_rights[1]
 
     async def objects(
         self,
-        begin: str = "",
+        prefix: str = "",
         *,
         kind: str | None = None,
         waited_for: bool = False,
         held: bool = False,
-        place: Place | None = None,
+        cursor: Cursor | None = None,
         rows_max: int = ROWS_MAX,
     ) -> Listing:
         """Return the objects whose names begin so, as far as the token permits.
@@ -104,11 +116,11 @@ class Viewer:
         Raises:
             CallTimeout: no replica has answered at all.
         """
-        scope = scope_of(await self.rights(), self.client.namespace, begin)
+        scope = permitted_scope(await self.rights(), self.client.namespace, prefix)
         found: list[ObjectInfo] = []
         ages: list[float | None] = []
-        area, after = place or Place()
-        if place is None and scope.names:
+        area, after = cursor or Cursor()
+        if cursor is None and scope.names:
             found, age_s = await self._find([self.client.key_of(name) for name in scope.names])
             found = [
                 info
@@ -118,27 +130,27 @@ class Viewer:
                 and (info.holders or not held)
             ]
             ages.append(age_s)
-        until = asyncio.get_running_loop().time() + TIME_S
+        deadline = asyncio.get_running_loop().time() + READ_TIMEOUT_S
         while area < len(scope.areas):
-            left_s = until - asyncio.get_running_loop().time()
-            if len(found) >= rows_max or (left_s <= 0 and ages):
-                return Listing(found, _oldest(ages), Place(area, after))
-            names = Names(
+            remaining_s = deadline - asyncio.get_running_loop().time()
+            if len(found) >= rows_max or (remaining_s <= 0 and ages):
+                return Listing(found, _max_age_s(ages), Cursor(area, after))
+            names = NameListing(
                 self.client,
                 scope.areas[area],
                 kind=kind,
                 waited_for=waited_for,
                 held=held,
-                timeout=TIME_S,
+                timeout=READ_TIMEOUT_S,
                 after=after,
                 page_names_max=min(rows_max - len(found), PAGE_NAMES_MAX),
-                from_any=True,
+                allow_stale=True,
             )
             found += await names.next_page() or []
             ages.append(names.age_s)
             after = names.after
             area += after is None
-        return Listing(found, _oldest(ages), None)
+        return Listing(found, _max_age_s(ages), None)
 
     async def in_use(self) -> list[Listing]:
         """Return the objects that programs hold, wait for, or pass data through, a list for each kind.
@@ -146,23 +158,25 @@ class Viewer:
         Variables and events are left out: there may be very many, and few are held. So are rate limits for
         which nobody waits.
         """
-        return list(await asyncio.gather(*map(self._in_use, IN_USE)))
+        return list(await asyncio.gather(*map(self._in_use, IN_USE_KINDS)))
 
     async def _in_use(self, kind: str) -> Listing:
         """Return the first objects of a kind, and wherever they are those for which calls wait."""
         first = await self.objects(kind=kind, waited_for=kind == "limit")
-        if first.rest is None or kind == "limit":
+        if first.next_cursor is None or kind == "limit":
             return first
         waited_for = await self.objects(kind=kind, waited_for=True)
         known = {info.name for info in waited_for.objects}
         others = [info for info in first.objects if info.name not in known]
-        return Listing(waited_for.objects + others, _oldest([first.age_s, waited_for.age_s]), first.rest)
+        return Listing(
+            waited_for.objects + others, _max_age_s([first.age_s, waited_for.age_s]), first.next_cursor
+        )
 
-    async def named(self, names: Iterable[Name]) -> list[ObjectInfo]:
+    async def get_by_names(self, names: Iterable[Name]) -> list[ObjectInfo]:
         """Return what has one of these names, as far as the token permits each of them."""
         keys = [self.client.key_of(name) for name in names]
         rights = await self.rights()
-        permitted = [key for key in keys if rights.lack_for(Find([key])) is None]
+        permitted = [key for key in keys if rights.missing_permission(Find([key])) is None]
         return (await self._find(permitted[:PAGE_NAMES_MAX]))[0] if permitted else []
 
     async def items(
@@ -173,70 +187,74 @@ class Viewer:
         Args:
             after: the `place` of the page before.
         """
-        question = Items(queue, items_max, after)
-        code, payload, age_s = await look(self.client, question, self._deadline("the items of a queue"))
+        operation = Items(queue, items_max, after)
+        code, payload, age_s = await stale_read(
+            self.client, operation, self._deadline("the items of a queue")
+        )
         if code:
             is_old = code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
-            raise exception_for(code, f"the items {NOT_LISTED if is_old else payload}")
-        return page_of(payload, unpack_value), age_s
+            raise exception_for(code, f"the items {LISTING_UNSUPPORTED if is_old else payload}")
+        return decode_page(payload, unpack_value), age_s
 
-    async def schedules(self) -> tuple[list[SeenSchedule], bool]:
+    async def schedules(self) -> tuple[list[ScheduleView], bool]:
         """Return schedules, and whether these are all. What is prevented, or due soon, comes first."""
         listing = await self.objects(kind="schedule", rows_max=SCHEDULES_MAX)
         names = [info.name for info in listing.objects]
-        found = await asyncio.gather(*(self.schedule(self.client.key_of(name)) for name in names))
-        seen = (SeenSchedule(name, one) for name, one in zip(names, found, strict=True) if one is not None)
-        return sorted(seen, key=lambda one: one.rank), listing.rest is None
+        statuses = await asyncio.gather(*(self.schedule(self.client.key_of(name)) for name in names))
+        views = (
+            ScheduleView(name, item) for name, item in zip(names, statuses, strict=True) if item is not None
+        )
+        return sorted(views, key=lambda item: item.rank), listing.next_cursor is None
 
     async def schedule(self, key: bytes) -> ScheduleStatus | None:
         """Return what the schedule with this key does; None if there is none."""
-        code, payload, _ = await look(self.client, Look(key), self._deadline("a schedule"))
+        code, payload, _ = await stale_read(self.client, Look(key), self._deadline("a schedule"))
         if code:
             raise exception_for(code, f"the schedule cannot be shown: {payload}")
-        return status_of(payload, self.client.namespace)
+        return decode_status(payload, self.client.namespace)
 
     async def subscribers(self) -> list[tuple[int, Any, str]]:
         """Return how many messages each subscriber lacks, of which topic, and who it is; the worst first."""
-        answers = await asyncio.to_thread(self.admin.ask_each, "subscribers", skips_silent=True)
+        responses = await asyncio.to_thread(self.admin.ask_each, "subscribers", skips_silent=True)
         found = [
-            (behind, name_within(self.client.namespace, topic), str(who))
-            for subscribers in answers.values()
-            for behind, topic, who in subscribers
-            if self._has(topic)
+            (lag, strip_namespace(self.client.namespace, topic), str(subscriber))
+            for subscribers in responses.values()
+            for lag, topic, subscriber in subscribers
+            if self._is_in_namespace(topic)
         ]
-        return sorted(found, key=lambda one: -one[0])
+        return sorted(found, key=lambda row: -row[0])
 
-    def _has(self, key: bytes) -> bool:
+    def _is_in_namespace(self, key: bytes) -> bool:
         """Whether a name is in the namespace of the client."""
         namespace, name = self.client.namespace, unpack_value(key)
         return namespace is None or (type(name) is tuple and len(name) == 2 and name[0] == namespace)
 
-    async def one(self, key: bytes) -> Listing:
+    async def get_by_key(self, key: bytes) -> Listing:
         """Return the objects of all kinds with this name, with their values.
 
         They are those of the leader, if it answers soon: somebody may have changed them a moment ago.
         """
         try:
-            code, payload = await self.client.request(Find([key]), _LEADER_S)
+            code, payload = await self.client.request(Find([key]), _LEADER_TIMEOUT_S)
         except (CallTimeout, NotConnected, Indeterminate):
             return Listing(*await self._find([key]), None)
-        return Listing(self._found(code, payload), 0.0, None)
+        return Listing(self._parse_entries(code, payload), 0.0, None)
 
     async def _find(self, keys: list[bytes]) -> tuple[list[ObjectInfo], float | None]:
         deadline = self._deadline("an object")
-        code, payload, age_s = await look(self.client, Find(keys), deadline)
-        return self._found(code, payload), age_s
+        code, payload, age_s = await stale_read(self.client, Find(keys), deadline)
+        return self._parse_entries(code, payload), age_s
 
-    def _found(self, code: int, payload: Any) -> list[ObjectInfo]:
+    def _parse_entries(self, code: int, payload: Any) -> list[ObjectInfo]:
         if code:
             raise exception_for(code, f"the object cannot be shown: {payload}")
-        return [info_of(Entry(*entry), self.client.namespace) for entry in payload]
+        return [to_object_info(Entry(*entry), self.client.namespace) for entry in payload]
 
     def _deadline(self, what: str) -> Deadline:
-        return Deadline(TIME_S, asyncio.get_running_loop().time, what)
+        return Deadline(READ_TIMEOUT_S, asyncio.get_running_loop().time, what)
 
 
-def _oldest(ages: list[float | None]) -> float | None:
+def _max_age_s(ages: list[float | None]) -> float | None:
     known = [age_s for age_s in ages if age_s is not None]
     return max(known, default=0.0) if len(known) == len(ages) else None
 
@@ -249,11 +267,11 @@ class Scope(NamedTuple):
         names: single names, which a grant has whole.
     """
 
-    areas: list[Area]
+    areas: list[NameScope]
     names: list[str]
 
 
-def scope_of(rights: Rights, namespace: str | None, begin: str = "") -> Scope:
+def permitted_scope(rights: Permissions, namespace: str | None, prefix: str = "") -> Scope:
     """Return where to find all names that begin so, and that these rights cover.
 
     Args:
@@ -261,12 +279,14 @@ def scope_of(rights: Rights, namespace: str | None, begin: str = "") -> Scope:
     """
     own = "" if namespace is None else f"{namespace}/"
     grants = sorted({*rights.reads, *rights.writes})
-    wanted = own + begin
-    if EVERYTHING in grants or any(_covers(grant, wanted) for grant in grants):
-        return Scope(_areas(namespace, begin), [])
-    folders = [grant for grant in grants if grant.endswith("/") and grant.startswith(wanted)]
+    wanted = own + prefix
+    if WILDCARD in grants or any(_covers(grant, wanted) for grant in grants):
+        return Scope(_areas(namespace, prefix), [])
+    prefix_grants = [grant for grant in grants if grant.endswith("/") and grant.startswith(wanted)]
     widest = [
-        grant for grant in folders if not any(_covers(other, grant) for other in folders if other != grant)
+        grant
+        for grant in prefix_grants
+        if not any(_covers(other, grant) for other in prefix_grants if other != grant)
     ]
     areas = [area for grant in widest for area in _areas(namespace, grant[len(own) :])]
     names = [
@@ -274,7 +294,7 @@ def scope_of(rights: Rights, namespace: str | None, begin: str = "") -> Scope:
         for grant in grants
         if not grant.endswith("/")
         and grant.startswith(wanted)
-        and not any(_covers(folder, grant) for folder in folders)
+        and not any(_covers(prefix_grant, grant) for prefix_grant in prefix_grants)
     ]
     return Scope(areas, names)
 
@@ -283,14 +303,14 @@ def _covers(grant: str, path: str) -> bool:
     return grant.endswith("/") and path.startswith(grant)
 
 
-def _areas(namespace: str | None, begin: str) -> list[Area]:
+def _areas(namespace: str | None, prefix: str) -> list[NameScope]:
     if namespace is not None:
-        return [Area(namespace, begin)]
-    return [Area(None, begin), *_in_namespaces(begin)]
+        return [NameScope(namespace, prefix)]
+    return [NameScope(None, prefix), *_namespace_areas(prefix)]
 
 
-def _in_namespaces(path: str) -> Iterator[Area]:
+def _namespace_areas(path: str) -> Iterator[NameScope]:
     """Yield the areas of names in namespaces whose paths begin so: "jobs/a" may be "a…" in "jobs"."""
-    for place, letter in enumerate(path):
-        if letter == "/" and place:
-            yield Area(path[:place], path[place + 1 :])
+    for position, char in enumerate(path):
+        if char == "/" and position:
+            yield NameScope(path[:position], path[position + 1 :])

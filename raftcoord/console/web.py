@@ -24,9 +24,9 @@ from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
 
-from raftcoord.console.api import Api, Ask
+from raftcoord.console.api import Api, ApiHandler
 from raftcoord.protocol.errors import RaftcoordError
-from raftcoord.protocol.sanitize import visible
+from raftcoord.protocol.sanitize import escape_controls
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 _LOOPBACK: Final = "127.0.0.1"
@@ -46,7 +46,7 @@ Run = Callable[[Coroutine[Any, Any, Any]], Any]
 _API: Final = "api/"
 
 
-class Refused(Exception):
+class HttpError(Exception):
     """A request that gets no answer to what it asks."""
 
     def __init__(self, status: HTTPStatus, text: str) -> None:
@@ -78,12 +78,12 @@ class WebServer(ThreadingHTTPServer):
     def checked_path(self, target: str, host: str | None) -> str:
         """Return the path behind the secret. Raises Refused: invariants 1 and 2."""
         if host not in self.hosts:
-            raise Refused(
+            raise HttpError(
                 HTTPStatus.MISDIRECTED_REQUEST, f"this page is at {_LOOPBACK}:{self.server_port} only"
             )
         given, _, path = urlsplit(target).path.removeprefix("/").partition("/")
         if not hmac.compare_digest(given.encode(), self.secret.encode()):
-            raise Refused(HTTPStatus.NOT_FOUND, "open the address that `raftcoord ui` has printed")
+            raise HttpError(HTTPStatus.NOT_FOUND, "open the address that `raftcoord ui` has printed")
         return path
 
 
@@ -97,19 +97,19 @@ class _Handler(BaseHTTPRequestHandler):
     server: WebServer
 
     def do_GET(self) -> None:
-        self._answer(self._read)
+        self._respond(self._handle_get)
 
     def do_POST(self) -> None:
-        self._answer(self._change)
+        self._respond(self._handle_post)
 
-    def _answer(self, work: Callable[[str], tuple[str, bytes]]) -> None:
+    def _respond(self, handler: Callable[[str], tuple[str, bytes]]) -> None:
         status = HTTPStatus.OK
         try:
-            kind, content = work(self.server.checked_path(self.path, self.headers.get("Host")))
-        except Refused as refusal:
-            status, (kind, content) = refusal.status, _json({"error": str(refusal)})
+            kind, content = handler(self.server.checked_path(self.path, self.headers.get("Host")))
+        except HttpError as http_error:
+            status, (kind, content) = http_error.status, _json({"error": str(http_error)})
         except (RaftcoordError, ValueError, TypeError, RecursionError) as error:
-            status, (kind, content) = HTTPStatus.BAD_REQUEST, _json({"error": visible(str(error))})
+            status, (kind, content) = HTTPStatus.BAD_REQUEST, _json({"error": escape_controls(str(error))})
         if status is not HTTPStatus.OK:
             self.close_connection = True  # there may be a body that nobody has read
         self.send_response(status)
@@ -120,37 +120,37 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(content)
 
-    def _read(self, path: str) -> tuple[str, bytes]:
+    def _handle_get(self, path: str) -> tuple[str, bytes]:
         if path.startswith(_API):
             arguments = dict(parse_qsl(urlsplit(self.path).query, keep_blank_values=True))
-            return self._ask(self.server.api.questions, path, arguments)
+            return self._call_api(self.server.api.read_handlers, path, arguments)
         file = _PAGE / (path or "index.html")
         if file.parent != _PAGE or file.suffix not in _TYPES or not file.is_file():
-            raise Refused(HTTPStatus.NOT_FOUND, "there is no such page")
+            raise HttpError(HTTPStatus.NOT_FOUND, "there is no such page")
         return _TYPES[file.suffix], file.read_bytes()
 
-    def _change(self, path: str) -> tuple[str, bytes]:
+    def _handle_post(self, path: str) -> tuple[str, bytes]:
         """Carry out a change; see invariant 3."""
         if self.headers.get("Origin") != f"http://{self.headers['Host']}":
-            raise Refused(HTTPStatus.FORBIDDEN, "only the page itself may change something")
+            raise HttpError(HTTPStatus.FORBIDDEN, "only the page itself may change something")
         if self.headers.get_content_type() != "application/json":
-            raise Refused(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "a change is sent as JSON")
+            raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "a change is sent as JSON")
         length = self.headers.get("Content-Length", "")
         if not length.isdecimal() or int(length) > BODY_BYTES_MAX:
-            raise Refused(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"at most {BODY_BYTES_MAX:,} bytes")
-        return self._ask(self.server.api.changes, path, json.loads(self.rfile.read(int(length))))
+            raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"at most {BODY_BYTES_MAX:,} bytes")
+        return self._call_api(self.server.api.write_handlers, path, json.loads(self.rfile.read(int(length))))
 
-    def _ask(self, functions: Mapping[str, Ask], path: str, arguments: Any) -> tuple[str, bytes]:
+    def _call_api(self, functions: Mapping[str, ApiHandler], path: str, arguments: Any) -> tuple[str, bytes]:
         function = functions.get(path.removeprefix(_API))
         if function is None:
-            raise Refused(HTTPStatus.NOT_FOUND, "there is no such question")
+            raise HttpError(HTTPStatus.NOT_FOUND, "there is no such question")
         return _json(self.server.run(function(**checked_arguments(function, arguments))))
 
     def log_message(self, *arguments: Any) -> None:
         """Say nothing: the addresses have the secret."""
 
 
-def checked_arguments(function: Ask, arguments: Any) -> dict[str, Any]:
+def checked_arguments(function: ApiHandler, arguments: Any) -> dict[str, Any]:
     """Return arguments in the types that the function names. Raises ValueError."""
     types = {name: kind for name, kind in get_type_hints(function).items() if name != "return"}
     if not isinstance(arguments, dict) or arguments.keys() != types.keys():
@@ -161,5 +161,5 @@ def checked_arguments(function: Ask, arguments: Any) -> dict[str, Any]:
         raise ValueError(str(error)) from None
 
 
-def _json(answer: Any) -> tuple[str, bytes]:
-    return "application/json", json.dumps(answer).encode()
+def _json(result: Any) -> tuple[str, bytes]:
+    return "application/json", json.dumps(result).encode()

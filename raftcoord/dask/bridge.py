@@ -19,8 +19,8 @@ from distributed import Client, get_client, get_worker
 
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.ownership import current_owner, for_its_caller, on_behalf_of
-from raftcoord.client.session.grant_handoff import IsThere, accepted_by
+from raftcoord.client.ownership import current_owner, on_behalf_of, owned_by_caller
+from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by
 from raftcoord.protocol.errors import SessionLost
 from raftcoord.sync.loop_thread import call as call
 from raftcoord.sync.loop_thread import submit
@@ -62,9 +62,9 @@ def is_asynchronous(client: Client | None) -> bool:
     worker = current_worker()
     if worker is not None and worker.loop.asyncio_loop is running:
         return True
-    known = known_client()
-    if known is not None:
-        return known.loop.asyncio_loop is running
+    default_client = known_client()
+    if default_client is not None:
+        return default_client.loop.asyncio_loop is running
     return worker is None
 
 
@@ -74,7 +74,7 @@ def start(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
         return submit(coroutine)
 
 
-@for_its_caller
+@owned_by_caller
 async def call_async(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on the loop thread and return its result."""
     return await asyncio.wrap_future(start(coroutine))
@@ -89,11 +89,11 @@ async def call_granting(
         check: if it raises for a grant, the grant is undone.
     """
     offer: _Offer[_T] = _Offer()
-    ended = asyncio.wrap_future(start(offer.run(function)))
-    ended.add_done_callback(ignore_error)
+    call_future = asyncio.wrap_future(start(offer.run(function)))
+    call_future.add_done_callback(ignore_error)
     try:
-        while not ended.done():
-            await asyncio.wait({ended, offer.payload}, return_when=asyncio.FIRST_COMPLETED)
+        while not call_future.done():
+            await asyncio.wait({call_future, offer.payload}, return_when=asyncio.FIRST_COMPLETED)
             if offer.payload.done():
                 grant = offer.payload.result()
                 if check is not None:
@@ -101,12 +101,12 @@ async def call_granting(
                 if offer.take():
                     return grant  # without another `await`, at which the caller could be cancelled
     except BaseException:
-        ended.cancel()
+        call_future.cancel()
         raise
-    return ended.result()
+    return call_future.result()
 
 
-@for_its_caller
+@owned_by_caller
 async def call_undoable(
     function: Callable[[], Coroutine[Any, Any, _T]], undo: Callable[[], Coroutine[Any, Any, Any]]
 ) -> _T:
@@ -123,7 +123,7 @@ async def call_undoable(
         tasks.append(task)
         return await function()
 
-    async def take_back() -> None:
+    async def undo_if_granted() -> None:
         if not tasks:
             return
         await asyncio.wait(tasks)
@@ -133,11 +133,11 @@ async def call_undoable(
     try:
         return await asyncio.wrap_future(start(run()))
     except asyncio.CancelledError:
-        start(take_back())
+        start(undo_if_granted())
         raise
 
 
-async def repeated(function: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+async def retry_on_session_loss(function: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
     """Repeat a call whenever the session is lost meanwhile, because that undoes its grant."""
     while True:
         try:
@@ -146,7 +146,7 @@ async def repeated(function: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
             continue  # after `close`, the next attempt raises ClientClosed
 
 
-def bounded(
+def with_deadline(
     timeout_s: float | None, what: str, function: Callable[[float | None], Coroutine[Any, Any, _T]]
 ) -> Callable[[], Coroutine[Any, Any, _T]]:
     """Return a function that makes a call, and repeats it, within one timeout from the first attempt on."""
@@ -166,8 +166,8 @@ class _Offer(Generic[_T]):
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.payload: asyncio.Future[_T] = self._loop.create_future()
-        self._is_there: IsThere = lambda: False
-        self._answered: asyncio.Future[None] | None = None  # of the loop thread
+        self._is_valid: GrantCheck = lambda: False
+        self._decided: asyncio.Future[None] | None = None  # of the loop thread
         self._taken = False
 
     async def run(self, function: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
@@ -179,11 +179,11 @@ class _Offer(Generic[_T]):
                 if self._taken:
                     raise  # the session was lost just after that: the caller has the grant
 
-    async def _accept(self, payload: _T, is_there: IsThere) -> None:
-        self._is_there = is_there
-        self._answered = asyncio.get_running_loop().create_future()
+    async def _accept(self, payload: _T, is_valid: GrantCheck) -> None:
+        self._is_valid = is_valid
+        self._decided = asyncio.get_running_loop().create_future()
         self._loop.call_soon_threadsafe(lambda: _set_result(self.payload, payload))  # of that moment
-        await self._answered
+        await self._decided
 
     def take(self) -> bool:
         """Take the grant; call this on the caller's loop.
@@ -191,11 +191,11 @@ class _Offer(Generic[_T]):
         Returns False if the grant was lost with its session. Then `payload` is a new future, for the next
         grant.
         """
-        assert self._answered is not None
-        self._taken = self._is_there()
+        assert self._decided is not None
+        self._taken = self._is_valid()
         if not self._taken:
             self.payload = self._loop.create_future()
-        self._answered.get_loop().call_soon_threadsafe(_set_result, self._answered, None)
+        self._decided.get_loop().call_soon_threadsafe(_set_result, self._decided, None)
         return self._taken
 
 

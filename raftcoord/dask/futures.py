@@ -26,7 +26,7 @@ from raftcoord.protocol.errors import Indeterminate
 
 logger = get_logger(__name__)
 
-SCHEDULER_LIMIT_S: Final = 10.0  # for one answer of the Dask scheduler
+SCHEDULER_TIMEOUT_S: Final = 10.0  # for one answer of the Dask scheduler
 _LOST: Final = "the Dask scheduler does not have it any more"
 
 _T = TypeVar("_T")
@@ -43,7 +43,7 @@ def client_for_future(explicit: Client | None, what: str) -> Client:
 
 
 @contextlib.asynccontextmanager
-async def held(
+async def pin_result(
     client: Client, future: Future, timeout_s: float | None
 ) -> AsyncIterator[tuple[Record, float | None]]:
     """Make the scheduler keep a result for a record that is stored in this block.
@@ -55,17 +55,17 @@ async def held(
         TimeoutError: the scheduler does not know the Future, or does not answer.
     """
     loop = asyncio.get_running_loop()
-    began = loop.time()
+    started_at = loop.time()
     record = Record(future.key, _new_holder())
-    limit_s = SCHEDULER_LIMIT_S if timeout_s is None else min(timeout_s, SCHEDULER_LIMIT_S)
+    limit_s = SCHEDULER_TIMEOUT_S if timeout_s is None else min(timeout_s, SCHEDULER_TIMEOUT_S)
     try:
         async with asyncio.timeout(limit_s + 1):
             await client.scheduler.variable_set(key=record.key, name=record.holder, timeout=limit_s)
-        yield record, None if timeout_s is None else max(0.001, timeout_s - (loop.time() - began))
+        yield record, None if timeout_s is None else max(0.001, timeout_s - (loop.time() - started_at))
     except Indeterminate:
         raise
     except BaseException:
-        let_go(client, record)
+        unpin(client, record)
         raise
 
 
@@ -80,62 +80,62 @@ async def receive(client: Client, record: Record) -> Future | None:
     Dask's own `variable_get` is not used: the deletion of a variable then waits for readers that may have
     crashed, and so do all later messages of its client.
     """
-    own = Record(record.key, _new_holder())
-    question = asyncio.gather(
-        client.scheduler.variable_set(key=own.key, name=own.holder, timeout=0),
-        client.scheduler.get_task_status(keys=[own.key]),
+    own_record = Record(record.key, _new_holder())
+    request = asyncio.gather(
+        client.scheduler.variable_set(key=own_record.key, name=own_record.holder, timeout=0),
+        client.scheduler.get_task_status(keys=[own_record.key]),
     )
-    answers = await _ask(question)
-    if answers is None:
+    responses = await _call_scheduler(request)
+    if responses is None:
         return None
-    state = answers[1].get(own.key)
-    future = Future(own.key, client, state="memory" if state == "memory" else None)
-    client._send_to_scheduler({"op": "client-desires-keys", "keys": [own.key], "client": client.id})
-    let_go(client, own)
+    state = responses[1].get(own_record.key)
+    future = Future(own_record.key, client, state="memory" if state == "memory" else None)
+    client._send_to_scheduler({"op": "client-desires-keys", "keys": [own_record.key], "client": client.id})
+    unpin(client, own_record)
     if state == "erred":
-        await _ask(future._state.wait())  # the scheduler answers with the error
-    elif state != "memory" and await _is_unknown(client, own.key):
+        await _call_scheduler(future._state.wait())  # the scheduler answers with the error
+    elif state != "memory" and await _is_unknown(client, own_record.key):
         return None  # it was cancelled before this client learned of it
     return future
 
 
 async def _is_unknown(client: Client, key: Any) -> bool:
-    states = await _ask(client.scheduler.get_task_status(keys=[key]))
+    states = await _call_scheduler(client.scheduler.get_task_status(keys=[key]))
     return states is None or states.get(key) is None
 
 
-async def _ask(question: Awaitable[_T]) -> _T | None:
+async def _call_scheduler(request: Awaitable[_T]) -> _T | None:
     """Return the scheduler's answer, or None if there is none."""
     try:
-        async with asyncio.timeout(SCHEDULER_LIMIT_S):
-            return await question
+        async with asyncio.timeout(SCHEDULER_TIMEOUT_S):
+            return await request
     except (TimeoutError, OSError) as error:
         logger.info("no_answer_about_future error=%r", error)
         return None
 
 
-def lost(client: Client, record: Record) -> Future:
+def lost_future(client: Client, record: Record) -> Future:
     """Return a cancelled Future for a lost result, so that `result` raises at once."""
     future = Future(record.key, client)
     future._state.cancel(reason="lost", msg=_LOST)
     return future
 
 
-def let_go_of_removed(
+def remove_and_unpin(
     client: Client | None, remove: Coroutine[Any, Any, list[Record]], *, asynchronous: bool
 ) -> asyncio.Future[None] | None:
     """Remove an object, and let go of the Futures in it. On an event loop, the result need not be awaited."""
     if not asynchronous:
-        let_go(client, *bridge.call(remove))
+        unpin(client, *bridge.call(remove))
         return None
 
     async def finish(removing: asyncio.Future[list[Record]]) -> None:
-        let_go(client, *await removing)
+        unpin(client, *await removing)
 
     return asyncio.ensure_future(finish(asyncio.wrap_future(bridge.start(remove))))
 
 
-def let_go(client: Client | None, *records: Record | None) -> None:
+def unpin(client: Client | None, *records: Record | None) -> None:
     """Make the scheduler release the results of removed records. From any thread; does not wait."""
     for record in records:
         if record is None:

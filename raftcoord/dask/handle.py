@@ -24,7 +24,7 @@ _H = TypeVar("_H", bound=Handle)
 _S = TypeVar("_S", bound="DaskHandle[Any]")
 _T = TypeVar("_T")
 
-_opening = threading.Lock()
+_open_lock = threading.Lock()
 
 
 class DaskHandle(Generic[_H]):
@@ -43,9 +43,9 @@ class DaskHandle(Generic[_H]):
         self, name: Any = None, client: Client | None = None, address: str | Iterable[str] | None = None
     ) -> None:
         self.name, self._store_name = store_name(name, self.KIND)
-        self._begin(client, address)
+        self._init_state(client, address)
 
-    def _begin(self, client: Client | None, address: str | Iterable[str] | None) -> None:
+    def _init_state(self, client: Client | None, address: str | Iterable[str] | None) -> None:
         self._dask_client = client
         self._address = None if address is None else parse_addresses(address)
         self._carried: Carried | None = None
@@ -72,13 +72,13 @@ class DaskHandle(Generic[_H]):
     # Pickling
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _wake, (type(self), self._options(), self._address, self._carry())
+        return _wake, (type(self), self._options(), self._address, self._cluster_hint())
 
     def _options(self) -> dict[str, Any]:
         """Return the arguments, besides client and address, that make an equal handle."""
         return {"name": self.name}
 
-    def _carry(self) -> Carried | None:
+    def _cluster_hint(self) -> Carried | None:
         return shared_clients.carry(self._address, self._carried)
 
     # The store
@@ -96,7 +96,7 @@ class DaskHandle(Generic[_H]):
         """
         store = self._store
         if store is None or store[0].closed:
-            with _opening:
+            with _open_lock:
                 store = self._store
                 if store is None or store[0].closed:
                     outside = bridge.current_worker() is None
@@ -114,7 +114,7 @@ class DaskHandle(Generic[_H]):
             return bridge.call_async(coroutine)
         return bridge.call(coroutine)
 
-    def _no_plain_with(self) -> None:
+    def _reject_sync_with(self) -> None:
         if self._asynchronous:
             raise RuntimeError(f"{self!r} is used on an event loop: write `async with`")
 

@@ -12,7 +12,7 @@ from distributed import Client
 
 from raftcoord import aio
 from raftcoord.client.lease_handle import LeaseBlock
-from raftcoord.client.ownership import ends_for_its_beginner, for_its_caller
+from raftcoord.client.ownership import owned_by_block_opener, owned_by_caller
 from raftcoord.client.timeouts import Timeout, check_blocking
 from raftcoord.dask import bridge
 from raftcoord.dask.handle import DaskHandle
@@ -23,7 +23,7 @@ from raftcoord.protocol.errors import CallTimeout, LockLost, NotConnected, NotHo
 from raftcoord.protocol.public import public
 from raftcoord.sync.blocks import ends_block
 from raftcoord.sync.client import Client as StoreClient
-from raftcoord.sync.lease_handle import more_held
+from raftcoord.sync.lease_handle import make_held_check
 
 _H = TypeVar("_H", bound=LeaseBlock)
 _B = TypeVar("_B", bound="DaskLease[Any]")
@@ -42,29 +42,35 @@ class DaskLease(DaskHandle[_H]):
         """A text that is unique for each handle."""
         return uuid.uuid4().hex
 
-    def _ask(self, timeout_s: float | None, **options: Any) -> Any:
+    def _acquire(self, timeout_s: float | None, **options: Any) -> Any:
         """Run `acquire` with these options on the loop thread; return False if that times out.
 
         If the call has no time to wait, or no limit, it raises if no replica can be reached. Otherwise a
         program that called `acquire()` would go on without the lock.
         """
         acquire = functools.partial(self._object.acquire, **options)
-        attempt = bridge.bounded(timeout_s, repr(self), lambda left_s: acquire(timeout=left_s))
+        attempt = bridge.with_deadline(timeout_s, repr(self), lambda left_s: acquire(timeout=left_s))
         if self._asynchronous:
-            return self._ask_async(attempt, timeout_s)
+            return self._acquire_async(attempt, timeout_s)
         try:
-            return bridge.call(bridge.repeated(attempt), bool)  # an interrupt after it would keep the grant
+            return bridge.call(
+                bridge.retry_on_session_loss(attempt), bool
+            )  # an interrupt after it would keep the grant
         except (CallTimeout, NotConnected):
             if not timeout_s:
                 raise
             return False
 
-    @for_its_caller
-    async def _ask_async(
+    @owned_by_caller
+    async def _acquire_async(
         self, attempt: Callable[[], Coroutine[Any, Any, bool]], timeout_s: float | None
     ) -> bool:
         try:
-            return bool(await bridge.call_undoable(lambda: bridge.repeated(attempt), self._released))
+            return bool(
+                await bridge.call_undoable(
+                    lambda: bridge.retry_on_session_loss(attempt), self._release_on_loop
+                )
+            )
         except (CallTimeout, NotConnected):
             if not timeout_s:
                 raise
@@ -72,14 +78,14 @@ class DaskLease(DaskHandle[_H]):
 
     def _release(self) -> Any:
         self._check_held("Released too often")
-        return self._run(self._released())
+        return self._run(self._release_on_loop())
 
     def _check_held(self, what: str) -> None:
         """Raise NotAcquired, at once also on an event loop, if this handle holds nothing."""
         if self._store is None or not tuple(self._object._holdings):
             raise NotAcquired(f"{what}: {self!r} holds nothing")
 
-    async def _released(self) -> bool:
+    async def _release_on_loop(self) -> bool:
         """Release on the loop thread."""
         try:
             await self._object._release(None, None)
@@ -90,15 +96,15 @@ class DaskLease(DaskHandle[_H]):
         return True
 
     def __enter__(self: _B) -> _B:
-        self._no_plain_with()
-        bridge.call(bridge.repeated(self._object.acquire))
+        self._reject_sync_with()
+        bridge.call(bridge.retry_on_session_loss(self._object.acquire))
         return self
 
     def _entered(self) -> _H:
         return self._object
 
     def _still_holds(self) -> Callable[[], bool]:
-        return more_held(self._object)
+        return make_held_check(self._object)
 
     @ends_block
     def __exit__(self, *error: Any) -> None:
@@ -106,10 +112,10 @@ class DaskLease(DaskHandle[_H]):
 
     async def __aenter__(self: _B) -> _B:
         acquire = self._object.acquire
-        await bridge.call_undoable(lambda: bridge.repeated(acquire), self._released)
+        await bridge.call_undoable(lambda: bridge.retry_on_session_loss(acquire), self._release_on_loop)
         return self
 
-    @ends_for_its_beginner
+    @owned_by_block_opener
     async def __aexit__(self, *error: Any) -> None:
         await bridge.call_async(self._object.__aexit__(*error))
 
@@ -166,7 +172,7 @@ class Lock(DaskLease[aio.Lock]):
             TimeoutError: the call has no timeout or does not wait, and no replica answered within
                 `raftcoord.timeout`.
         """
-        return self._ask(blocking_seconds(blocking, timeout))
+        return self._acquire(blocking_seconds(blocking, timeout))
 
     def release(self) -> Any:
         """Release the lock; return True.
@@ -210,7 +216,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
             raise TypeError("names must be a list of names, not a single name")
         # Dask's MultiLock("a") and Lock("a") are independent; in the store they would be the same lock.
         self._store_names = [(TAG, self.KIND, store_name(name, self.KIND)[1]) for name in self.names]
-        self._begin(client, address)
+        self._init_state(client, address)
 
     def __repr__(self) -> str:
         return f"<MultiLock {self.names!r}>"
@@ -232,7 +238,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
         """
         timeout_s = blocking_seconds(blocking, timeout)
         count = check_num_locks(num_locks or None, len(set(self._store_names)))
-        return self._ask(timeout_s, num_locks=count)
+        return self._acquire(timeout_s, num_locks=count)
 
     def release(self) -> Any:
         """Release the locks. Raises: as `Lock.release`."""
@@ -240,7 +246,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
         return self._run(self._release_all())
 
     async def _release_all(self) -> None:
-        await self._released()
+        await self._release_on_loop()
 
     def locked(self) -> bool:
         """Return whether this handle holds its locks. Makes no call."""
@@ -311,7 +317,7 @@ class Semaphore(DaskLease[aio.Semaphore]):
             TimeoutError: the call has no timeout or does not wait, and no replica answered within
                 `raftcoord.timeout`.
         """
-        return self._ask(seconds(timeout))
+        return self._acquire(seconds(timeout))
 
     def release(self) -> Any:
         """Release a lease; return True, or False if the call timed out and is repeated in the background.
@@ -323,9 +329,9 @@ class Semaphore(DaskLease[aio.Semaphore]):
         """
         return self._release()
 
-    async def _released(self) -> bool:
+    async def _release_on_loop(self) -> bool:
         try:
-            return await super()._released()
+            return await super()._release_on_loop()
         except OutcomeUnknown:
             return False
 

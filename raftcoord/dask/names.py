@@ -30,12 +30,12 @@ def store_name(name: Any, prefix: str) -> tuple[Any, Name]:
     """Return a name for the user and one for the store. None and empty names make a random one."""
     if name is None or (isinstance(name, str | bytes | tuple | list) and not name):
         name = f"{prefix}-{uuid.uuid4().hex}"
-    kept = _part(name, 0)
-    pack_name(kept)
-    return name, kept
+    normalized = _normalize_name(name, 0)
+    pack_name(normalized)
+    return name, normalized
 
 
-def _part(name: Any, depth: int) -> Any:
+def _normalize_name(name: Any, depth: int) -> Any:
     if isinstance(name, str | bytes | tuple | list) and not name:
         return (TAG, type(name).__name__)
     if isinstance(name, str):
@@ -47,7 +47,7 @@ def _part(name: Any, depth: int) -> Any:
     if isinstance(name, float):
         return int(name) if name.is_integer() else (TAG, "float", repr(float(name)))
     if isinstance(name, tuple | list) and depth < DEPTH_MAX:
-        return tuple(_part(part, depth + 1) for part in name)
+        return tuple(_normalize_name(part, depth + 1) for part in name)
     if name is None:
         return (TAG, "none")
     raise TypeError(f"a name must be a str, number, bytes or tuple of these, not {type(name).__qualname__}")
@@ -102,11 +102,11 @@ def _seconds_of_text(text: str) -> float | None:
     return parse_timeout(parse_timedelta(text))
 
 
-def shorter(one_s: float | None, other_s: float | None) -> float | None:
+def min_timeout(first_s: float | None, second_s: float | None) -> float | None:
     """Return the shorter of two timeouts in seconds; None means no timeout."""
-    if one_s is None or other_s is None:
-        return other_s if one_s is None else one_s
-    return min(one_s, other_s)
+    if first_s is None or second_s is None:
+        return second_s if first_s is None else first_s
+    return min(first_s, second_s)
 
 
 _FUTURE: Final = "future"

@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcoord import aio
 from raftcoord.client import forking
-from raftcoord.client.background import REFUSED_FOR_NOW, Refusals
+from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.logs import get_logger
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.protocol.errors import ClientClosed, Overloaded, RaftcoordError
@@ -46,9 +46,9 @@ class Outbox:
 
     def __init__(self, topic: StoredPub) -> None:
         self._topic = topic
-        self.start_over()
+        self.reset()
 
-    def start_over(self) -> None:
+    def reset(self) -> None:
         """Forget all messages: in a child process they are the parent's, a thread of which publishes them."""
         self._lock = threading.Lock()
         self._blobs: deque[bytes] = deque()
@@ -76,7 +76,7 @@ class Outbox:
             self._publishing = True
         submit(self._publish())
 
-    def subscribing(self, subscribed: concurrent.futures.Future[None]) -> None:
+    def hold_until_subscribed(self, subscribed: concurrent.futures.Future[None]) -> None:
         """Delay messages that are put from now on until a subscription has begun."""
         with self._lock:
             self._subscribing.add(subscribed)
@@ -112,23 +112,23 @@ class Outbox:
         return batch
 
     async def _publish_batch(self, batch: list[bytes]) -> None:
-        refusals = Refusals(repr(self._topic.name), self._topic.client.rng)
+        retry = BackgroundRetry(repr(self._topic.name), self._topic.client.rng)
         while True:
             try:
                 await self._topic.publish(batch)
-                refusals.end()
+                retry.reset()
                 return
             except ClientClosed as error:
                 failure: RaftcoordError = error
-            except REFUSED_FOR_NOW as error:
-                await asyncio.sleep(refusals.pause_s(error))
+            except RETRYABLE_ERRORS as error:
+                await asyncio.sleep(retry.next_delay_s(error))
                 continue
             except RaftcoordError as error:  # another attempt might publish them twice
                 failure = error
             logger.error("messages_lost topic=%r count=%d error=%r", self._topic.name, len(batch), failure)
             return
 
-    async def drained(self) -> None:
+    async def drain(self) -> None:
         """Return once all messages are published; on the loop thread."""
         while self._publishing:
             waiter = asyncio.get_running_loop().create_future()
@@ -141,40 +141,40 @@ class _Outboxes:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._found: weakref.WeakValueDictionary[tuple[aio.Client, bytes], Outbox] = (
+        self._by_topic: weakref.WeakValueDictionary[tuple[aio.Client, bytes], Outbox] = (
             weakref.WeakValueDictionary()
         )
-        forking.call_in_child(self._start_over)
+        forking.call_in_child(self._reset)
         call_at_exit(self._flush_at_exit)
 
-    def _start_over(self) -> None:
+    def _reset(self) -> None:
         self._lock = threading.Lock()
         for outbox in self._all():
-            outbox.start_over()
+            outbox.reset()
 
-    def of(self, topic: StoredPub) -> Outbox:
+    def for_topic(self, topic: StoredPub) -> Outbox:
         """Return the one outbox for a topic."""
         with self._lock:
             key = (topic.client, topic._key)
-            outbox = self._found.get(key)
+            outbox = self._by_topic.get(key)
             if outbox is None:
-                outbox = self._found[key] = Outbox(topic)
+                outbox = self._by_topic[key] = Outbox(topic)
             return outbox
 
-    async def drained(self, limit_s: float) -> None:
+    async def drain(self, timeout_s: float) -> None:
         """Return once all messages are published, or after the limit (seconds); on the loop thread."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(timeout_s):
                 for outbox in self._all():
-                    await outbox.drained()
+                    await outbox.drain()
 
     def _flush_at_exit(self) -> None:
         if any(outbox._publishing for outbox in self._all()):
-            call(self.drained(FLUSH_AT_EXIT_S))
+            call(self.drain(FLUSH_AT_EXIT_S))
 
     def _all(self) -> list[Outbox]:
         with self._lock:
-            return list(self._found.values())
+            return list(self._by_topic.values())
 
 
 outboxes: Final = _Outboxes()

@@ -13,13 +13,13 @@ from raftcoord.client.addresses import Addresses, parse_addresses
 from raftcoord.client.timeouts import Timeout, parse_duration
 from raftcoord.dask import bridge
 from raftcoord.dask.outbox import FLUSH_AT_EXIT_S, outboxes
-from raftcoord.dask.shared_clients import close, configured, shared_clients
+from raftcoord.dask.shared_clients import close, configured_addresses, shared_clients
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.public import public
 
 logger = logging.getLogger(__name__)
 
-CONNECT_LIMIT_S: Final = 5.0  # after that, a worker starts without a connection
+CONNECT_TIMEOUT_S: Final = 5.0  # after that, a worker starts without a connection
 
 
 @public("raftcoord.dask")
@@ -43,14 +43,14 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
     name = "raftcoord"
 
     def __init__(self, addresses: str | Iterable[str] | None = None, session_ttl: Timeout = None) -> None:
-        found = configured() if addresses is None else parse_addresses(addresses)
-        if found is None:
+        resolved = configured_addresses() if addresses is None else parse_addresses(addresses)
+        if resolved is None:
             raise ValueError("no addresses: pass them, or set raftcoord.addresses in Dask's configuration")
         if session_ttl is not None:
             parse_duration(session_ttl, what="session_ttl")
-        self.addresses: Addresses = found
+        self.addresses: Addresses = resolved
         self.session_ttl = session_ttl
-        shared_clients.suggested = found
+        shared_clients.suggested = resolved
 
     def __repr__(self) -> str:
         return f"<RaftcoordPlugin {','.join(self.addresses)}>"
@@ -59,7 +59,7 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
         """Open the connection of a worker's process; called by Dask."""
         client = shared_clients.enter(self.addresses, self.session_ttl)
         try:
-            await bridge.call_async(client.aio.connect(CONNECT_LIMIT_S))
+            await bridge.call_async(client.aio.connect(CONNECT_TIMEOUT_S))
         except RaftcoordError as error:
             logger.warning("worker_starts_unconnected worker=%s error=%s", worker.address, error)
 
@@ -67,5 +67,5 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
         """Close the connection of a worker's process if no other worker there uses it; called by Dask."""
         client = shared_clients.leave(self.addresses)
         if client is not None:
-            await bridge.call_async(outboxes.drained(FLUSH_AT_EXIT_S))
+            await bridge.call_async(outboxes.drain(FLUSH_AT_EXIT_S))
             await asyncio.to_thread(close, client)

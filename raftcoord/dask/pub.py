@@ -50,11 +50,11 @@ class Pub(DaskHandle[StoredPub]):
 
     def _make(self, client: StoreClient) -> StoredPub:
         topic = StoredPub(self._store_name, client.aio)
-        self._outbox = outboxes.of(topic)
+        self._outbox = outboxes.for_topic(topic)
         return topic
 
     @property
-    def _out(self) -> Outbox:
+    def _topic_outbox(self) -> Outbox:
         _ = self._object
         assert self._outbox is not None
         return self._outbox
@@ -67,9 +67,9 @@ class Pub(DaskHandle[StoredPub]):
             Overloaded: on an event loop, if 100 000 messages wait already. In a thread, the call then waits.
         """
         blob = encode(msg)
-        outbox = self._out
+        outbox = self._topic_outbox
         if outbox.is_full and not self._asynchronous:
-            bridge.call(outbox.drained())
+            bridge.call(outbox.drain())
         outbox.add(blob)
 
     def flush(self, timeout: Timeout = None) -> Any:
@@ -78,13 +78,13 @@ class Pub(DaskHandle[StoredPub]):
         Raises:
             TimeoutError: that took longer.
         """
-        return self._run(_drained(self._out, seconds(timeout)))
+        return self._run(_drain(self._topic_outbox, seconds(timeout)))
 
 
-async def _drained(outbox: Outbox, timeout_s: float | None) -> None:
+async def _drain(outbox: Outbox, timeout_s: float | None) -> None:
     try:
         async with asyncio.timeout(timeout_s):
-            await outbox.drained()
+            await outbox.drain()
     except TimeoutError:
         raise CallTimeout(f"{outbox!r}: the flush timed out") from None
 
@@ -100,7 +100,7 @@ class StoredSub(aio.Sub):
     async def fill(self, timeout_s: float | None) -> None:
         """Return once `ready` has messages."""
         deadline = Deadline(timeout_s, asyncio.get_running_loop().time, self._what)
-        await self._begin(deadline)
+        await self._ensure_subscribed(deadline)
         while not self.ready:
             if not self._messages:
                 await self._fetch(deadline)
@@ -119,17 +119,17 @@ class StoredSub(aio.Sub):
         ready = self.ready
         while True:
             blob = ready[0]
-            message, problem = None, None
+            message, decode_error = None, None
             try:
                 message = decode(blob)
             except RaftcoordError as error:
-                problem = error
+                decode_error = error
             # From here on nothing interrupts this thread, and no other one runs. So no message is lost.
             if ready and ready[0] is blob:
                 del ready[0]
-                if problem is None:
+                if decode_error is None:
                     return message
-                raise problem
+                raise decode_error
 
     @property
     def position(self) -> int | None:
@@ -187,17 +187,17 @@ class Sub(DaskHandle[StoredSub]):
     def _subscribe(self) -> None:
         """Begin the subscription now."""
         sub = self._object
-        outbox = outboxes.of(StoredPub(self._store_name, sub.client))
+        outbox = outboxes.for_topic(StoredPub(self._store_name, sub.client))
         if self._asynchronous:
-            outbox.subscribing(bridge.start(sub.subscribe()))
+            outbox.hold_until_subscribed(bridge.start(sub.subscribe()))
             self._outbox = outbox  # it waits for the subscription
         else:
-            bridge.call(_subscribe_after(outbox.drained(), sub))
+            bridge.call(_subscribe_after(outbox.drain(), sub))
 
     def __reduce__(self) -> tuple[Any, ...]:
         position = None if self._store is None else self._store[1].position
-        where = self._from_offset if position is None else position
-        return _wake, (self.name, where, self._read_from_followers, self._address, self._carry())
+        offset = self._from_offset if position is None else position
+        return _wake, (self.name, offset, self._read_from_followers, self._address, self._cluster_hint())
 
     @property
     def missed(self) -> int:

@@ -12,14 +12,14 @@ from distributed import Future
 from raftcoord import aio
 from raftcoord.client.client import Client
 from raftcoord.client.logs import get_logger
-from raftcoord.client.session.grant_handoff import IsThere, accepted_by
+from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
 from raftcoord.dask.handle import DaskHandle
-from raftcoord.dask.names import Record, decode, encode, record_in, seconds, shorter
-from raftcoord.objects.queue.handle import is_part, item_count
+from raftcoord.dask.names import Record, decode, encode, min_timeout, record_in, seconds
+from raftcoord.objects.queue.handle import item_count, may_have_more
 from raftcoord.objects.queue.operations import ALL, Get
-from raftcoord.objects.queue.options_handle import ItemOptions, check_maxsize, putting
+from raftcoord.objects.queue.options_handle import ItemOptions, check_maxsize, put_operation
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 from raftcoord.sync.client import Client as StoreClient
@@ -37,17 +37,17 @@ class StoredQueue(aio.Queue):
 
     def __init__(self, name: Name, maxsize: int | None, client: Client) -> None:
         super().__init__(name, maxsize or None, client)
-        self._named.insist_no_more()
+        self._declared_options.stop_enforcing()
 
     async def put_blob(self, blob: bytes, timeout_s: float | None, labels: ItemOptions) -> bool | None:
         """Append an item; return whether it was put if it has a key, and None otherwise, as in Dask."""
-        with self._named as options:
-            count = await self._call(putting(self._key, [blob], options, **labels), timeout_s)
+        with self._declared_options as options:
+            count = await self._call(put_operation(self._key, [blob], options, **labels), timeout_s)
         return None if labels["key"] is None else count > 0
 
     async def take(self, count: int, timeout_s: float | None) -> list[bytes]:
         """Remove and return `count` items, all or none; for `ALL`, the present ones, up to a bound."""
-        with self._named as options:
+        with self._declared_options as options:
             return await self._call(Get(self._key, count, options, wait=count != ALL), timeout_s)
 
     async def remove(self) -> list[Record]:
@@ -57,7 +57,7 @@ class StoredQueue(aio.Queue):
         while True:
             blobs = await self.take(ALL, 0)
             records += [record for record in map(record_in, blobs) if record is not None]
-            if not is_part(blobs):
+            if not may_have_more(blobs):
                 break
         await self.close()
         return records
@@ -124,7 +124,7 @@ class Queue(DaskHandle[StoredQueue]):
             TimeoutError: the queue stayed full, or the Dask scheduler does not know the Future.
             QueueClosed: the queue was closed while the call waited.
         """
-        timeout_s = shorter(seconds(timeout), seconds(callback_timeout))
+        timeout_s = min_timeout(seconds(timeout), seconds(callback_timeout))
         is_async = self._asynchronous if asynchronous is None else asynchronous
         labels: ItemOptions = {"priority": priority, "key": key, "once_for": seconds(once_for)}
         if isinstance(value, Future):
@@ -138,10 +138,10 @@ class Queue(DaskHandle[StoredQueue]):
         self, client: DaskClient, future: Future, timeout_s: float | None, labels: ItemOptions
     ) -> bool | None:
         queue = self._object
-        async with futures.held(client, future, timeout_s) as (record, left_s):
+        async with futures.pin_result(client, future, timeout_s) as (record, left_s):
             is_put = await bridge.call_async(queue.put_blob(encode(record), left_s, labels))
             if is_put is False:
-                futures.let_go(client, record)
+                futures.unpin(client, record)
         return is_put
 
     def get(
@@ -168,37 +168,39 @@ class Queue(DaskHandle[StoredQueue]):
         """
         count = item_count(batch)
         queue = self._object
-        timeout_s = shorter(seconds(timeout), seconds(callback_timeout))
-        take = bridge.bounded(timeout_s, repr(self), lambda left_s: queue.take(count, left_s))
+        timeout_s = min_timeout(seconds(timeout), seconds(callback_timeout))
+        take = bridge.with_deadline(timeout_s, repr(self), lambda left_s: queue.take(count, left_s))
         check = _check_readable if self._can_receive() else self._refuse_futures
         if self._asynchronous if asynchronous is None else asynchronous:
             return self._get_async(take, check, batch)
-        checked = _checked(take, check)
+        checked = _with_check(take, check)
 
         def received(blobs: list[bytes]) -> tuple[Any, bool]:  # an interrupt after this would lose the items
             values = [decode(blob) for blob in blobs]
             has_futures = any(isinstance(value, Record) for value in values)
             return values if has_futures or batch is not False else values[0], has_futures
 
-        values, has_futures = bridge.call(self._take_parts(lambda: bridge.repeated(checked), batch), received)
+        values, has_futures = bridge.call(
+            self._take_parts(lambda: bridge.retry_on_session_loss(checked), batch), received
+        )
         if not has_futures:
             return values
         client = bridge.dask_client(self._dask_client)
-        values = client.sync(_live, client, values)
+        values = client.sync(_restore_futures, client, values)
         return values[0] if batch is False else values
 
     async def _get_async(self, take: _Take, check: _Check, batch: bool | int) -> Any:
         blobs = await self._take_parts(lambda: bridge.call_granting(take, check), batch)
         values = [decode(blob) for blob in blobs]
         if any(isinstance(value, Record) for value in values):
-            values = await _live(bridge.dask_client(self._dask_client), values)
+            values = await _restore_futures(bridge.dask_client(self._dask_client), values)
         return values[0] if batch is False else values
 
     async def _take_parts(self, take: _Take, batch: bool | int) -> list[bytes]:
         """Return the items of one `get`; all that are present may need several calls."""
         part = await take()
         blobs = list(part)
-        while batch is True and is_part(part):
+        while batch is True and may_have_more(part):
             try:
                 part = await take()
             except Exception as error:
@@ -227,7 +229,7 @@ class Queue(DaskHandle[StoredQueue]):
             TimeoutError: no replica answered within `raftcoord.timeout`.
         """
         remove = self._object.remove()
-        return futures.let_go_of_removed(self._dask_client, remove, asynchronous=self._asynchronous)
+        return futures.remove_and_unpin(self._dask_client, remove, asynchronous=self._asynchronous)
 
 
 def _check_readable(blobs: list[bytes]) -> None:
@@ -235,10 +237,10 @@ def _check_readable(blobs: list[bytes]) -> None:
         decode(blob)
 
 
-def _checked(take: _Take, check: _Check) -> _Take:
+def _with_check(take: _Take, check: _Check) -> _Take:
     """Wrap `take` so that items for which `check` raises stay in the queue."""
 
-    async def accept(payload: Any, is_there: IsThere) -> None:
+    async def accept(payload: Any, is_valid: GrantCheck) -> None:
         check(payload)
 
     async def checked() -> list[bytes]:
@@ -248,12 +250,12 @@ def _checked(take: _Take, check: _Check) -> _Take:
     return checked
 
 
-async def _live(client: DaskClient, values: list[Any]) -> list[Any]:
+async def _restore_futures(client: DaskClient, values: list[Any]) -> list[Any]:
     """Return values with Futures in place of records, and release the records."""
-    return [await _live_one(client, value) if isinstance(value, Record) else value for value in values]
+    return [await _restore_future(client, value) if isinstance(value, Record) else value for value in values]
 
 
-async def _live_one(client: DaskClient, record: Record) -> Future:
-    future = await futures.receive(client, record) or futures.lost(client, record)
-    futures.let_go(client, record)
+async def _restore_future(client: DaskClient, record: Record) -> Future:
+    future = await futures.receive(client, record) or futures.lost_future(client, record)
+    futures.unpin(client, record)
     return future

@@ -17,7 +17,7 @@ from dask import config as dask_config
 
 import raftcoord
 from raftcoord.client import forking
-from raftcoord.client.addresses import NOTHING, Addresses, Learned, parse_addresses
+from raftcoord.client.addresses import NOTHING_LEARNED, Addresses, Learned, parse_addresses
 from raftcoord.client.timeouts import Timeout
 from raftcoord.sync import client as sync_client
 from raftcoord.sync.client import Client
@@ -38,15 +38,15 @@ class SharedClients:
     """The clients of this process; safe from any thread."""
 
     def __init__(self) -> None:
-        self._start_over()
+        self._reset()
         self.suggested: Addresses | None = None  # by a plugin that was made in this process
-        self._found: Addresses | None = None  # those of the cluster that `Client()` finds here
-        forking.call_in_child(self._start_over)
+        self._discovered: Addresses | None = None  # those of the cluster that `Client()` finds here
+        forking.call_in_child(self._reset)
 
-    def _start_over(self) -> None:
+    def _reset(self) -> None:
         self._lock = threading.Lock()
         self._workers: list[Addresses] = []  # of the workers with a plugin, the newest last
-        self._made: dict[Addresses, Client] = {}
+        self._created: dict[Addresses, Client] = {}
         self._used_outside: set[Client] = set()
 
     def addresses(self, explicit: Addresses | None, carried: Carried | None) -> Addresses:
@@ -60,19 +60,25 @@ class SharedClients:
             RuntimeError: there are none.
         """
         workers = self._workers
-        there = None if carried is None else carried.addresses
-        found = explicit or (workers[-1] if workers else None) or configured() or there or self.suggested
+        carried_addresses = None if carried is None else carried.addresses
+        resolved = (
+            explicit
+            or (workers[-1] if workers else None)
+            or configured_addresses()
+            or carried_addresses
+            or self.suggested
+        )
         with contextlib.suppress(RuntimeError):  # there is no client
-            found = found or sync_client.get_client().addresses
-        if found is None:
-            found = self._found = _of_local_cluster()
-        if found is None:
+            resolved = resolved or sync_client.get_client().addresses
+        if resolved is None:
+            resolved = self._discovered = _local_cluster_addresses()
+        if resolved is None:
             raise RuntimeError(
                 "no address of raftcoord: run `raftcoord up`, or create a raftcoord.Client() first, which "
                 "starts a cluster. Or set raftcoord.addresses in the configuration of Dask "
                 "(DASK_RAFTCOORD__ADDRESSES=host:port,…), register a RaftcoordPlugin, or pass address="
             )
-        return found
+        return resolved
 
     def carry(self, explicit: Addresses | None, carried: Carried | None) -> Carried | None:
         """Return what an object with these arguments of `addresses` tells when it is pickled."""
@@ -83,7 +89,7 @@ class SharedClients:
         client = sync_client.registry.find(addresses)
         if client is not None:
             return Carried(addresses, client.aio.replicas.learned)
-        return carried if carried and carried.addresses == addresses else Carried(addresses, NOTHING)
+        return carried if carried and carried.addresses == addresses else Carried(addresses, NOTHING_LEARNED)
 
     def client(self, explicit: Addresses | None, carried: Carried | None = None, *, outside: bool) -> Client:
         """Return the client for the addresses that `addresses` returns; make it if needed.
@@ -104,19 +110,23 @@ class SharedClients:
 
     def _make(self, addresses: Addresses, session_ttl: Timeout = None) -> Client:
         client = raftcoord.Client(
-            None if addresses == self._found else addresses,  # it finds the cluster again if that has moved
+            None
+            if addresses == self._discovered
+            else addresses,  # it finds the cluster again if that has moved
             session_ttl=session_ttl or dask_config.get("raftcoord.session-ttl"),
             timeout=dask_config.get("raftcoord.timeout"),
             set_as_default=False,
         )
-        self._made[addresses] = client
+        self._created[addresses] = client
         return client
 
     def enter(self, addresses: Addresses, session_ttl: Timeout) -> Client:
         """A worker of this process begins to use these addresses."""
         with self._lock:
             self._workers.append(addresses)
-        return sync_client.registry.for_addresses(addresses, lambda found: self._make(found, session_ttl))
+        return sync_client.registry.for_addresses(
+            addresses, lambda resolved: self._make(resolved, session_ttl)
+        )
 
     def leave(self, addresses: Addresses) -> Client | None:
         """A worker has ended; return the client to close, if no other worker needs it."""
@@ -125,19 +135,19 @@ class SharedClients:
                 self._workers.remove(addresses)
             if addresses in self._workers:
                 return None
-            client = self._made.get(addresses)
+            client = self._created.get(addresses)
             if client is None or client in self._used_outside:
                 return None
-            return self._made.pop(addresses)
+            return self._created.pop(addresses)
 
 
-def configured() -> Addresses | None:
+def configured_addresses() -> Addresses | None:
     """Return the addresses in Dask's configuration, or None. Raises TypeError or ValueError."""
     addresses = dask.config.get("raftcoord.addresses", None)
     return parse_addresses(addresses) if addresses else None
 
 
-def _of_local_cluster() -> Addresses | None:
+def _local_cluster_addresses() -> Addresses | None:
     """Return the addresses of the cluster that `Client()` would find; None if it would start one.
 
     Each worker of Dask would start its own.

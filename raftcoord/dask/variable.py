@@ -15,26 +15,26 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.client.timeouts import Timeout
 from raftcoord.dask import bridge, futures
 from raftcoord.dask.handle import DaskHandle
-from raftcoord.dask.names import Record, decode, encode, seconds, shorter
+from raftcoord.dask.names import Record, decode, encode, min_timeout, seconds
 from raftcoord.objects.variable.operations import CompareAndSet, Delete, Get
 from raftcoord.protocol.errors import CallTimeout, Code
 from raftcoord.protocol.public import public
 from raftcoord.sync.client import Client as StoreClient
 
 
-class _Seen(NamedTuple):
+class _CachedState(NamedTuple):
     """The last known content of a variable: its revision (0: unset), and the Future if it was one."""
 
     revision: int
     record: Record | None
 
 
-_UNSET: Final = _Seen(0, None)
+_UNSET: Final = _CachedState(0, None)
 
 # The last known content, shared by all handles of this process, because tasks make new ones each time. If it
 # is out of date, that costs a call. On the loop thread only.
-_seen_by_client: Final[WeakKeyDictionary[AioClient, dict[bytes, _Seen]]] = WeakKeyDictionary()
-SEEN_MAX: Final = 10_000  # variables of a client
+_cache_by_client: Final[WeakKeyDictionary[AioClient, dict[bytes, _CachedState]]] = WeakKeyDictionary()
+CACHED_MAX: Final = 10_000  # variables of a client
 
 
 class StoredVariable(aio.Variable):
@@ -51,74 +51,74 @@ class StoredVariable(aio.Variable):
             record: the Future in the blob, if it is one.
         """
         deadline = Deadline(timeout, asyncio.get_running_loop().time, self._what)
-        await self._removed(deadline)
-        seen = self._table.get(self._key)
-        if seen is None:
-            seen = await self._look(deadline.left_s() or None)  # cheaper than a refused write
+        await self._wait_for_removal(deadline)
+        cached = self._cache.get(self._key)
+        if cached is None:
+            cached = await self._read_state(deadline.left_s() or None)  # cheaper than a refused write
         while True:
-            operation = CompareAndSet(self._key, seen.revision or None, blob)
+            operation = CompareAndSet(self._key, cached.revision or None, blob)
             code, payload = await self._client.request(operation, deadline.left_s() or None)
             if code == Code.CONFLICT:
-                seen = _UNSET if payload is None else _seen_in(payload)
+                cached = _UNSET if payload is None else _parse_state(payload)
                 continue
             if code:
-                self._refuse(code, payload)
-            self._remember(_Seen(payload, record))
-            return seen.record
+                self._raise_for_code(code, payload)
+            self._update_cache(_CachedState(payload, record))
+            return cached.record
 
     async def read(self, timeout: Timeout) -> Any:
         """Return the value, or a `Record`; wait until there is one."""
         deadline = Deadline(timeout, asyncio.get_running_loop().time, self._what)
-        await self._removed(deadline)
+        await self._wait_for_removal(deadline)
         blob, revision = await self._call(Get(self._key), deadline.left_s())
         value = decode(blob)
-        self._remember(_Seen(revision, value if isinstance(value, Record) else None))
+        self._update_cache(_CachedState(revision, value if isinstance(value, Record) else None))
         return value
 
     async def remove(self) -> list[Record]:
         """Make the variable unset; return the Future in it, if any."""
         self._removing = asyncio.current_task()
-        seen = await self._look(None)
+        cached = await self._read_state(None)
         # Another process may set a Future meanwhile: the one that is removed must be released.
-        while seen.revision:
-            newer = await self._change(Delete(self._key, seen.revision), None)
+        while cached.revision:
+            newer = await self._change(Delete(self._key, cached.revision), None)
             if newer is None:
                 break
-            seen = _seen_in(newer) if newer[1] else _UNSET
-        self._remember(_UNSET)
-        return [] if seen.record is None else [seen.record]
+            cached = _parse_state(newer) if newer[1] else _UNSET
+        self._update_cache(_UNSET)
+        return [] if cached.record is None else [cached.record]
 
-    async def _removed(self, deadline: Deadline) -> None:
+    async def _wait_for_removal(self, deadline: Deadline) -> None:
         if self._removing is not None and not self._removing.done():
             await asyncio.wait([self._removing], timeout=deadline.left_s() or None)
 
-    async def _look(self, timeout_s: float | None) -> _Seen:
+    async def _read_state(self, timeout_s: float | None) -> _CachedState:
         code, payload = await self._client.request(Get(self._key, wait=False), timeout_s)
         if code == Code.UNSET:
             return _UNSET
         if code:
-            self._refuse(code, payload)
-        return _seen_in(payload)
+            self._raise_for_code(code, payload)
+        return _parse_state(payload)
 
     @property
-    def _table(self) -> dict[bytes, _Seen]:
-        table = _seen_by_client.get(self._client)
-        if table is None:
-            table = _seen_by_client[self._client] = {}
-        return table
+    def _cache(self) -> dict[bytes, _CachedState]:
+        cache = _cache_by_client.get(self._client)
+        if cache is None:
+            cache = _cache_by_client[self._client] = {}
+        return cache
 
-    def _remember(self, seen: _Seen) -> None:
-        table = self._table
-        table.pop(self._key, None)  # so that the oldest entry comes first
-        table[self._key] = seen
-        if len(table) > SEEN_MAX:
-            del table[next(iter(table))]
+    def _update_cache(self, cached: _CachedState) -> None:
+        cache = self._cache
+        cache.pop(self._key, None)  # so that the oldest entry comes first
+        cache[self._key] = cached
+        if len(cache) > CACHED_MAX:
+            del cache[next(iter(cache))]
 
 
-def _seen_in(payload: Any) -> _Seen:
+def _parse_state(payload: Any) -> _CachedState:
     blob, revision = payload
     value = decode(blob)
-    return _Seen(revision, value if isinstance(value, Record) else None)
+    return _CachedState(revision, value if isinstance(value, Record) else None)
 
 
 @public("raftcoord.dask")
@@ -154,7 +154,7 @@ class Variable(DaskHandle[StoredVariable]):
             TypeError, ValueError: such a value cannot be stored.
             TimeoutError: no replica answered in time, or the Dask scheduler does not know the Future.
         """
-        timeout_s = shorter(seconds(timeout), seconds(callback_timeout))
+        timeout_s = min_timeout(seconds(timeout), seconds(callback_timeout))
         is_async = self._asynchronous if asynchronous is None else asynchronous
         if isinstance(value, Future):
             client = value.client or bridge.dask_client(self._dask_client)
@@ -164,17 +164,17 @@ class Variable(DaskHandle[StoredVariable]):
         blob = encode(value)
         if is_async:
             return self._set_plain(blob, timeout_s)
-        futures.let_go(self._dask_client, bridge.call(self._object.swap(blob, None, timeout_s)))
+        futures.unpin(self._dask_client, bridge.call(self._object.swap(blob, None, timeout_s)))
         return None
 
     async def _set_plain(self, blob: bytes, timeout_s: float | None) -> None:
-        futures.let_go(self._dask_client, await bridge.call_async(self._object.swap(blob, None, timeout_s)))
+        futures.unpin(self._dask_client, await bridge.call_async(self._object.swap(blob, None, timeout_s)))
 
     async def _set_future(self, client: Client, future: Future, timeout_s: float | None) -> None:
         variable = self._object
-        async with futures.held(client, future, timeout_s) as (record, left_s):
+        async with futures.pin_result(client, future, timeout_s) as (record, left_s):
             replaced = await bridge.call_async(variable.swap(encode(record), record, left_s))
-        futures.let_go(client, replaced)
+        futures.unpin(client, replaced)
 
     def get(
         self, timeout: Timeout = None, *, asynchronous: bool | None = None, callback_timeout: Timeout = None
@@ -188,22 +188,22 @@ class Variable(DaskHandle[StoredVariable]):
             TimeoutError: the variable stayed unset.
             RuntimeError: it is a Future, and there is no Dask client in this process.
         """
-        read = self._object.read(shorter(seconds(timeout), seconds(callback_timeout)))
+        read = self._object.read(min_timeout(seconds(timeout), seconds(callback_timeout)))
         if self._asynchronous if asynchronous is None else asynchronous:
             return self._get_async(read)
         value = bridge.call(read)
         if not isinstance(value, Record):
             return value
         client = futures.client_for_future(self._dask_client, repr(self))
-        return client.sync(self._live, client, value)
+        return client.sync(self._restore_future, client, value)
 
     async def _get_async(self, read: Coroutine[Any, Any, Any]) -> Any:
         value = await bridge.call_async(read)
         if not isinstance(value, Record):
             return value
-        return await self._live(futures.client_for_future(self._dask_client, repr(self)), value)
+        return await self._restore_future(futures.client_for_future(self._dask_client, repr(self)), value)
 
-    async def _live(self, client: Client, record: Record) -> Any:
+    async def _restore_future(self, client: Client, record: Record) -> Any:
         """Return the Future of a record; if it was released because it was replaced, the newer value."""
         while True:
             future = await futures.receive(client, record)
@@ -214,7 +214,7 @@ class Variable(DaskHandle[StoredVariable]):
             except CallTimeout:
                 newer = record  # it was deleted meanwhile
             if isinstance(newer, Record) and newer == record:
-                return futures.lost(client, record)
+                return futures.lost_future(client, record)
             if not isinstance(newer, Record):
                 return newer
             record = newer
@@ -226,4 +226,4 @@ class Variable(DaskHandle[StoredVariable]):
             TimeoutError: no replica answered within `raftcoord.timeout`.
         """
         remove = self._object.remove()
-        return futures.let_go_of_removed(self._dask_client, remove, asynchronous=self._asynchronous)
+        return futures.remove_and_unpin(self._dask_client, remove, asynchronous=self._asynchronous)

@@ -20,7 +20,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from raftcoord import Client, Queue, Variable
-from raftcoord.demo.parts import PARTS, WORKERS, Finding, Part
+from raftcoord.demo.parts import PARTS, WORKERS, CheckResult, Part
 from raftcoord.demo.probe import Probe
 from raftcoord.demo.worker import Report, connect, work
 from raftcoord.local.local_cluster import LocalCluster
@@ -35,7 +35,7 @@ class Verdict:
     """The result of a part. `failover_s` is the longest call of a client that writes all the time."""
 
     title: str
-    finding: Finding
+    finding: CheckResult
     killed: str
     failover_s: float
 
@@ -49,64 +49,68 @@ def run_demo() -> bool:
         console.print(f"Three replicas at {cluster.address}, {WORKERS} worker processes.\n")
         with (
             Client(cluster.address, name="director", session_ttl="5s", token=""),
-            get_context("spawn").Pool(WORKERS, connect, (cluster.address,)) as crew,
+            get_context("spawn").Pool(WORKERS, connect, (cluster.address,)) as pool,
         ):
             for number, part in enumerate(PARTS, start=1):
                 console.print(f"{number}/{len(PARTS)} {part.title} …")
                 try:
-                    verdicts.append(_run_part(cluster, crew, part))
+                    verdicts.append(_run_part(cluster, pool, part))
                 except Exception as error:  # also of a worker, which cannot take part in the next parts
-                    verdicts.append(Verdict(part.title, Finding(False, repr(error)), "nobody", float("inf")))
+                    verdicts.append(
+                        Verdict(part.title, CheckResult(False, repr(error)), "nobody", float("inf"))
+                    )
                     break
-    holds = all(verdict.finding.holds for verdict in verdicts)
+    passed = all(verdict.finding.passed for verdict in verdicts)
     console.print()
     _print_verdicts(console, verdicts)
-    text = "Nothing was lost, duplicated or stuck." if holds else "A part has failed: see above."
+    text = "Nothing was lost, duplicated or stuck." if passed else "A part has failed: see above."
     console.print(f"\n{text} ({time.monotonic() - started:.0f} s)")
-    return holds
+    return passed
 
 
-def _run_part(cluster: LocalCluster, crew: Pool, part: Part) -> Verdict:
+def _run_part(cluster: LocalCluster, pool: Pool, part: Part) -> Verdict:
     cluster.heal()
     part.set_up()
-    ready, done = _count_of("ready", part), _count_of("done", part)
+    ready, done = _counter("ready", part), _counter("done", part)
     ready.set(0)
     done.set(0)
     with Probe(cluster.address) as probe:
         # None takes two: all must be ready before any may start.
-        working = [crew.apply_async(work, (part.task, number)) for number in range(1, WORKERS + 1)]
-        _reach(WORKERS, lambda: int(ready.get(timeout=0)), working)
-        _admit(part, part.tokens_before_kill)
-        progress = _reach(part.kill_at, part.progress or (lambda: int(done.get(timeout=0))), working)
+        pending = [pool.apply_async(work, (part.task, number)) for number in range(1, WORKERS + 1)]
+        _wait_for_progress(WORKERS, lambda: int(ready.get(timeout=0)), pending)
+        _release_workers(part, part.tokens_before_kill)
+        progress = _wait_for_progress(
+            part.kill_at, part.progress or (lambda: int(done.get(timeout=0))), pending
+        )
         leader = cluster.leader()
         killed_at = time.monotonic()
         cluster.kill(leader)
-        _admit(part, WORKERS - part.tokens_before_kill)
-        reports = [each.get(FINISH_WAIT_S) for each in working]
+        _release_workers(part, WORKERS - part.tokens_before_kill)
+        reports = [future.get(FINISH_WAIT_S) for future in pending]
         failover_s = probe.longest_call_s(killed_at)
     finding = part.check([report.result for report in reports])
     in_the_middle = progress < part.total and max(report.finished_s for report in reports) > killed_at
     if not in_the_middle:
-        finding = Finding(False, f"the kill came too late: {finding.text}")
+        finding = CheckResult(False, f"the kill came too late: {finding.text}")
     return Verdict(part.title, finding, f"replica {leader} at {progress:,} of {part.total:,}", failover_s)
 
 
-def _admit(part: Part, count: int) -> None:
+def _release_workers(part: Part, count: int) -> None:
     if count:
         Queue(("gate", part.task.__name__)).put_many(list(range(count)))
 
 
-def _count_of(kind: str, part: Part) -> Variable:
+def _counter(kind: str, part: Part) -> Variable:
     return Variable((kind, part.task.__name__))
 
 
-def _reach(goal: int, progress: Callable[[], int], working: Sequence[AsyncResult[Report]]) -> int:
+def _wait_for_progress(goal: int, progress: Callable[[], int], pending: Sequence[AsyncResult[Report]]) -> int:
     """Wait until `progress()` is at least `goal` and return it. Raises TimeoutError, or what a worker did."""
     deadline = time.monotonic() + PROGRESS_WAIT_S
     while (reached := progress()) < goal:
-        for each in working:
-            if each.ready():
-                each.get()
+        for future in pending:
+            if future.ready():
+                future.get()
         if time.monotonic() > deadline:
             raise TimeoutError(f"the workers are stuck at {reached} of {goal}")
         time.sleep(PROGRESS_POLL_S)
@@ -130,5 +134,5 @@ def _cells(verdict: Verdict) -> tuple[str, str, str, str, str]:
         escape(verdict.finding.text),
         verdict.killed,
         f"{verdict.failover_s * 1000:.0f} ms",
-        "holds" if verdict.finding.holds else "FAILS",
+        "holds" if verdict.finding.passed else "FAILS",
     )

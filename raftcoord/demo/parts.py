@@ -18,10 +18,10 @@ _HALF: Final = WORKERS // 2
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class CheckResult:
     """The results of a part, and whether they are correct."""
 
-    holds: bool
+    passed: bool
     text: str
 
 
@@ -36,14 +36,14 @@ class Part:
     title: str
     task: Callable[[int], Any]
     set_up: Callable[[], None]
-    check: Callable[[Sequence[Any]], Finding]
+    check: Callable[[Sequence[Any]], CheckResult]
     tokens_before_kill: int = _HALF
     kill_at: int = _HALF
     total: int = WORKERS
     progress: Callable[[], int] | None = None  # None counts the workers that are done
 
 
-def _check_failures(results: Sequence[Any]) -> Finding:
+def _check_failures(results: Sequence[Any]) -> CheckResult:
     messages = Counter(Queue("failures").get(timeout=0, batch=True))
     expected = Counter(
         f"{x} ** 5 Failed : unsupported operand type(s) for ** or pow(): 'int' and 'str'"
@@ -52,24 +52,28 @@ def _check_failures(results: Sequence[Any]) -> Finding:
     )
     powers_hold = results == [None if x % 2 else POWERS[x - 1] for x in _NUMBERS]
     example = min(messages, default="no message")
-    return Finding(messages == expected and powers_hold, f'{messages.total()} messages such as "{example}"')
+    return CheckResult(
+        messages == expected and powers_hold, f'{messages.total()} messages such as "{example}"'
+    )
 
 
 def _reset_counter() -> None:
     Variable("counter").set(1)
 
 
-def _check_racy(results: Sequence[Any]) -> Finding:
+def _check_racy(results: Sequence[Any]) -> CheckResult:
     final = int(Variable("counter").get(timeout=0))
     # Any number of updates may be lost here, but a value that no worker wrote would be an error.
-    holds = len(results) == WORKERS and final in results
-    return Finding(holds, f"{WORKERS} increments of 1 gave {final}: {WORKERS + 1 - final} lost, as expected")
+    passed = len(results) == WORKERS and final in results
+    return CheckResult(
+        passed, f"{WORKERS} increments of 1 gave {final}: {WORKERS + 1 - final} lost, as expected"
+    )
 
 
-def _check_counted(results: Sequence[Any]) -> Finding:
+def _check_counted(results: Sequence[Any]) -> CheckResult:
     final = int(Variable("counter").get(timeout=0))
-    holds = sorted(results) == list(range(2, WORKERS + 2)) and final == WORKERS + 1
-    return Finding(holds, f"returned {sorted(results)}")
+    passed = sorted(results) == list(range(2, WORKERS + 2)) and final == WORKERS + 1
+    return CheckResult(passed, f"returned {sorted(results)}")
 
 
 def _fill_queue() -> None:
@@ -78,17 +82,17 @@ def _fill_queue() -> None:
     queue.put_many([tasks.END_OF_ITEMS] * WORKERS)
 
 
-def _check_drained(results: Sequence[Any]) -> Finding:
+def _check_drained(results: Sequence[Any]) -> CheckResult:
     seen = Counter(item for taken in results for item in taken)
-    doubled = seen.total() - len(seen)
+    duplicated = seen.total() - len(seen)
     missing = len(set(range(1, ITEMS + 1)) - seen.keys())
-    strange = len(seen.keys() - set(range(1, ITEMS + 1)))
+    unexpected = len(seen.keys() - set(range(1, ITEMS + 1)))
     shares = sorted(len(taken) for taken in results)
     text = (
-        f"{seen.total():,} items, {missing} missing, {doubled} duplicated; "
+        f"{seen.total():,} items, {missing} missing, {duplicated} duplicated; "
         f"{shares[0]:,} to {shares[-1]:,} each"
     )
-    return Finding(not (missing or doubled or strange), text)
+    return CheckResult(not (missing or duplicated or unexpected), text)
 
 
 PARTS: Final = (
@@ -96,7 +100,7 @@ PARTS: Final = (
         title="x ** y with the global variable y = 5",
         task=tasks.power,
         set_up=lambda: Variable("y").set(5),
-        check=lambda results: Finding(results == POWERS, str(results)),
+        check=lambda results: CheckResult(results == POWERS, str(results)),
     ),
     Part(
         title='odd x raised to the text "5": failures in a queue',

@@ -45,17 +45,17 @@ class Probe:
             )
             if self._error is not None:
                 return float("inf")
-            return max((end - begin for begin, end in self._calls if end >= since), default=float("inf"))
+            return max((end - start for start, end in self._calls if end >= since), default=float("inf"))
 
     def _write(self) -> None:
         variable: Variable = Variable("probe", client=self._client)
         count = 0
         try:
             while not self._stop.wait(_PAUSE_S):
-                begin = time.monotonic()
+                start = time.monotonic()
                 variable.set(count)
                 with self._changed:
-                    self._calls.append((begin, time.monotonic()))
+                    self._calls.append((start, time.monotonic()))
                     self._changed.notify_all()
                 count += 1
         except Exception as error:

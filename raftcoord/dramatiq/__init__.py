@@ -23,8 +23,8 @@ except ImportError as error:
     raise ImportError("raftcoord.dramatiq needs Dramatiq: pip install 'raftcoord[dramatiq]'") from error
 
 from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, ValueTooLarge, aio
-from raftcoord.brokers.clients import SCHEME, client_at, outages_as, place_of
-from raftcoord.brokers.prefetch import Claim, Ending, Prefetcher, acknowledge, give_back
+from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as
+from raftcoord.brokers.prefetch import Claim, Prefetcher, SettleAction, acknowledge, requeue_claim
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout, parse_duration
 
@@ -32,9 +32,9 @@ __all__ = ["Broker"]
 
 logger = get_logger(__name__)
 
-_QUEUES: Final = "queues/"
-_DEAD: Final = "dead/"
-_outages: Final = functools.partial(outages_as, errors.ConnectionClosed)
+_QUEUE_PREFIX: Final = "queues/"
+_DEAD_LETTER_PREFIX: Final = "dead/"
+_translate_outages: Final = functools.partial(raise_outages_as, errors.ConnectionClosed)
 
 
 class Broker(dramatiq.Broker):
@@ -58,7 +58,7 @@ class Broker(dramatiq.Broker):
         timeout: Timeout = "30s",
         dead_letter_ttl: Timeout = "7d",
     ) -> None:
-        self._place = place_of(url, "dramatiq")._replace(session_ttl=session_ttl, timeout=timeout)
+        self._config = parse_url(url, "dramatiq")._replace(session_ttl=session_ttl, timeout=timeout)
         self._dead_letter_ttl_s = parse_duration(dead_letter_ttl, what="dead_letter_ttl")
         super().__init__(middleware=middleware)
 
@@ -66,12 +66,12 @@ class Broker(dramatiq.Broker):
     def client(self) -> Client:
         """The client of this process."""
         try:
-            return client_at(self._place)
+            return client_for_config(self._config)
         except ConnectionError as error:
             raise errors.ConnectionFailed(str(error)) from error
 
-    def _queue(self, folder: str, queue_name: str) -> Queue[bytes]:
-        return Queue(folder + queue_name, client=self.client)
+    def _queue(self, prefix: str, queue_name: str) -> Queue[bytes]:
+        return Queue(prefix + queue_name, client=self.client)
 
     def declare_queue(self, queue_name: str) -> None:
         """Have workers consume a queue. The cluster makes it with its first message."""
@@ -83,10 +83,10 @@ class Broker(dramatiq.Broker):
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
         """Send a message, and return once a majority of the replicas has it. The delay is in milliseconds."""
         self.emit_before("enqueue", message, delay)
-        with _outages():
+        with _translate_outages():
             try:
-                queue = self._queue(_QUEUES, message.queue_name)
-                queue.put(message.encode(), self._place.timeout, delay=max(delay or 0, 0) / 1000)
+                queue = self._queue(_QUEUE_PREFIX, message.queue_name)
+                queue.put(message.encode(), self._config.timeout, delay=max(delay or 0, 0) / 1000)
             except RaftcoordError:
                 if isinstance(message, _Delivery):  # a retry: the worker only logs what middleware raises
                     message.fail()
@@ -100,9 +100,9 @@ class Broker(dramatiq.Broker):
 
     def flush(self, queue_name: str) -> None:
         """Drop the messages of a queue that wait or are delayed, and its dead letters."""
-        with _outages():
-            for folder in (_QUEUES, _DEAD):
-                self._queue(folder, queue_name).clear()
+        with _translate_outages():
+            for prefix in (_QUEUE_PREFIX, _DEAD_LETTER_PREFIX):
+                self._queue(prefix, queue_name).clear()
 
     def flush_all(self) -> None:
         """Flush each declared queue."""
@@ -111,9 +111,9 @@ class Broker(dramatiq.Broker):
 
     def join(self, queue_name: str, *, timeout: int | None = None) -> None:
         """Wait until each message of a queue is done; for tests. The timeout is in milliseconds."""
-        with _outages():
+        with _translate_outages():
             try:
-                self._queue(_QUEUES, queue_name).join(None if timeout is None else timeout / 1000)
+                self._queue(_QUEUE_PREFIX, queue_name).join(None if timeout is None else timeout / 1000)
             except (CallTimeout, NotConnected):
                 if timeout is None:
                     raise
@@ -121,34 +121,34 @@ class Broker(dramatiq.Broker):
 
     def dead_letters(self, queue_name: str = "default") -> Iterator[dramatiq.Message[Any]]:
         """Iterate over the messages of a queue that have failed for good, the oldest first."""
-        with _outages():
-            for item in self._queue(_DEAD, queue_name).items():
-                if (message := _message_of(item.value)) is not None:
+        with _translate_outages():
+            for item in self._queue(_DEAD_LETTER_PREFIX, queue_name).items():
+                if (message := _decode_message(item.value)) is not None:
                     yield message
 
     def retry_dead_letters(self, queue_name: str = "default") -> int:
         """Move the dead letters back into their queue, with all their retries anew; return how many."""
-        dead, moved = self._queue(_DEAD, queue_name), 0
-        with _outages():
+        dead, moved = self._queue(_DEAD_LETTER_PREFIX, queue_name), 0
+        with _translate_outages():
             for _, letter in zip(
                 range(dead.qsize()), dead.claims(timeout=0), strict=False
             ):  # some fail again
                 with letter:
-                    self.client.transact(functools.partial(self._move_back, letter, queue_name))
+                    self.client.transact(functools.partial(self._requeue_dead_letter, letter, queue_name))
                 moved += 1
         return moved
 
-    def _move_back(self, letter: Any, queue_name: str, transaction: Any) -> None:
-        message = _message_of(letter.value)
+    def _requeue_dead_letter(self, letter: Any, queue_name: str, transaction: Any) -> None:
+        message = _decode_message(letter.value)
         if message is not None:
             message.options.pop("retries", None)
         transaction.ack(letter)
         transaction.put(
-            self._queue(_QUEUES, queue_name), letter.value if message is None else message.encode()
+            self._queue(_QUEUE_PREFIX, queue_name), letter.value if message is None else message.encode()
         )
 
 
-def _message_of(item: Any) -> dramatiq.Message[Any] | None:
+def _decode_message(item: Any) -> dramatiq.Message[Any] | None:
     """Return None if an item is no message."""
     try:
         return dramatiq.Message.decode(item)
@@ -159,53 +159,53 @@ def _message_of(item: Any) -> dramatiq.Message[Any] | None:
 class _Delivery(dramatiq.MessageProxy):
     """A message with its claim. After a pause, a worker ends it through another consumer."""
 
-    def __init__(self, message: dramatiq.Message[Any], claim: Claim, intake: Prefetcher) -> None:
+    def __init__(self, message: dramatiq.Message[Any], claim: Claim, prefetcher: Prefetcher) -> None:
         super().__init__(message)
-        self._claim, self._intake = claim, intake
+        self._claim, self._prefetcher = claim, prefetcher
 
-    def end(self, ending: Ending) -> None:
-        self._intake.settle(self._claim, ending)
+    def settle(self, action: SettleAction) -> None:
+        self._prefetcher.settle(self._claim, action)
 
 
 class _Consumer(dramatiq.Consumer):
     def __init__(
-        self, client: Client, queue_name: str, prefetch: int, timeout_s: float, dead_s: float
+        self, client: Client, queue_name: str, prefetch: int, timeout_s: float, dead_letter_ttl_s: float
     ) -> None:
-        self._dead = aio.Queue[bytes](_DEAD + queue_name, client=client.aio)
-        self._timeout_s, self._dead_s = timeout_s, dead_s
-        self._has_news = threading.Event()
-        self._intake = Prefetcher(client, self._has_news.set)
-        self._intake.set_prefetch(prefetch)
-        self._intake.consume([_QUEUES + queue_name])
+        self._dead_letters = aio.Queue[bytes](_DEAD_LETTER_PREFIX + queue_name, client=client.aio)
+        self._timeout_s, self._dead_letter_ttl_s = timeout_s, dead_letter_ttl_s
+        self._wakeup = threading.Event()
+        self._prefetcher = Prefetcher(client, self._wakeup.set)
+        self._prefetcher.set_prefetch(prefetch)
+        self._prefetcher.consume([_QUEUE_PREFIX + queue_name])
 
     def __next__(self) -> dramatiq.MessageProxy | None:
         claim = self._take()
-        if claim is None and self._has_news.wait(self._timeout_s):
+        if claim is None and self._wakeup.wait(self._timeout_s):
             claim = self._take()
         if claim is None:
             return None
-        message = _message_of(claim.value)
+        message = _decode_message(claim.value)
         if message is None:
             logger.error("item_is_dead_letter queue=%r reason='it is no message of Dramatiq'", claim.name)
-            self._intake.settle(claim, self._burial(claim.value))
+            self._prefetcher.settle(claim, self._dead_letter_action(claim.value))
             return None
-        return _Delivery(message, claim, self._intake)
+        return _Delivery(message, claim, self._prefetcher)
 
     def _take(self) -> Claim | None:
-        self._has_news.clear()
-        with _outages():
-            return self._intake.take()
+        self._wakeup.clear()
+        with _translate_outages():
+            return self._prefetcher.take()
 
-    def _burial(self, item: Any) -> Ending:
+    def _dead_letter_action(self, item: Any) -> SettleAction:
         """Return what makes the message of a claim a dead letter."""
 
-        async def bury(claim: Claim) -> None:
+        async def move_to_dead_letters(claim: Claim) -> None:
             def move(transaction: aio.Transaction) -> None:
                 transaction.ack(claim)
                 try:
-                    transaction.put(self._dead, item, ttl=self._dead_s)
+                    transaction.put(self._dead_letters, item, ttl=self._dead_letter_ttl_s)
                 except ValueTooLarge:  # with its traceback
-                    transaction.put(self._dead, claim.value, ttl=self._dead_s)
+                    transaction.put(self._dead_letters, claim.value, ttl=self._dead_letter_ttl_s)
 
             try:
                 await claim.client.transact(move)
@@ -213,19 +213,21 @@ class _Consumer(dramatiq.Consumer):
                 logger.warning("dead_letter_not_stored queue=%r error=%r", claim.name, error)
                 await claim.nack()
 
-        return bury
+        return move_to_dead_letters
 
     def ack(self, message: Any) -> None:
-        message.end(acknowledge)
+        message.settle(acknowledge)
 
     def nack(self, message: Any) -> None:
-        message.end(self._burial(message.encode()))  # with the traceback that the worker has added
+        message.settle(
+            self._dead_letter_action(message.encode())
+        )  # with the traceback that the worker has added
 
     def requeue(self, messages: Iterable[Any]) -> None:
         self.close()  # a worker requeues only before it closes, and would claim the same messages again
         for message in messages:
-            message.end(give_back)
+            message.settle(requeue_claim)
 
     def close(self) -> None:
-        self._intake.consume(())  # threads may still work on what was taken
-        self._intake.flush()
+        self._prefetcher.consume(())  # threads may still work on what was taken
+        self._prefetcher.flush()

@@ -20,14 +20,14 @@ from pathlib import Path
 
 import msgspec
 
-from raftcoord.runtime.file_lock import lock_now
+from raftcoord.runtime.file_lock import try_lock
 
 LOCK_WAIT_S = 5.0
 _LOCK_POLL_S = 0.05
 _SETTINGS_NAME = "cluster.json"
 
 
-class FolderError(Exception):
+class DirectoryError(Exception):
     """The folder cannot be used; the text is one line that says why."""
 
 
@@ -39,7 +39,7 @@ class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     peer_ports: list[int]
 
 
-class ClusterFolder:
+class ClusterDirectory:
     """A folder to keep data in, or a temporary one.
 
     Args:
@@ -53,7 +53,7 @@ class ClusterFolder:
             self.path = Path(tempfile.gettempdir()) / f"raftcoord-{secrets.token_hex(12)}"
         else:
             self.path = Path(data_dir).absolute()
-        self._lock_descriptor = self._cleaning_descriptor = -1
+        self._lock_descriptor = self._tmpfiles_descriptor = -1
 
     @property
     def lock_descriptor(self) -> int | None:
@@ -68,12 +68,12 @@ class ClusterFolder:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._lock_descriptor = os.open(self.path / "cluster.lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
-            raise FolderError(f"cannot use the folder {self.path}: {error.strerror}") from None
+            raise DirectoryError(f"cannot use the folder {self.path}: {error.strerror}") from None
         # The replicas of an owner that was killed a moment ago may still be ending.
         if not _lock(self._lock_descriptor):
             self.close()
-            raise FolderError(f"another cluster uses the folder {self.path}")
-        self._cleaning_descriptor = keep_from_cleaning(self.path)
+            raise DirectoryError(f"another cluster uses the folder {self.path}")
+        self._tmpfiles_descriptor = protect_from_tmpfiles(self.path)
 
     def create(self) -> None:
         """Make a temporary folder. Raises FolderError."""
@@ -81,8 +81,8 @@ class ClusterFolder:
             try:
                 self.path.mkdir(mode=0o700)
             except OSError as error:
-                raise FolderError(f"cannot make the folder {self.path}: {error.strerror}") from None
-            self._cleaning_descriptor = keep_from_cleaning(self.path)
+                raise DirectoryError(f"cannot make the folder {self.path}: {error.strerror}") from None
+            self._tmpfiles_descriptor = protect_from_tmpfiles(self.path)
 
     def load(self) -> ClusterSettings | None:
         """Return the settings of an earlier run, or None. Raises FolderError."""
@@ -92,16 +92,16 @@ class ClusterFolder:
         except FileNotFoundError:
             return None
         except (OSError, msgspec.MsgspecError) as error:
-            raise FolderError(f"cannot read {path}: {error}") from None
+            raise DirectoryError(f"cannot read {path}: {error}") from None
 
     def save(self, settings: ClusterSettings) -> None:
         """Write the settings for the next run. Raises OSError."""
         path = self.path / _SETTINGS_NAME
-        draft = path.with_suffix(".new")
-        write_private(draft, msgspec.json.encode(settings))
-        with draft.open("rb") as file:
+        temp_path = path.with_suffix(".new")
+        write_private(temp_path, msgspec.json.encode(settings))
+        with temp_path.open("rb") as file:
             os.fsync(file.fileno())
-        os.replace(draft, path)
+        os.replace(temp_path, path)
 
     def remove(self) -> None:
         """Remove a temporary folder; if this fails, the reaper tries again."""
@@ -110,11 +110,11 @@ class ClusterFolder:
 
     def close(self) -> None:
         """Release the locks."""
-        for descriptor in (self._lock_descriptor, self._cleaning_descriptor):
+        for descriptor in (self._lock_descriptor, self._tmpfiles_descriptor):
             if descriptor >= 0:
                 with contextlib.suppress(OSError):
                     os.close(descriptor)
-        self._lock_descriptor = self._cleaning_descriptor = -1
+        self._lock_descriptor = self._tmpfiles_descriptor = -1
 
 
 def write_private(path: Path, content: bytes) -> None:
@@ -125,7 +125,7 @@ def write_private(path: Path, content: bytes) -> None:
         file.write(content)
 
 
-def keep_from_cleaning(folder: Path) -> int:
+def protect_from_tmpfiles(directory: Path) -> int:
     """Keep systemd from cleaning a folder; return the descriptor that does so until it is closed.
 
     In /tmp, systemd removes each file that was not used for ten days: also old files of the log, which a
@@ -133,7 +133,7 @@ def keep_from_cleaning(folder: Path) -> int:
     """
     descriptor = -1
     with contextlib.suppress(OSError):  # not every file system can lock a folder, and many are never cleaned
-        descriptor = os.open(folder, os.O_RDONLY)
+        descriptor = os.open(directory, os.O_RDONLY)
         _lock(descriptor, shared=True)
     return descriptor
 
@@ -141,7 +141,7 @@ def keep_from_cleaning(folder: Path) -> int:
 def _lock(descriptor: int, *, shared: bool = False) -> bool:
     """Lock what is open; return False if another process holds a lock on it for longer than LOCK_WAIT_S."""
     deadline = time.monotonic() + LOCK_WAIT_S
-    while not lock_now(descriptor, shared=shared):
+    while not try_lock(descriptor, shared=shared):
         if time.monotonic() > deadline:
             return False
         time.sleep(_LOCK_POLL_S)

@@ -41,7 +41,7 @@ class Lifeline:
         share: a descriptor that the reaper keeps open until its end, e.g. a lock.
     """
 
-    def __init__(self, folder: Path | None, *, share: int | None = None) -> None:
+    def __init__(self, directory: Path | None, *, shared_fd: int | None = None) -> None:
         # A fork between making a pipe and registering it would leave a copy in the child.
         with _fork_lock:
             self.read_end, self._write_end = os.pipe()
@@ -49,12 +49,12 @@ class Lifeline:
             _open_lifelines.add(self)
         try:
             self._reaper = subprocess.Popen(
-                [sys.executable, "-I", "-S", str(_REAPER), str(folder or "")],
+                [sys.executable, "-I", "-S", str(_REAPER), str(directory or "")],
                 stdin=commands,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
-                pass_fds=() if share is None else (share,),
+                pass_fds=() if shared_fd is None else (shared_fd,),
                 start_new_session=True,  # Ctrl-C in the owner's terminal must not reach the reaper
             )
         except BaseException:
@@ -78,7 +78,7 @@ class Lifeline:
 
     def forget(self, pid: int) -> None:
         """Tell the reaper that a process has ended."""
-        self._tell(f"-{pid}\n")
+        self._notify_reaper(f"-{pid}\n")
 
     def close(self) -> None:
         """End the remaining processes, remove the folder, and return when that is done."""
@@ -94,7 +94,7 @@ class Lifeline:
         self._close_pipes()
         self._reaper.returncode = 0  # not a child of this process; keeps Popen from complaining
 
-    def _tell(self, line: str) -> None:
+    def _notify_reaper(self, line: str) -> None:
         try:
             os.write(self._commands, line.encode())  # below PIPE_BUF, so never half a line
         except BrokenPipeError:
@@ -110,7 +110,7 @@ class Lifeline:
                     os.close(descriptor)
 
 
-def _in_child() -> None:
+def _after_fork_in_child() -> None:
     _fork_lock.release()
     for lifeline in list(_open_lifelines):
         lifeline.abandon()
@@ -118,5 +118,5 @@ def _in_child() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_fork_lock.acquire, after_in_parent=_fork_lock.release, after_in_child=_in_child
+        before=_fork_lock.acquire, after_in_parent=_fork_lock.release, after_in_child=_after_fork_in_child
     )

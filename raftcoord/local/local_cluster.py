@@ -21,9 +21,9 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Self, TypeVar
 
-from raftcoord.admin.clusters import leader_in
-from raftcoord.admin.observer import ObserveError, RequestRefused, observe
-from raftcoord.local.cluster_folder import ClusterFolder, ClusterSettings, FolderError
+from raftcoord.admin.clusters import find_leader
+from raftcoord.admin.observer import ObserveError, RequestRefused, fetch_status
+from raftcoord.local.cluster_folder import ClusterDirectory, ClusterSettings, DirectoryError
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.ports import ReservedPort, reserve
 from raftcoord.local.replica_process import STOP_WAIT_S, ProcessState, ReplicaProcess
@@ -31,7 +31,7 @@ from raftcoord.local.toml_text import toml_text
 from raftcoord.protocol.authentication import Credential
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.public import public
-from raftcoord.protocol.tokens import SECRET_BEARER
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 
 logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -41,7 +41,7 @@ READY_WAIT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.02
 OBSERVE_TIMEOUT_S: Final = 0.5
 LOG_TAIL_LINES: Final = 15
-_OWN_SETTINGS: Final = frozenset(
+_RESERVED_SETTINGS: Final = frozenset(
     {"name", "data_dir", "listen", "advertise", "peers", "peer_listen", "secret"}
 )
 
@@ -83,10 +83,10 @@ class LocalCluster:
         port_preferred: int = 0,
         **options: Any,
     ) -> None:
-        _refuse_on_windows()
+        _reject_on_windows()
         if not 1 <= replicas <= REPLICAS_MAX:
             raise ValueError(f"replicas must be from 1 to {REPLICAS_MAX}, not {replicas}")
-        if reserved := _OWN_SETTINGS & options.keys():
+        if reserved := _RESERVED_SETTINGS & options.keys():
             raise TypeError(f"LocalCluster chooses {', '.join(sorted(reserved))} itself: leave it out")
         self._count = replicas
         self._closed = False
@@ -95,7 +95,7 @@ class LocalCluster:
         self._peer_ports: list[ReservedPort] = []
         self._processes: list[ReplicaProcess] = []
         self._lifeline: Lifeline | None = None
-        self._folder = ClusterFolder(data_dir)
+        self._directory = ClusterDirectory(data_dir)
         self._secret = ""
         _clusters.add(self)
         try:
@@ -103,7 +103,7 @@ class LocalCluster:
             self.wait_ready()
         except BaseException as error:
             self.close()
-            if isinstance(error, FolderError | OSError):
+            if isinstance(error, DirectoryError | OSError):
                 raise LocalClusterError(str(error)) from error
             raise
 
@@ -156,23 +156,23 @@ class LocalCluster:
     def status(self, index: int, timeout: float = OBSERVE_TIMEOUT_S) -> dict[str, Any]:
         """Return the status of one replica. Raises ObserveError (an OSError) if it does not answer."""
         self._process(index)
-        status = self._ask(index, timeout)
+        status = self._fetch_status(index, timeout)
         if status.get("peer_address") != self._peer_ports[index].address:
             raise ObserveError(f"{self.addresses[index]}: a replica of another cluster answers there")
         return status
 
-    def _ask(self, index: int, timeout: float) -> dict[str, Any]:
+    def _fetch_status(self, index: int, timeout: float) -> dict[str, Any]:
         try:
-            return observe(self.addresses[index], timeout)
+            return fetch_status(self.addresses[index], timeout)
         except RequestRefused as refusal:
             if refusal.code != Code.UNAUTHENTICATED:
                 raise
-        credential = Credential(SECRET_BEARER, self._secret.encode())  # the cluster has tokens
-        return observe(self.addresses[index], timeout, credential=credential)
+        credential = Credential(SECRET_PRINCIPAL, self._secret.encode())  # the cluster has tokens
+        return fetch_status(self.addresses[index], timeout, credential=credential)
 
     def statuses(self) -> dict[int, dict[str, Any]]:
         """Return the status of every running replica that answers."""
-        return dict(self._answers())
+        return dict(self._iter_statuses())
 
     def leader(self, timeout: float = 10.0) -> int:
         """Return the index of the replica that leads and serves; wait up to `timeout` seconds for one.
@@ -180,7 +180,7 @@ class LocalCluster:
         Raises:
             LocalClusterError: that timed out.
         """
-        return self._poll(lambda: leader_in(self.statuses()), timeout, "no leader")
+        return self._poll(lambda: find_leader(self.statuses()), timeout, "no leader")
 
     def wait_ready(self, timeout: float = READY_WAIT_S) -> None:
         """Wait until one replica leads and every running one follows it.
@@ -188,7 +188,7 @@ class LocalCluster:
         Raises:
             LocalClusterError: that took longer than `timeout` seconds, or a replica ended by itself.
         """
-        self._poll(self._all_follow, timeout, "not ready")
+        self._poll(self._agreed_leader, timeout, "not ready")
 
     def kill(self, index: int) -> None:
         """Kill a replica (SIGKILL), and return when it has ended. Its data stays."""
@@ -226,7 +226,7 @@ class LocalCluster:
             self.stop(index)
             self._process(index).start()
         if wait:
-            self._poll(lambda: self._answers_of(index), READY_WAIT_S, f"replica {index} does not answer")
+            self._poll(lambda: self._try_status(index), READY_WAIT_S, f"replica {index} does not answer")
 
     def heal(self) -> None:
         """Resume paused replicas, restart those that are down, and wait until all follow one leader.
@@ -256,25 +256,26 @@ class LocalCluster:
                 self._release()
 
     def _start(self, first_port: int, port_preferred: int, options: dict[str, Any]) -> None:
-        self._folder.claim()
+        self._directory.claim()
         self._lifeline = Lifeline(
-            self._folder.path if self._folder.temporary else None, share=self._folder.lock_descriptor
+            self._directory.path if self._directory.temporary else None,
+            shared_fd=self._directory.lock_descriptor,
         )
-        self._folder.create()
-        known = None if self._folder.temporary else self._folder.load()
-        if known and len(known.client_ports) != self._count:
-            raise FolderError(
-                f"{self._folder.path} holds {len(known.client_ports)} replicas, not {self._count}"
+        self._directory.create()
+        saved = None if self._directory.temporary else self._directory.load()
+        if saved and len(saved.client_ports) != self._count:
+            raise DirectoryError(
+                f"{self._directory.path} holds {len(saved.client_ports)} replicas, not {self._count}"
             )
-        self._secret = secret = known.secret if known else secrets.token_hex(16)
-        anywhere = [0] * self._count
+        self._secret = secret = saved.secret if saved else secrets.token_hex(16)
+        any_ports = [0] * self._count
         if first_port:
             self._client_ports = reserve(range(first_port, first_port + self._count))
         else:
-            preferred = [port_preferred + i for i in range(self._count)] if port_preferred else anywhere
-            self._client_ports = self._reserve(known.client_ports if known else preferred, anywhere)
-        self._peer_ports = self._reserve(known.peer_ports if known else anywhere, anywhere)
-        self._folder.save(
+            preferred = [port_preferred + i for i in range(self._count)] if port_preferred else any_ports
+            self._client_ports = self._reserve(saved.client_ports if saved else preferred, any_ports)
+        self._peer_ports = self._reserve(saved.peer_ports if saved else any_ports, any_ports)
+        self._directory.save(
             ClusterSettings(
                 secret=secret,
                 client_ports=[port.port for port in self._client_ports],
@@ -284,10 +285,14 @@ class LocalCluster:
         names = [f"replica-{index}" for index in range(self._count)]
         peers = dict(zip(names, (port.address for port in self._peer_ports), strict=True))
         for name, port in zip(names, self._client_ports, strict=True):
-            folder = self._folder.path / name
-            config: dict[str, Any] = {"name": name, "data_dir": str(folder / "data"), "listen": port.address}
+            directory = self._directory.path / name
+            config: dict[str, Any] = {
+                "name": name,
+                "data_dir": str(directory / "data"),
+                "listen": port.address,
+            }
             config |= {"ops_listen": "", "secret": secret, "found": True, **options, "peers": peers}
-            self._processes.append(ReplicaProcess(name, folder, toml_text(config), self._lifeline))
+            self._processes.append(ReplicaProcess(name, directory, toml_text(config), self._lifeline))
         for process in self._processes:
             process.start()
 
@@ -306,7 +311,7 @@ class LocalCluster:
             raise IndexError(f"there is no replica {index}: the {self._count} replicas count from 0")
         return self._processes[index]
 
-    def _answers(self) -> Iterator[tuple[int, dict[str, Any]]]:
+    def _iter_statuses(self) -> Iterator[tuple[int, dict[str, Any]]]:
         for index in range(self._count):
             if self.state(index) is ProcessState.RUNNING:
                 try:
@@ -314,24 +319,24 @@ class LocalCluster:
                 except ObserveError:
                     continue
 
-    def _answers_of(self, index: int) -> dict[str, Any] | None:
-        self._raise_if_ended()
+    def _try_status(self, index: int) -> dict[str, Any] | None:
+        self._raise_if_exited()
         try:
             return self.status(index)
         except ObserveError:
             return None
 
-    def _all_follow(self) -> int | None:
-        self._raise_if_ended()
+    def _agreed_leader(self) -> int | None:
+        self._raise_if_exited()
         statuses = self.statuses()
-        leader = leader_in(statuses)
+        leader = find_leader(statuses)
         running = sum(self.state(index) is ProcessState.RUNNING for index in range(self._count))
         if leader is None or len(statuses) < running:
             return None
         name = statuses[leader]["name"]
         return leader if all(status["leader"] == name for status in statuses.values()) else None
 
-    def _raise_if_ended(self) -> None:
+    def _raise_if_exited(self) -> None:
         for index, process in enumerate(self._processes):
             if process.exit_code is not None:
                 raise LocalClusterError(
@@ -354,7 +359,7 @@ class LocalCluster:
 
     def _stop_processes(self) -> None:
         # Data in a temporary folder is lost anyway; only kept data needs an orderly end.
-        if not self._folder.temporary:
+        if not self._directory.temporary:
             for process in self._processes:
                 process.terminate()
             deadline = time.monotonic() + STOP_WAIT_S
@@ -365,12 +370,12 @@ class LocalCluster:
         """Kill what still runs and free everything. If that is interrupted, the next `close` repeats it."""
         for process in self._processes:
             process.kill()
-        self._folder.remove()
+        self._directory.remove()
         if self._lifeline is not None:
             self._lifeline.close()
         for port in (*self._client_ports, *self._peer_ports):
             port.close()
-        self._folder.close()
+        self._directory.close()
         _clusters.discard(self)
 
     def _abandon(self) -> None:
@@ -381,10 +386,10 @@ class LocalCluster:
             process.abandon()
         for port in (*self._client_ports, *self._peer_ports):
             port.close()
-        self._folder.close()
+        self._directory.close()
 
 
-def _refuse_on_windows() -> None:
+def _reject_on_windows() -> None:
     if sys.platform == "win32":
         raise LocalClusterError(
             "replicas run on Linux and macOS: start them there, or in WSL or Docker, and connect with "

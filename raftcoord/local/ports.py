@@ -22,13 +22,13 @@ import sys
 from collections.abc import Iterable
 
 LOOPBACK = "127.0.0.1"
-_LISTENS = "0A"  # in the tables of the kernel
+_TCP_LISTEN = "0A"  # in the tables of the kernel
 
 
 class ReservedPort:
     """One port of 127.0.0.1, or with 0 any free one, reserved until `close`. Raises OSError."""
 
-    __slots__ = ("_name", "_socket", "port")
+    __slots__ = ("_lock_socket", "_socket", "port")
 
     def __init__(self, port: int = 0) -> None:
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
@@ -36,7 +36,7 @@ class ReservedPort:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self._socket.bind((LOOPBACK, port))
             self.port: int = self._socket.getsockname()[1]
-            self._name = _name_of(self.port)
+            self._lock_socket = _bind_lock_socket(self.port)
         except BaseException:
             self._socket.close()
             raise
@@ -47,11 +47,11 @@ class ReservedPort:
 
     def close(self) -> None:
         self._socket.close()
-        if self._name is not None:
-            self._name.close()
+        if self._lock_socket is not None:
+            self._lock_socket.close()
 
 
-def _name_of(port: int) -> socket.socket | None:
+def _bind_lock_socket(port: int) -> socket.socket | None:
     """Return a socket with the name that the owner of a port has; None where there are no such names.
 
     Raises:
@@ -73,23 +73,23 @@ def _name_of(port: int) -> socket.socket | None:
 def reserve(ports: Iterable[int]) -> list[ReservedPort]:
     """Reserve all the given ports (0 stands for any), or none. Raises OSError, which names the port."""
     with contextlib.ExitStack() as undo:
-        held: list[ReservedPort] = []
+        reserved: list[ReservedPort] = []
         for port in ports:
             try:
-                held.append(ReservedPort(port))
+                reserved.append(ReservedPort(port))
             except OSError as error:
                 raise OSError(
                     error.errno, f"cannot use port {port} of {LOOPBACK}: {error.strerror}"
                 ) from None
-            undo.callback(held[-1].close)
+            undo.callback(reserved[-1].close)
         undo.pop_all()
         if sys.platform == "darwin":  # where no other socket can listen on a port that is bound
-            for each in held:
-                each.close()
-        return held
+            for reservation in reserved:
+                reservation.close()
+        return reserved
 
 
-def owners_of(port: int) -> set[int]:
+def listener_uids(port: int) -> set[int]:
     """Return the ids of the users who listen on a port of this machine; empty if that is unknown."""
     owners = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
@@ -97,7 +97,7 @@ def owners_of(port: int) -> set[int]:
             next(lines, None)  # the heading
             for line in lines:
                 _, local, _, state, _, _, _, user, *_ = line.split()
-                if state != _LISTENS:
+                if state != _TCP_LISTEN:
                     break  # the kernel lists the thousands of connections after those who listen
                 if int(local.rpartition(":")[2], 16) == port:
                     owners.add(int(user))

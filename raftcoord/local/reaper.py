@@ -31,7 +31,7 @@ POLL_S = 0.002  # only a parent is told of the end of a process
 REMOVE_TRIES = 20
 
 
-def state_of(pid: int) -> list[bytes]:
+def read_proc_stat(pid: int) -> list[bytes]:
     """Return what /proc tells about a process, from its state on; nothing if there is no /proc or process."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
@@ -40,15 +40,15 @@ def state_of(pid: int) -> list[bytes]:
         return []
 
 
-def birth_of(pid: int) -> bytes | None:
+def read_start_time(pid: int) -> bytes | None:
     """Return when a process began, in ticks of the kernel, or b"" without /proc; None if it has ended."""
-    fields = state_of(pid)
+    fields = read_proc_stat(pid)
     if not fields:
-        return b"" if runs(pid) and not state_of(os.getpid()) else None
+        return b"" if is_running(pid) and not read_proc_stat(os.getpid()) else None
     return None if fields[0] in (b"Z", b"X") else fields[19]
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     """Return whether there is a process with this number."""
     try:
         os.kill(pid, 0)
@@ -57,29 +57,29 @@ def runs(pid: int) -> bool:
     return True
 
 
-def follow_owner(source: int) -> dict[int, bytes]:
+def track_processes(source: int) -> dict[int, bytes]:
     """Read until the owner has ended; return when each remaining process began, by pid."""
-    left: dict[int, bytes] = {}
+    remaining: dict[int, bytes] = {}
     pending = b""
     while data := os.read(source, 4096):
         *lines, pending = (pending + data).split(b"\n")
         for line in lines:
             pid = int(line[1:])
-            birth = birth_of(pid) if line[:1] == b"+" else None
-            if birth is None:
-                left.pop(pid, None)
+            start_time = read_start_time(pid) if line[:1] == b"+" else None
+            if start_time is None:
+                remaining.pop(pid, None)
             else:
-                left[pid] = birth
-    return left
+                remaining[pid] = start_time
+    return remaining
 
 
-def kill_group(pid: int, birth: bytes) -> None:
+def kill_group(pid: int, start_time: bytes) -> None:
     """Kill a process, and the process group that it leads, if any."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        if birth_of(pid) != birth:
+        if read_start_time(pid) != start_time:
             return
         os.kill(pid, signal.SIGSTOP)  # a stopped process keeps its number
-        if birth_of(pid) != birth:  # it ended just before, and this is another one
+        if read_start_time(pid) != start_time:  # it ended just before, and this is another one
             os.kill(pid, signal.SIGCONT)
             return
         if os.getpgid(pid) == pid:
@@ -87,28 +87,31 @@ def kill_group(pid: int, birth: bytes) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-def kill(left: dict[int, bytes]) -> None:
+def kill(remaining: dict[int, bytes]) -> None:
     """Kill the processes and wait until they have ended, for a bounded time."""
-    for pid, birth in left.items():
-        kill_group(pid, birth)
+    for pid, start_time in remaining.items():
+        kill_group(pid, start_time)
     deadline = time.monotonic() + END_WAIT_S
-    while any(birth_of(pid) == birth for pid, birth in left.items()) and time.monotonic() < deadline:
+    while (
+        any(read_start_time(pid) == start_time for pid, start_time in remaining.items())
+        and time.monotonic() < deadline
+    ):
         time.sleep(POLL_S)
 
 
-def remove(folder: str) -> None:
+def remove(directory: str) -> None:
     """Remove the folder. Files may still disappear from it meanwhile, so try more than once."""
     for _ in range(REMOVE_TRIES):
-        shutil.rmtree(folder, ignore_errors=True)
-        if not os.path.lexists(folder):
+        shutil.rmtree(directory, ignore_errors=True)
+        if not os.path.lexists(directory):
             return
         time.sleep(0.05)
 
 
 def main() -> None:
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # it must end after its owner, and not before
-    kill(follow_owner(sys.stdin.fileno()))
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signum, signal.SIG_IGN)  # it must end after its owner, and not before
+    kill(track_processes(sys.stdin.fileno()))
     if sys.argv[1]:
         remove(sys.argv[1])
 

@@ -38,15 +38,15 @@ class ProcessState(Enum):
 class ReplicaProcess:
     """One replica: its folder, its config file and, while it runs, its process."""
 
-    def __init__(self, name: str, folder: Path, config_text: str, lifeline: Lifeline) -> None:
+    def __init__(self, name: str, directory: Path, config_text: str, lifeline: Lifeline) -> None:
         self.name = name
-        self._log_path = folder / "server.log"
-        self._config_path = folder / "config.toml"
-        self._folder = folder
+        self._log_path = directory / "server.log"
+        self._config_path = directory / "config.toml"
+        self._directory = directory
         self._lifeline = lifeline
         self._process: subprocess.Popen[bytes] | None = None
         self._paused = False
-        folder.mkdir(mode=0o700, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
         write_private(self._config_path, config_text.encode())
 
     @property
@@ -67,14 +67,14 @@ class ReplicaProcess:
 
     def start(self) -> None:
         """Start the process and return at once; it serves a little later. Raises OSError."""
-        self._forget_ended()
+        self._forget_if_exited()
         with self._open_log() as log:
             self._process = self._lifeline.start(
                 self._command(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                cwd=self._folder,  # modules in the owner's working directory must not shadow anything
+                cwd=self._directory,  # modules in the owner's working directory must not shadow anything
                 env=_environment(os.environ),
                 pass_fds=(self._lifeline.read_end,),
                 start_new_session=True,  # Ctrl-C in the owner's terminal must not reach the replicas
@@ -86,7 +86,7 @@ class ReplicaProcess:
         if self._process is not None:
             self._process.kill()
             self._process.wait()
-            self._forget_ended()
+            self._forget_if_exited()
 
     def terminate(self) -> None:
         """Ask the process to stop (SIGTERM), and resume it if it is paused; do not wait."""
@@ -103,7 +103,7 @@ class ReplicaProcess:
         except subprocess.TimeoutExpired:
             self.kill()
             return False
-        self._forget_ended()
+        self._forget_if_exited()
         return True
 
     def pause(self) -> None:
@@ -146,7 +146,7 @@ class ReplicaProcess:
         too_long = self._log_path.exists() and self._log_path.stat().st_size > LOG_BYTES_MAX
         return self._log_path.open("wb" if too_long else "ab")
 
-    def _forget_ended(self) -> None:
+    def _forget_if_exited(self) -> None:
         if self._process is not None and self._process.poll() is not None:
             self._lifeline.forget(self._process.pid)
             self._process = None

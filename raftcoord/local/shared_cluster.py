@@ -22,30 +22,30 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftcoord.local.cluster_folder import keep_from_cleaning
+from raftcoord.local.cluster_folder import protect_from_tmpfiles
 from raftcoord.local.local_cluster import LocalCluster
-from raftcoord.local.ports import owners_of
-from raftcoord.runtime.file_lock import lock_now
+from raftcoord.local.ports import listener_uids
+from raftcoord.runtime.file_lock import try_lock
 
 UP: Final = "up"  # the name of the file of `raftcoord up`
-_PROCESS: Final = "process-"  # how the names of all others begin
+_PROCESS_PREFIX: Final = "process-"  # how the names of all others begin
 
 
-class _Own:
+class _OwnCluster:
     """The cluster that this process has started for its clients, if any."""
 
     def __init__(self) -> None:
-        self.start_over()
+        self.reset()
 
-    def start_over(self) -> None:
+    def reset(self) -> None:
         """Forget the cluster: in a child process it is the parent's, which a thread of it may have locked."""
         self.lock = threading.Lock()
         self.address: str | None = None
 
 
-_own: Final = _Own()
+_own_cluster: Final = _OwnCluster()
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_own.start_over)
+    os.register_at_fork(after_in_child=_own_cluster.reset)
 
 
 def cluster_address() -> str:
@@ -55,7 +55,7 @@ def cluster_address() -> str:
         RuntimeError: a worker of `multiprocessing` found none. If each started its own, they would not meet.
         LocalClusterError: the cluster did not start.
     """
-    with _own.lock:
+    with _own_cluster.lock:
         found = find_cluster()
         if found is not None:
             return found
@@ -65,10 +65,10 @@ def cluster_address() -> str:
                 "process before it starts workers, run `raftcoord up`, or set RAFTCOORD_ADDRESS=host:port,…"
             )
         cluster = LocalCluster()  # ends with this process
-        _own.address = cluster.address
-        own_process = _look_at(os.getpid())
+        _own_cluster.address = cluster.address
+        own_process = _inspect_process(os.getpid())
         if own_process is not None:
-            name_cluster(own_process[0], cluster.address)
+            register_cluster(own_process[0], cluster.address)
         print(
             f"raftcoord: started {cluster.replicas} replicas, which end with this process. "
             f"Its child processes find them; others need RAFTCOORD_ADDRESS={cluster.address}",
@@ -80,10 +80,10 @@ def cluster_address() -> str:
 
 def find_cluster() -> str | None:
     """Return the address of this process's own cluster, or of its ancestors', or of `raftcoord up`."""
-    if _own.address is not None:
-        return _own.address
-    for name in (*_names_of_ancestors(), UP):
-        address = _address_in(name)
+    if _own_cluster.address is not None:
+        return _own_cluster.address
+    for name in (*_ancestor_file_names(), UP):
+        address = _read_address(name)
         if address is not None:
             return address
     return None
@@ -91,62 +91,62 @@ def find_cluster() -> str | None:
 
 def address_of_up() -> str | None:
     """Return the address of `raftcoord up`, which all processes of this user find."""
-    return _address_in(UP)
+    return _read_address(UP)
 
 
-def is_foreign(port: int) -> bool:
+def is_port_of_other_user(port: int) -> bool:
     """Whether another user listens on a port of this machine.
 
     The cluster that a client has found may have ended since, and that of another user may have its ports.
     """
-    return sys.platform != "win32" and bool(owners_of(port) - {os.getuid()})
+    return sys.platform != "win32" and bool(listener_uids(port) - {os.getuid()})
 
 
-def name_cluster(name: str, address: str) -> bool:
+def register_cluster(name: str, address: str) -> bool:
     """Name a cluster to other processes until this one ends; return False if another one has the name.
 
     If that is impossible, for example because the disk is full, others need the address.
     """
-    folder = _folder()
-    if folder is None or _address_in(name) is not None:
+    directory = _registry_directory()
+    if directory is None or _read_address(name) is not None:
         return False
     try:
-        _remove_old(folder)
-        descriptor, draft = tempfile.mkstemp(dir=folder)
+        _remove_stale_files(directory)
+        descriptor, temp_path = tempfile.mkstemp(dir=directory)
     except OSError:
         return False
     try:
-        lock_now(descriptor)
+        try_lock(descriptor)
         os.write(descriptor, address.encode())
-        os.rename(draft, folder / name)
-        keep_from_cleaning(folder)  # until this process ends
+        os.rename(temp_path, directory / name)
+        protect_from_tmpfiles(directory)  # until this process ends
     except OSError:
         os.close(descriptor)
-        os.unlink(draft)
+        os.unlink(temp_path)
         return False
     return True  # the file stays open, and with it the lock
 
 
-def _address_in(name: str) -> str | None:
+def _read_address(name: str) -> str | None:
     """Return the address in a file, if the process that wrote it lives."""
-    folder = _folder()
-    if folder is None:
+    directory = _registry_directory()
+    if directory is None:
         return None
     try:
-        with open(folder / name, encoding="utf-8") as file:
-            return None if lock_now(file.fileno(), shared=True) else file.read()
+        with open(directory / name, encoding="utf-8") as file:
+            return None if try_lock(file.fileno(), shared=True) else file.read()
     except OSError:
         return None
 
 
-def _remove_old(folder: Path) -> None:
+def _remove_stale_files(directory: Path) -> None:
     """Remove the files of processes that have ended. Their names are not used again, unlike that of `up`."""
-    for path in folder.glob(f"{_PROCESS}*"):
-        if _address_in(path.name) is None:
+    for path in directory.glob(f"{_PROCESS_PREFIX}*"):
+        if _read_address(path.name) is None:
             path.unlink(missing_ok=True)
 
 
-def _folder() -> Path | None:
+def _registry_directory() -> Path | None:
     """Return the folder for the files of this user; None if others can write there."""
     if sys.platform == "win32":  # where no cluster runs
         return None
@@ -160,15 +160,15 @@ def _folder() -> Path | None:
     return path if is_ours else None
 
 
-def _names_of_ancestors() -> Iterator[str]:
+def _ancestor_file_names() -> Iterator[str]:
     """Yield the names of the files of the parent process, of its parent, and so on."""
     pid = os.getppid()
-    while pid > 0 and (process := _look_at(pid)) is not None:
+    while pid > 0 and (process := _inspect_process(pid)) is not None:
         name, pid = process
         yield name
 
 
-def _look_at(pid: int) -> tuple[str, int] | None:
+def _inspect_process(pid: int) -> tuple[str, int] | None:
     """Return the name of the file of a process, and the id of its parent; None if that cannot be told.
 
     The name has the time of its start, because another process may get its id later.
@@ -176,11 +176,11 @@ def _look_at(pid: int) -> tuple[str, int] | None:
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
-        return None if sys.platform == "linux" else _ask_about(pid)
-    return f"{_PROCESS}{pid}-{fields[19]}", int(fields[1])
+        return None if sys.platform == "linux" else _inspect_process_with_ps(pid)
+    return f"{_PROCESS_PREFIX}{pid}-{fields[19]}", int(fields[1])
 
 
-def _ask_about(pid: int) -> tuple[str, int] | None:
+def _inspect_process_with_ps(pid: int) -> tuple[str, int] | None:
     """Do the same on macOS, which has no `/proc`."""
     try:
         command = ["ps", "-o", "ppid=,lstart=", "-p", str(pid)]
@@ -188,4 +188,4 @@ def _ask_about(pid: int) -> tuple[str, int] | None:
     except (OSError, subprocess.CalledProcessError):
         return None
     parent, *start = found.stdout.split()
-    return f"{_PROCESS}{pid}-{'-'.join(start)}", int(parent)
+    return f"{_PROCESS_PREFIX}{pid}-{'-'.join(start)}", int(parent)

@@ -26,8 +26,8 @@ def main(descriptor: int, command: list[str]) -> int:
         os.write(descriptor, f"+{os.getpid()}\n".encode())
     # Closed when the command starts: only the owner may keep the reaper's pipe open.
     os.set_inheritable(descriptor, False)
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(number, signal.SIG_DFL)  # Python ignores both, and the command would inherit that
+    for signum in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(signum, signal.SIG_DFL)  # Python ignores both, and the command would inherit that
     try:
         os.execvp(command[0], command)
     except (OSError, ValueError) as error:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Mapping
 from typing import Any
 
 from raftcoord.machine.context import Context
-from raftcoord.machine.outcome import DONE, OK, Agreed, Frozen, Result
+from raftcoord.machine.outcome import DONE, OK, HashCheckFinished, HashCheckStarted, Result
 from raftcoord.protocol.cluster import BeginCluster, BeginComparison, EndComparison, NoteBackup, RaiseVersion
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.versions import Release
@@ -21,7 +21,7 @@ class MachineError(Exception):
     """This release cannot apply an entry of the log: the replica must stop."""
 
 
-class Cluster:
+class ClusterOperations:
     """The operations of `protocol/cluster.py`.
 
     Args:
@@ -38,46 +38,46 @@ class Cluster:
         freeze: Callable[[], Generator[bytes]],
     ) -> None:
         self._context, self._release = context, release
-        self._run, self._freeze = run, freeze
+        self._run_id, self._begin_snapshot = run, freeze
         self.handlers: Mapping[type[Operation[Any]], Callable[[Any], Result]] = {
             RaiseVersion: self._raise_version,
             BeginComparison: self._begin_comparison,
             EndComparison: self._end_comparison,
             BeginCluster: self._begin_cluster,
-            NoteBackup: self._note_backup,
+            NoteBackup: self._record_backup,
         }
 
     def __repr__(self) -> str:
-        return f"<Cluster version={self._context.version} {self._release!r}>"
+        return f"<ClusterOperations version={self._context.version} {self._release!r}>"
 
     def _raise_version(self, operation: RaiseVersion) -> Result:
-        if operation.version > self._release.newest:
-            raise MachineError(self._release.needs(operation.release, operation.version))
+        if operation.version > self._release.max_version:
+            raise MachineError(self._release.upgrade_message(operation.release, operation.version))
         version = max(self._context.version, operation.version)
-        self._context.facts["version"] = version
+        self._context.metadata["version"] = version
         return OK, version
 
     def _begin_comparison(self, operation: BeginComparison) -> Result:
         context = self._context
-        number = context.facts["comparisons"] = context.facts.get("comparisons", 0) + 1
-        if self._run() in operation.runs:
+        number = context.metadata["comparisons"] = context.metadata.get("comparisons", 0) + 1
+        if self._run_id() in operation.runs:
             # One snapshot at a time: if a replica is writing one, it does not take part.
-            slices = self._freeze() if context.copies.is_at_rest else None
-            context.applied.comparisons.append(Frozen(number, slices))
+            slices = self._begin_snapshot() if context.cow.is_at_rest else None
+            context.applied.hash_checks.append(HashCheckStarted(number, slices))
         return OK, number
 
     def _end_comparison(self, operation: EndComparison) -> Result:
-        self._context.applied.comparisons.append(
-            Agreed(operation.number, operation.digest, operation.different)
+        self._context.applied.hash_checks.append(
+            HashCheckFinished(operation.number, operation.digest, operation.different)
         )
         return DONE
 
     def _begin_cluster(self, operation: BeginCluster) -> Result:
-        self._context.facts.setdefault("identity", operation.identity)
+        self._context.metadata.setdefault("identity", operation.identity)
         self._context.number = max(self._context.number, operation.number)
         return DONE
 
-    def _note_backup(self, operation: NoteBackup) -> Result:
-        facts, taken_ms = self._context.facts, max(0, self._context.now_ms - operation.ago_ms)
+    def _record_backup(self, operation: NoteBackup) -> Result:
+        facts, taken_ms = self._context.metadata, max(0, self._context.now_ms - operation.ago_ms)
         facts["backup_ms"] = max(facts.get("backup_ms", 0), taken_ms)
         return DONE

@@ -17,10 +17,10 @@ from operator import itemgetter
 from typing import Any, Final, Protocol, TypeAlias
 
 _STALE_MAX: Final = 1000
-_TAKEN_OVER: Final = 4  # entries at a time
+_MIGRATED_PER_STEP: Final = 4  # entries at a time
 
-_Place: TypeAlias = "tuple[str, bytes]"  # tag of the kind, name
-_Entry: TypeAlias = "tuple[int, int, _Place]"  # deadline, number
+_ObjectKey: TypeAlias = "tuple[str, bytes]"  # tag of the kind, name
+_Entry: TypeAlias = "tuple[int, int, _ObjectKey]"  # deadline, number
 
 
 class Expiring(Protocol):
@@ -39,12 +39,14 @@ class Expiring(Protocol):
 class Deadlines:
     """The deadlines of all objects that have one."""
 
-    __slots__ = ("_current", "_heap", "_kinds", "_older")
+    __slots__ = ("_current", "_heap", "_kinds", "_old_heap")
 
     def __init__(self) -> None:
-        self._current: dict[_Place, tuple[int, int, _Entry]] = {}  # deadline, number, and the entry for it
+        self._current: dict[
+            _ObjectKey, tuple[int, int, _Entry]
+        ] = {}  # deadline, number, and the entry for it
         self._heap: list[_Entry] = []
-        self._older: list[_Entry] = []  # the heap from which the other one takes over
+        self._old_heap: list[_Entry] = []  # the heap from which the other one takes over
         self._kinds: dict[str, Expiring] = {}
 
     def __repr__(self) -> str:
@@ -56,37 +58,35 @@ class Deadlines:
         return all(name in self._kinds[tag].table for tag, name in self._current)
 
     def __bool__(self) -> bool:
-        return bool(self._heap or self._older)
+        return bool(self._heap or self._old_heap)
 
-    def all(self) -> list[tuple[_Place, int, int]]:
+    def all(self) -> list[tuple[_ObjectKey, int, int]]:
         """Return the deadlines and numbers of all objects, in the order of their places."""
-        return sorted(
-            (place, deadline_ms, number) for place, (deadline_ms, number, _) in self._current.items()
-        )
+        return sorted((key, deadline_ms, number) for key, (deadline_ms, number, _) in self._current.items())
 
     def set(self, kind: Expiring, name: bytes, deadline_ms: int, number: int) -> None:
         """Set when the object changes; `number` orders equal times."""
         self._kinds[kind.tag] = kind
-        place = kind.tag, name
-        before = self._current.get(place)
-        if before is not None and before[2][:2] <= (deadline_ms, number):
-            self._current[place] = deadline_ms, number, before[2]
+        key = kind.tag, name
+        previous = self._current.get(key)
+        if previous is not None and previous[2][:2] <= (deadline_ms, number):
+            self._current[key] = deadline_ms, number, previous[2]
             return
-        entry = deadline_ms, number, place
-        self._current[place] = deadline_ms, number, entry
+        entry = deadline_ms, number, key
+        self._current[key] = deadline_ms, number, entry
         heapq.heappush(self._heap, entry)
-        if self._older:
-            self._take_over()
+        if self._old_heap:
+            self._migrate_entries()
         elif len(self._heap) > 2 * len(self._current) + _STALE_MAX:
-            self._heap, self._older = [], self._heap
+            self._heap, self._old_heap = [], self._heap
 
-    def _take_over(self) -> None:
-        for _ in range(min(_TAKEN_OVER, len(self._older))):
-            entry = self._older.pop()  # without its last entry, a heap is still one
-            if self._is_of_use(entry):
+    def _migrate_entries(self) -> None:
+        for _ in range(min(_MIGRATED_PER_STEP, len(self._old_heap))):
+            entry = self._old_heap.pop()  # without its last entry, a heap is still one
+            if self._is_live(entry):
                 heapq.heappush(self._heap, entry)
 
-    def _is_of_use(self, entry: _Entry) -> bool:
+    def _is_live(self, entry: _Entry) -> bool:
         current = self._current.get(entry[2])
         return current is not None and current[2] is entry
 
@@ -94,33 +94,33 @@ class Deadlines:
         """The object does not change by time any more."""
         self._current.pop((kind.tag, name), None)
 
-    def _first(self) -> list[_Entry] | None:
+    def _earliest_heap(self) -> list[_Entry] | None:
         """Return the heap whose top is due first, after putting the tops right; None without a deadline."""
-        for heap in (self._heap, self._older):
+        for heap in (self._heap, self._old_heap):
             while heap:
                 entry = heap[0]
-                if not self._is_of_use(entry):
+                if not self._is_live(entry):
                     heapq.heappop(heap)
                     continue
                 deadline_ms, number, _ = self._current[entry[2]]
                 if entry[:2] == (deadline_ms, number):
                     break
-                right = deadline_ms, number, entry[2]
-                self._current[entry[2]] = deadline_ms, number, right
-                heapq.heapreplace(heap, right)
-        heaps = [heap for heap in (self._heap, self._older) if heap]
+                corrected = deadline_ms, number, entry[2]
+                self._current[entry[2]] = deadline_ms, number, corrected
+                heapq.heapreplace(heap, corrected)
+        heaps = [heap for heap in (self._heap, self._old_heap) if heap]
         return min(heaps, key=itemgetter(0)) if heaps else None
 
     def next_ms(self) -> int | None:
         """Return when the next object changes."""
-        heap = self._first()
+        heap = self._earliest_heap()
         return None if heap is None else heap[0][0]
 
-    def take_due(self, now_ms: int) -> tuple[Expiring, bytes] | None:
+    def pop_due(self, now_ms: int) -> tuple[Expiring, bytes] | None:
         """Return the object that is due first, and forget its deadline; None if no object is due."""
-        heap = self._first()
+        heap = self._earliest_heap()
         if heap is None or heap[0][0] > now_ms:
             return None
-        tag, name = place = heapq.heappop(heap)[2]
-        del self._current[place]
+        tag, name = key = heapq.heappop(heap)[2]
+        del self._current[key]
         return self._kinds[tag], name

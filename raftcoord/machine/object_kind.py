@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeAlias, TypeVar, overload
 
-from raftcoord.machine.context import TOO_LARGE_CROWD, TOO_MANY_WAITERS, Context
+from raftcoord.machine.context import TOO_MANY_BROADCAST_WAITERS, TOO_MANY_WAITERS, Context
 from raftcoord.machine.outcome import WAITING, Result
 from raftcoord.machine.session import Loan, Session
-from raftcoord.machine.sizes import BARE, OBJECT_BYTES, size_of
-from raftcoord.machine.snapshot import Stored
+from raftcoord.machine.sizes import FIXED_SIZE_TYPES, OBJECT_BYTES, size_of
+from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.table import Table
 from raftcoord.machine.waiting import Waiter, Waiters
 from raftcoord.protocol.errors import Code
@@ -25,7 +25,7 @@ OBJECTS_PER_KIND_MAX: Final = 10_000_000
 HOLDERS_SHOWN_MAX: Final = 10  # in a list of names; as many of those who wait
 TOO_MANY_OBJECTS: Final[Result] = (int(Code.LIMIT), "too many objects of this kind")
 
-_Object = TypeVar("_Object", bound=Stored)
+_Object = TypeVar("_Object", bound=SnapshotObject)
 _O = TypeVar("_O", bound=Operation[Any])
 _R = TypeVar("_R", bound=ReadOperation[Any])
 _W = TypeVar("_W", bound=ReadOrWaitOperation[Any])
@@ -34,7 +34,7 @@ Handler: TypeAlias = Callable[[Session, int, Any], Result]  # session, sequence,
 Query: TypeAlias = "Callable[[Any], Result | None]"  # operation
 
 
-class View(NamedTuple):
+class ObjectView(NamedTuple):
     """What a list of names says of an object.
 
     Attributes:
@@ -49,26 +49,28 @@ class View(NamedTuple):
     size_bytes: int
     revision: int = 0
     holders: Sequence[int] = ()
-    lines: Sequence[Mapping[Any, Waiter]] = ()
+    wait_queues: Sequence[Mapping[Any, Waiter]] = ()
     value: bytes | None = None
     length: int | None = None
     dead_letters: bytes | None = None
 
     @property
-    def waits_since_ms(self) -> int | None:
+    def oldest_wait_start_ms(self) -> int | None:
         """When the first of these waits began, as far as that is known."""
-        first = (next(iter(line.values())).began_ms for line in self.lines if line)
-        return min((began_ms for began_ms in first if began_ms), default=None)
+        first = (next(iter(wait_queue.values())).started_ms for wait_queue in self.wait_queues if wait_queue)
+        return min((started_ms for started_ms in first if started_ms), default=None)
 
     @property
     def waiters(self) -> list[int]:
         """The sessions whose calls wait longest, in line."""
-        first = islice(chain.from_iterable(line.values() for line in self.lines), HOLDERS_SHOWN_MAX)
+        first = islice(
+            chain.from_iterable(wait_queue.values() for wait_queue in self.wait_queues), HOLDERS_SHOWN_MAX
+        )
         return list(dict.fromkeys(waiter.session for waiter in first))
 
 
 class ObjectKind(ABC, Generic[_Object]):
-    """All objects of one kind. The constructor binds operations to methods: `on`, `on_read`, `on_follow`.
+    """All objects of one kind. The constructor binds operations to methods: `on`, `on_read`, `on_follower_read`.
 
     Objects enter and leave the table by `add` and `drop`. If the fields of one have more or fewer bytes or
     places in lists afterwards, its kind counts that with `Context.grow`. (Waits are counted already.)
@@ -81,7 +83,7 @@ class ObjectKind(ABC, Generic[_Object]):
 
     tag: ClassVar[str]
     has_objects: ClassVar[bool] = True
-    answers_whole_lines: ClassVar[bool] = False
+    wakes_all_waiters: ClassVar[bool] = False
 
     def __init__(self, context: Context) -> None:
         self.context = context
@@ -99,7 +101,7 @@ class ObjectKind(ABC, Generic[_Object]):
         """Bind the method that applies an operation from the log."""
         self.handlers[operation] = handler
 
-    def on_lead(self, operation: type[_O], handler: Callable[[_O], Result]) -> None:
+    def on_leader(self, operation: type[_O], handler: Callable[[_O], Result]) -> None:
         """Bind the method that applies an operation which only the leader may log."""
         self.leader_handlers[operation] = handler
 
@@ -113,7 +115,7 @@ class ObjectKind(ABC, Generic[_Object]):
         """Bind the method that answers an operation from the state; None if only a wait in the log can."""
         self.queries[operation] = query
 
-    def on_follow(self, operation: type[_O], query: Callable[[_O], Result | None]) -> None:
+    def on_follower_read(self, operation: type[_O], query: Callable[[_O], Result | None]) -> None:
         """Bind the method that answers an operation on any replica, from a state that may lag behind.
 
         It returns None while there is no answer yet, and `BEHIND` while the state is older than the question.
@@ -129,7 +131,7 @@ class ObjectKind(ABC, Generic[_Object]):
         self.context.grow(item, OBJECT_BYTES + len(name))
         return item
 
-    def open_or_add(self, name: bytes, make: Callable[[bytes, int], _Object]) -> _Object | None:
+    def get_or_create(self, name: bytes, factory: Callable[[bytes, int], _Object]) -> _Object | None:
         """Return an object, ready to be changed; None if there is none and the table is full.
 
         Args:
@@ -139,7 +141,7 @@ class ObjectKind(ABC, Generic[_Object]):
         if item is not None:
             self.context.touch(item)
         elif not self.is_full:
-            item = self.add(name, make(name, self.context.copies.generation))
+            item = self.add(name, factory(name, self.context.cow.generation))
         return item
 
     def drop(self, name: bytes) -> None:
@@ -155,11 +157,11 @@ class ObjectKind(ABC, Generic[_Object]):
         """Whether `count` further objects can be made."""
         return len(self.table) + count <= OBJECTS_PER_KIND_MAX
 
-    def view(self, name: bytes) -> View | None:
+    def view(self, name: bytes) -> ObjectView | None:
         """Return what a list of names says of an object; None if calls wait for it, and it does not exist."""
-        return View(self.table[name].size_bytes)
+        return ObjectView(self.table[name].size_bytes)
 
-    def foresee(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
+    def precheck(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
         """Return what would refuse this change; None if nothing would. Changes nothing.
 
         For the changes that a transaction may have. It counts new objects itself.
@@ -175,19 +177,19 @@ class ObjectKind(ABC, Generic[_Object]):
         self, waiters: Waiters, name: bytes, session: Session, sequence: int, operation: Operation[Any]
     ) -> Result:
         """Put an operation at the end of the line, or refuse it if the line is full."""
-        if not self.context.may_join(waiters):
+        if not self.context.can_enqueue(waiters):
             return TOO_MANY_WAITERS
-        if self.answers_whole_lines and not self.context.may_join_crowd(waiters, session):
-            return TOO_LARGE_CROWD
-        began_ms = self.context.wait_begins_ms
-        self.context.register(waiters, Waiter(self, name, session.id, sequence, operation, began_ms))
+        if self.wakes_all_waiters and not self.context.can_enqueue_broadcast(waiters, session):
+            return TOO_MANY_BROADCAST_WAITERS
+        started_ms = self.context.wait_start_ms
+        self.context.enqueue_waiter(waiters, Waiter(self, name, session.id, sequence, operation, started_ms))
         return WAITING
 
     def wait_for(
-        self, make: Callable[[bytes, int], _Object], session: Session, sequence: int, operation: Any
+        self, factory: Callable[[bytes, int], _Object], session: Session, sequence: int, operation: Any
     ) -> Result:
         """Put an operation into the line of its object, which `make` makes if there is none."""
-        item: Any = self.open_or_add(operation.name, make)
+        item: Any = self.get_or_create(operation.name, factory)
         if item is None:
             return TOO_MANY_OBJECTS
         return self.register_wait(item.waiters, item.name, session, sequence, operation)
@@ -195,15 +197,15 @@ class ObjectKind(ABC, Generic[_Object]):
     def end_waits(self, waiters: Waiters, result: Result) -> None:
         """Answer all operations in a line."""
         code, payload = result
-        size_bytes = 0 if type(payload) in BARE else size_of(payload)
+        size_bytes = 0 if type(payload) in FIXED_SIZE_TYPES else size_of(payload)
         for waiter in list(waiters.values()):
-            self.context.complete(waiters, waiter, code, payload, size_bytes)
+            self.context.complete_wait(waiters, waiter, code, payload, size_bytes)
 
     def remove_waiter(self, waiter: Waiter) -> None:
         """Remove a wait from its object's line, without serving the waits behind it."""
         item: Any = self.table[waiter.name]
         self.context.touch(item)
-        self.context.leave(item.waiters, waiter)
+        self.context.dequeue_waiter(item.waiters, waiter)
 
     @abstractmethod
     def serve(self, name: bytes) -> None:
@@ -220,7 +222,7 @@ class ObjectKind(ABC, Generic[_Object]):
         """
         return ()
 
-    def objects_in(self, fence: int) -> int:
+    def count_held_objects(self, fence: int) -> int:
         """Return how many objects a session holds under this fence."""
         return 1
 
@@ -232,20 +234,20 @@ class ObjectKind(ABC, Generic[_Object]):
         """The client has confirmed an answer with a loan: the items do not return."""
         raise AssertionError(f"{self.tag} lend nothing")
 
-    def take_back(self, session: Session, sequence: int) -> int:
+    def return_items(self, session: Session, sequence: int) -> int:
         """Take back the items that the answer under this sequence lent; return how many."""
         return 0
 
     # Snapshots and backups.
 
-    def skip_numbers(self, number: int) -> None:
-        """Go on above `number` wherever objects count by themselves; see `Machine.begin_anew`.
+    def advance_counters(self, number: int) -> None:
+        """Go on above `number` wherever objects count by themselves; see `Machine.reset_for_restore`.
 
         Raises:
             ValueError: an object has counted further.
         """
 
-    def stored(self) -> list[Stored]:
+    def snapshot_objects(self) -> list[SnapshotObject]:
         """Return the objects of this kind for a snapshot, in an order that only the log determines."""
         return list(self.table.values())
 
@@ -254,10 +256,10 @@ class ObjectKind(ABC, Generic[_Object]):
         self.context.load(self.decode, stored)
 
     @abstractmethod
-    def decode(self, fields: list[Any]) -> Stored:
+    def decode(self, fields: list[Any]) -> SnapshotObject:
         """Put an object with these fields into the table, and return it; `load` counts its bytes."""
 
-    def restored(self) -> None:
+    def on_restored(self) -> None:
         """The whole state was restored from a snapshot."""
 
     def decode_loan(self, fields: list[Any]) -> Loan:
@@ -270,6 +272,6 @@ class ObjectKind(ABC, Generic[_Object]):
 
     def restore_waiters(self, waiters: Waiters, name: bytes, encoded: list[Any]) -> None:
         """Register waits anew, in order."""
-        for session, sequence, operation, *began_ms in encoded:
-            waiter = Waiter(self, name, session, sequence, self.decode_operation(operation), *began_ms)
-            self.context.register(waiters, waiter)
+        for session, sequence, operation, *started_ms in encoded:
+            waiter = Waiter(self, name, session, sequence, self.decode_operation(operation), *started_ms)
+            self.context.enqueue_waiter(waiters, waiter)

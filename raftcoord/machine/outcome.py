@@ -41,14 +41,14 @@ class SessionView(NamedTuple):
     token: str = ""  # by whose bearer it was opened; only he attaches to it again
 
 
-class Frozen(NamedTuple):
+class HashCheckStarted(NamedTuple):
     """A comparison of the replicas begins: the state at its point, in slices; None: this replica skips it."""
 
     number: int
     slices: Generator[bytes] | None
 
 
-class Agreed(NamedTuple):
+class HashCheckFinished(NamedTuple):
     """A comparison has ended: the hash that a majority has, and how many replicas have another one."""
 
     number: int
@@ -64,6 +64,6 @@ class Applied(msgspec.Struct):
     opened: list[SessionView] = []
     ended: list[int] = []
     changed: list[bytes] = []  # objects that followers may read; may be repeated
-    planned: list[bytes] = []  # schedules for which the leader has to see when they are due
-    comparisons: list[Frozen | Agreed] = []
-    disproved: list[str] = []  # names of tokens; who proved one must do so again
+    changed_schedules: list[bytes] = []  # schedules for which the leader has to see when they are due
+    hash_checks: list[HashCheckStarted | HashCheckFinished] = []
+    invalidated_principals: list[str] = []  # names of tokens; who proved one must do so again

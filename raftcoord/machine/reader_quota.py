@@ -17,14 +17,14 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from raftcoord.machine.session import Session
-from raftcoord.protocol.fullness import LIMIT_FACT
+from raftcoord.protocol.fullness import STORE_LIMIT_KEY
 
 ROOM_BYTES_MIN: Final = 16 * 1024 * 1024  # some 10,000 calls of one token can wait in a half of it
-ROOM_SHARE: Final = 4  # it is the limit of the store, divided by this, if that is more
-OWN_SHARE: Final = 64  # of the room, for each token
+STORE_LIMIT_DIVISOR: Final = 4  # it is the limit of the store, divided by this, if that is more
+TOKEN_RESERVE_DIVISOR: Final = 64  # of the room, for each token
 
 
-class Readers:
+class ReaderQuota:
     """The sessions whose tokens permit only to read.
 
     Args:
@@ -34,39 +34,43 @@ class Readers:
         held_bytes: what they hold together.
     """
 
-    __slots__ = ("_facts", "_of_tokens", "held_bytes")
+    __slots__ = ("_bytes_by_token", "_metadata", "held_bytes")
 
-    def __init__(self, facts: Mapping[str, int]) -> None:
-        self._facts = facts
-        self._of_tokens: Counter[str] = Counter()
+    def __init__(self, metadata: Mapping[str, int]) -> None:
+        self._metadata = metadata
+        self._bytes_by_token: Counter[str] = Counter()
         self.held_bytes = 0
 
     def __repr__(self) -> str:
-        return f"<Readers tokens={len(self._of_tokens)} held_bytes={self.held_bytes}>"
+        return f"<ReaderQuota tokens={len(self._bytes_by_token)} held_bytes={self.held_bytes}>"
 
-    def hold(self, token: str, by_bytes: int) -> None:
+    def charge(self, token: str, by_bytes: int) -> None:
         """Count that the sessions of a token hold so much more; less if the number is below 0."""
-        self._of_tokens[token] += by_bytes
+        self._bytes_by_token[token] += by_bytes
         self.held_bytes += by_bytes
 
     def has_room_for(self, token: str, *, gives_back: bool = False) -> bool:
         """Whether a token may take more; what gives something back has as much room again."""
-        limit = self._facts.get(LIMIT_FACT)
+        limit = self._metadata.get(STORE_LIMIT_KEY)
         if not limit:
             return True
-        room = max(ROOM_BYTES_MIN, limit // ROOM_SHARE)
-        most = 2 * room if gives_back else max(room - self.held_bytes, room // OWN_SHARE)
-        return self._of_tokens[token] < most
+        quota_bytes = max(ROOM_BYTES_MIN, limit // STORE_LIMIT_DIVISOR)
+        allowed_bytes = (
+            2 * quota_bytes
+            if gives_back
+            else max(quota_bytes - self.held_bytes, quota_bytes // TOKEN_RESERVE_DIVISOR)
+        )
+        return self._bytes_by_token[token] < allowed_bytes
 
-    def count_anew(self, sessions: Iterable[Session], only_reads: Callable[[str], bool]) -> None:
+    def recount(self, sessions: Iterable[Session], is_read_only: Callable[[str], bool]) -> None:
         """Find out whose sessions these are, because tokens have changed."""
-        self._of_tokens.clear()
+        self._bytes_by_token.clear()
         self.held_bytes = 0
-        known: dict[str, bool] = {}
+        read_only_by_token: dict[str, bool] = {}
         for session in sessions:
             token = session.token
-            if token not in known:
-                known[token] = only_reads(token)
-            session.is_reader = known[token]
+            if token not in read_only_by_token:
+                read_only_by_token[token] = is_read_only(token)
+            session.is_reader = read_only_by_token[token]
             if session.is_reader:
-                self.hold(token, session.size_bytes + session.waits_bytes)
+                self.charge(token, session.size_bytes + session.waits_bytes)

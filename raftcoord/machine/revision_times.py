@@ -5,7 +5,7 @@ store has counted. Notes of long ago are thinned out.
 
 Invariants:
   1. A time is too early by a second, or by about 3 % of how long ago it is; never too late.
-  2. There are at most `NOTES_MAX` notes.
+  2. There are at most `SAMPLES_MAX` notes.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from raftcoord.machine.sizes import OBJECT_BYTES
 
-NOTES_MAX: Final = 1500  # more than twice as many as ten years need after they were thinned out
-_NOTE_BYTES: Final = 16
-_EVERY_MS: Final = 1000
-_PARTS_OF_AGE: Final = 32
+SAMPLES_MAX: Final = 1500  # more than twice as many as ten years need after they were thinned out
+_SAMPLE_BYTES: Final = 16
+_SAMPLE_INTERVAL_MS: Final = 1000
+_AGE_RESOLUTION: Final = 32
 
 
 class RevisionTimes:
@@ -35,7 +35,7 @@ class RevisionTimes:
         self._times_ms = list(values[len(values) // 2 :])
 
     def __repr__(self) -> str:
-        return f"<Moments notes={len(self._numbers)}>"
+        return f"<RevisionTimes notes={len(self._numbers)}>"
 
     def __len__(self) -> int:
         return len(self._numbers)
@@ -43,36 +43,36 @@ class RevisionTimes:
     @property
     def next_ms(self) -> int:
         """When the next note is due."""
-        return self._times_ms[-1] + _EVERY_MS if self._times_ms else 0
+        return self._times_ms[-1] + _SAMPLE_INTERVAL_MS if self._times_ms else 0
 
-    def note(self, number: int, now_ms: int) -> None:
+    def record(self, number: int, now_ms: int) -> None:
         """All numbers above this one are given out from now on."""
         if self._numbers and self._numbers[-1] == number:
             self._times_ms[-1] = now_ms
             return
         self._numbers.append(number)
         self._times_ms.append(now_ms)
-        if len(self._numbers) > NOTES_MAX:
-            self._thin_out(now_ms)
+        if len(self._numbers) > SAMPLES_MAX:
+            self._downsample(now_ms)
 
-    def _thin_out(self, now_ms: int) -> None:
+    def _downsample(self, now_ms: int) -> None:
         kept, last_ms = [0], self._times_ms[0]
-        for place, time_ms in enumerate(self._times_ms):
-            if time_ms - last_ms > (now_ms - time_ms) // _PARTS_OF_AGE:
-                kept.append(place)
+        for index, time_ms in enumerate(self._times_ms):
+            if time_ms - last_ms > (now_ms - time_ms) // _AGE_RESOLUTION:
+                kept.append(index)
                 last_ms = time_ms
-        self._numbers = [self._numbers[place] for place in kept]
-        self._times_ms = [self._times_ms[place] for place in kept]
+        self._numbers = [self._numbers[index] for index in kept]
+        self._times_ms = [self._times_ms[index] for index in kept]
 
-    def when_ms(self, number: int) -> int | None:
+    def time_of_ms(self, number: int) -> int | None:
         """Return when a number was given out, in the time of the cluster; None if that is not known."""
-        place = bisect_left(self._numbers, number)
-        return self._times_ms[place - 1] if place else None
+        index = bisect_left(self._numbers, number)
+        return self._times_ms[index - 1] if index else None
 
     @property
     def stored_bytes(self) -> int:
         """What the notes take of the store."""
-        return OBJECT_BYTES + _NOTE_BYTES * len(self)
+        return OBJECT_BYTES + _SAMPLE_BYTES * len(self)
 
     def fields(self) -> list[Any]:
         """Return the notes as one value: they take less room so."""

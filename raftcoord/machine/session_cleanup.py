@@ -23,7 +23,7 @@ from raftcoord.machine.waiting import Kind
 from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE
 
 RELEASED_PER_BATCH_MAX: Final = 1000  # objects, and as many waits; more would hold up calls and heartbeats
-_ALL: Final = 2**62
+_UNLIMITED: Final = 2**62
 
 
 class SessionCleanup:
@@ -33,33 +33,35 @@ class SessionCleanup:
         kinds: of objects, in the order in which they release.
     """
 
-    __slots__ = ("_context", "_ending", "_fences", "_kinds", "_room", "_room_for_waits")
+    __slots__ = ("_context", "_ending", "_fences", "_hold_budget", "_kinds", "_wait_budget")
 
     def __init__(self, context: Context, kinds: Sequence[Kind]) -> None:
         self._context, self._kinds = context, kinds
-        self._fences: list[int] = []  # of `Context.unreleased`, and of what others took away since
+        self._fences: list[int] = []  # of `Context.orphaned_holds`, and of what others took away since
         # By session: which of its waits are left, the oldest last, and of some that were served since.
         self._ending: dict[int, list[int]] = {}
-        self._room = self._room_for_waits = 0
+        self._hold_budget = self._wait_budget = 0
 
     def __repr__(self) -> str:
-        return f"<Endings ending={len(self._ending)} unreleased={len(self._context.unreleased)}>"
+        return f"<SessionCleanup ending={len(self._ending)} unreleased={len(self._context.orphaned_holds)}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether nothing is left of ended sessions."""
-        return not (self._ending or self._context.unreleased)
+        return not (self._ending or self._context.orphaned_holds)
 
     def begin_batch(self) -> None:
         """End a part of the waits of ended sessions, and release a part of what they still hold."""
-        room = RELEASED_PER_BATCH_MAX if self._context.version >= BATCHED_CLEANUP_SINCE else _ALL
-        self._room = self._room_for_waits = room
-        if self._context.unreleased:
-            part, _ = _take_newest(self._context.unreleased, self._fences, self._room)
-            self._serve(self._release((), part))
+        budget = RELEASED_PER_BATCH_MAX if self._context.version >= BATCHED_CLEANUP_SINCE else _UNLIMITED
+        self._hold_budget = self._wait_budget = budget
+        if self._context.orphaned_holds:
+            batch, _ = _take_newest(self._context.orphaned_holds, self._fences, self._hold_budget)
+            self._serve(self._release((), batch))
         if self._ending:
-            self._go_on([self._context.sessions[one] for one in sorted(self._ending)[:room]])
-            self._room = self._room_for_waits = room
+            self._cancel_waits(
+                [self._context.sessions[session_id] for session_id in sorted(self._ending)[:budget]]
+            )
+            self._hold_budget = self._wait_budget = budget
 
     def end(self, sessions: Sequence[Session]) -> None:
         """Let sessions do nothing any more, and forget them with all that they have, or begin to do so."""
@@ -68,23 +70,23 @@ class SessionCleanup:
             session.is_ending = True
             self._ending[session.id] = sorted(session.waits, reverse=True)
             self._context.applied.ended.append(session.id)
-        self._go_on(sessions)
+        self._cancel_waits(sessions)
 
-    def _go_on(self, sessions: Sequence[Session]) -> None:
+    def _cancel_waits(self, sessions: Sequence[Session]) -> None:
         to_serve: list[tuple[Kind, bytes]] = []
         for session in sessions:
             self._context.touch(session)
-            left = self._ending[session.id]
-            while left and self._room_for_waits:
-                waiter = session.waits.get(left.pop())
+            remaining = self._ending[session.id]
+            while remaining and self._wait_budget:
+                waiter = session.waits.get(remaining.pop())
                 if waiter is not None:
                     waiter.kind.remove_waiter(waiter)
-                    self._context.forget(session, waiter)
+                    self._context.remove_session_wait(session, waiter)
                     to_serve.append((waiter.kind, waiter.name))
-                    self._room_for_waits -= 1
-        self._forget([session for session in sessions if not session.waits], to_serve)
+                    self._wait_budget -= 1
+        self._remove_sessions([session for session in sessions if not session.waits], to_serve)
 
-    def _forget(self, sessions: Sequence[Session], to_serve: list[tuple[Kind, bytes]]) -> None:
+    def _remove_sessions(self, sessions: Sequence[Session], to_serve: list[tuple[Kind, bytes]]) -> None:
         """Forget sessions without waits, and release what they hold, or a part of it; then serve others."""
         context = self._context
         holds: dict[int, Hold] = {}
@@ -93,37 +95,41 @@ class SessionCleanup:
             del context.sessions[session.id], self._ending[session.id]
             context.grow_session(session, -session.size_bytes)
         fences = list(holds)
-        part, self._room = _take_newest(holds, fences, self._room)
+        batch, self._hold_budget = _take_newest(holds, fences, self._hold_budget)
         if holds:
-            context.unreleased.update(holds)
+            context.orphaned_holds.update(holds)
             self._fences += fences
-        self._serve(to_serve + self._release(sessions, part))
+        self._serve(to_serve + self._release(sessions, batch))
 
     def end_all(self) -> None:
         """Forget all sessions, and release everything, however long that takes."""
-        self._room = self._room_for_waits = _ALL
-        part, _ = _take_newest(self._context.unreleased, self._fences, _ALL)
-        self._serve(self._release((), part))
+        self._hold_budget = self._wait_budget = _UNLIMITED
+        batch, _ = _take_newest(self._context.orphaned_holds, self._fences, _UNLIMITED)
+        self._serve(self._release((), batch))
         self.end(list(self._context.sessions.values()))
 
-    def restored(self) -> None:
+    def on_restored(self) -> None:
         """The state was restored from a snapshot: the objects have said what is not released yet.
 
         Raises:
             ValueError: before version 2 no ended session holds anything.
         """
-        if self._context.unreleased and self._context.version < BATCHED_CLEANUP_SINCE:
+        if self._context.orphaned_holds and self._context.version < BATCHED_CLEANUP_SINCE:
             raise ValueError("an object is held by a session that is not there")
-        self._fences = list(self._context.unreleased)
+        self._fences = list(self._context.orphaned_holds)
         ending = (session for session in self._context.sessions.values() if session.is_ending)
         self._ending = {session.id: sorted(session.waits, reverse=True) for session in ending}
 
     def _release(self, sessions: Sequence[Session], holds: dict[int, Hold]) -> list[tuple[Kind, bytes]]:
         """Release these holds, and the loans of these sessions; return what is to be served then."""
-        of_kinds: dict[Kind, list[tuple[int, bytes]]] = {kind: [] for kind in self._kinds}
+        holds_by_kind: dict[Kind, list[tuple[int, bytes]]] = {kind: [] for kind in self._kinds}
         for fence, (kind, name) in holds.items():
-            of_kinds[kind].append((fence, name))
-        return [(kind, name) for kind, some in of_kinds.items() for name in kind.release(sessions, some)]
+            holds_by_kind[kind].append((fence, name))
+        return [
+            (kind, name)
+            for kind, kind_holds in holds_by_kind.items()
+            for name in kind.release(sessions, kind_holds)
+        ]
 
     @staticmethod
     def _serve(objects: list[tuple[Kind, bytes]]) -> None:
@@ -131,17 +137,17 @@ class SessionCleanup:
             kind.serve(name)
 
 
-def _take_newest(holds: dict[int, Hold], fences: list[int], room: int) -> tuple[dict[int, Hold], int]:
+def _take_newest(holds: dict[int, Hold], fences: list[int], budget: int) -> tuple[dict[int, Hold], int]:
     """Remove the newest holds, and their fences, until there is no room for more objects.
 
     Returns them in the order of their fences, and the room that is left.
     """
     fences.sort()  # quick, as most are in order: so once for each batch, and not when a session ends
     taken = []
-    while holds and room > 0:
+    while holds and budget > 0:
         fence = fences.pop()
         hold = holds.pop(fence, None)
         if hold is not None:
             taken.append((fence, hold))
-            room -= hold[0].objects_in(fence)
-    return dict(reversed(taken)), room
+            budget -= hold[0].count_held_objects(fence)
+    return dict(reversed(taken)), budget

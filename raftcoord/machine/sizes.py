@@ -15,10 +15,12 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import astuple
 
-PLACE_BYTES: Final = 48  # of a value in a list or table, beside its own bytes
+SLOT_BYTES: Final = 48  # of a value in a list or table, beside its own bytes
 OBJECT_BYTES: Final = 256  # of an object with all its numbers, and its places in tables
-ANSWER_BYTES: Final = 5 * PLACE_BYTES  # of a stored answer (sequence, (code, payload)) without its payload
-BARE: Final = frozenset({int, bool, float, type(None)})  # types of values that take no further bytes
+RESULT_BYTES: Final = 5 * SLOT_BYTES  # of a stored answer (sequence, (code, payload)) without its payload
+FIXED_SIZE_TYPES: Final = frozenset(
+    {int, bool, float, type(None)}
+)  # types of values that take no further bytes
 
 
 def size_of(value: Any) -> int:
@@ -26,16 +28,16 @@ def size_of(value: Any) -> int:
     kind = type(value)
     if kind is bytes or kind is str:
         return len(value)
-    if kind in BARE:
+    if kind in FIXED_SIZE_TYPES:
         return 0
     if isinstance(value, Struct):  # is stored as a list, with its tag if it has one
         value = astuple(value) if value.__struct_config__.tag is None else (None, *astuple(value))
-    size_bytes = PLACE_BYTES * len(value)
+    size_bytes = SLOT_BYTES * len(value)
     for part in value:
         kind = type(part)
         if kind is bytes:
             size_bytes += len(part)
-        elif kind not in BARE:
+        elif kind not in FIXED_SIZE_TYPES:
             size_bytes += size_of(part)
     return size_bytes
 
@@ -48,6 +50,6 @@ def size_of_stored(fields: list[Any]) -> int:
             kind = type(field)
             if kind is bytes:
                 size_bytes += len(field)
-            elif kind not in BARE:
+            elif kind not in FIXED_SIZE_TYPES:
                 size_bytes += size_of(field)
     return size_bytes

@@ -30,20 +30,20 @@ _PARTS_PER_SLICE_MAX: Final = 1000
 _CRC_BYTES: Final = 4
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
-_Description: TypeAlias = tuple[str, int, _Count, dict[str, _Count], list[tuple[str, _Count]]]
+_HeaderFields: TypeAlias = tuple[str, int, _Count, dict[str, _Count], list[tuple[str, _Count]]]
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class WrongRelease(ValueError):
+class IncompatibleSnapshot(ValueError):
     """This release cannot read a snapshot; the text says which can."""
 
 
-class SnapshotEnded(RuntimeError):
+class SnapshotSuperseded(RuntimeError):
     """Another snapshot was begun, which ends this one."""
 
 
-class Stored(Protocol):
+class SnapshotObject(Protocol):
     """Anything that a snapshot contains.
 
     Attributes:
@@ -65,7 +65,7 @@ class CopyOnWrite:
 
     def __init__(self) -> None:
         self.generation = 0
-        self._saved: dict[Stored, list[Any]] | None = None
+        self._saved: dict[SnapshotObject, list[Any]] | None = None
 
     def __repr__(self) -> str:
         saved = None if self._saved is None else len(self._saved)
@@ -76,7 +76,7 @@ class CopyOnWrite:
         """Whether no old state is kept."""
         return self._saved is None
 
-    def touch(self, item: Stored) -> None:
+    def touch(self, item: SnapshotObject) -> None:
         """Call before `item` is changed."""
         if item.mark != self.generation:
             item.mark = self.generation
@@ -89,7 +89,7 @@ class CopyOnWrite:
         self._saved = {}
         return self.generation
 
-    def take(self, item: Stored) -> list[Any]:
+    def take(self, item: SnapshotObject) -> list[Any]:
         """Return the fields of `item` as of the beginning, and keep them no longer."""
         if item.mark != self.generation:
             item.mark = self.generation
@@ -126,26 +126,26 @@ def _pack_in_parts(fields: list[Any]) -> Iterator[bytes]:
 
 
 def write_slices(
-    header: list[Any], items: Iterable[Stored], copies: CopyOnWrite, generation: int
+    header: list[Any], items: Iterable[SnapshotObject], cow: CopyOnWrite, generation: int
 ) -> Generator[bytes]:
     """Return a snapshot in slices; closing the iterator abandons the snapshot."""
-    slices = _slices(header, items, copies, generation)
+    slices = _slices(header, items, cow, generation)
     # Closing a generator that never started runs no `finally`: old states would be kept for ever.
     next(slices)
     return slices
 
 
 def _slices(
-    header: list[Any], items: Iterable[Stored], copies: CopyOnWrite, generation: int
+    header: list[Any], items: Iterable[SnapshotObject], cow: CopyOnWrite, generation: int
 ) -> Generator[bytes]:
     try:
         yield b""
         parts = [_encode(header)]
         size_bytes, crc = len(parts[0]), 0
         for item in items:
-            if copies.generation != generation:
-                raise SnapshotEnded("another snapshot was begun")
-            for part in _pack(copies.take(item)):
+            if cow.generation != generation:
+                raise SnapshotSuperseded("another snapshot was begun")
+            for part in _pack(cow.take(item)):
                 parts.append(part)
                 size_bytes += len(part)
                 if size_bytes >= _SLICE_BYTES or len(parts) >= _PARTS_PER_SLICE_MAX:
@@ -156,10 +156,10 @@ def _slices(
         data = b"".join(parts)
         yield data + zlib.crc32(data, crc).to_bytes(_CRC_BYTES, "big")
     finally:
-        copies.end(generation)
+        cow.end(generation)
 
 
-class Contents(msgspec.Struct, frozen=True):
+class SnapshotHeader(msgspec.Struct, frozen=True):
     """What a snapshot says about itself.
 
     Attributes:
@@ -174,7 +174,7 @@ class Contents(msgspec.Struct, frozen=True):
     counts: dict[str, int]
 
 
-def contents_of(header: Any) -> Contents:
+def parse_header(header: Any) -> SnapshotHeader:
     """Return what the first value of a snapshot says.
 
     Raises:
@@ -186,18 +186,18 @@ def contents_of(header: Any) -> Contents:
     name, version, release, *rest = header
     if name != FORMAT or version != FORMAT_VERSION:
         needs = f": install raftcoord {release} or newer" if type(release) is str else ""
-        raise WrongRelease(
+        raise IncompatibleSnapshot(
             f"the snapshot has the format {name!r} version {version}, and raftcoord {__version__} reads "
             f"{FORMAT!r} version {FORMAT_VERSION}{needs}"
         )
     try:
-        checked_release, now_ms, number, facts, sections = msgspec.convert([release, *rest], _Description)
+        checked_release, now_ms, number, facts, sections = msgspec.convert([release, *rest], _HeaderFields)
     except msgspec.ValidationError as error:
         raise ValueError(f"its description makes no sense: {error}") from None
-    return Contents(checked_release, now_ms, number, facts, dict(sections))
+    return SnapshotHeader(checked_release, now_ms, number, facts, dict(sections))
 
 
-def examine(chunks: Iterable[bytes]) -> Contents:
+def verify_snapshot(chunks: Iterable[bytes]) -> SnapshotHeader:
     """Read a whole snapshot without restoring it, and return what it says about itself.
 
     Raises:
@@ -205,12 +205,12 @@ def examine(chunks: Iterable[bytes]) -> Contents:
     """
     values = read_values(chunks)
     try:
-        contents = contents_of(next(values))
+        contents = parse_header(next(values))
     except StopIteration:
         raise ValueError("the snapshot is empty") from None
-    found, stated = sum(1 for _ in values), sum(contents.counts.values())
-    if found != stated:
-        raise ValueError(f"the snapshot has {found} objects instead of {stated}")
+    found, expected = sum(1 for _ in values), sum(contents.counts.values())
+    if found != expected:
+        raise ValueError(f"the snapshot has {found} objects instead of {expected}")
     return contents
 
 
@@ -221,15 +221,15 @@ def read_values(chunks: Iterable[bytes]) -> Iterator[Any]:
         ValueError: the snapshot is damaged.
     """
     unpacker = msgpack.Unpacker(raw=False, use_list=True, strict_map_key=False, max_buffer_size=2**31 - 1)
-    held, crc = b"", 0
+    tail, crc = b"", 0
     try:
         for chunk in chunks:
-            data = held + chunk
-            body, held = memoryview(data)[:-_CRC_BYTES], data[-_CRC_BYTES:]
+            data = tail + chunk
+            body, tail = memoryview(data)[:-_CRC_BYTES], data[-_CRC_BYTES:]
             crc = zlib.crc32(body, crc)
             unpacker.feed(body)
             yield from unpacker
-        if unpacker.tell() == 0 or len(held) != _CRC_BYTES or int.from_bytes(held, "big") != crc:
+        if unpacker.tell() == 0 or len(tail) != _CRC_BYTES or int.from_bytes(tail, "big") != crc:
             raise ValueError("the checksum is wrong")
     except (msgpack.UnpackException, TypeError) as error:  # the latter if the key of a map is a list
         raise ValueError(f"not msgpack: {error}") from None

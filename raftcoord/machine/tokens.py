@@ -14,13 +14,13 @@ from typing import Any, Final
 
 import msgspec
 
-from raftcoord.machine.auth_observe import Observing
+from raftcoord.machine.auth_observe import ObserveMode
 from raftcoord.machine.context import Context
 from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.sizes import size_of_stored
-from raftcoord.machine.snapshot import Stored
+from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.protocol.authorization import (
-    FACT,
+    ACCESS_KEY,
     KEYS_MAX,
     Access,
     AddToken,
@@ -34,16 +34,16 @@ from raftcoord.protocol.authorization import (
 )
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.permissions import GRANTS_MAX, Rights
-from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER
+from raftcoord.protocol.permissions import PATTERNS_MAX, Permissions
+from raftcoord.protocol.tokens import ANONYMOUS, SECRET_PRINCIPAL
 
 TOKENS_MAX: Final = 10_000
 _NO_TOKEN: Final[Result] = (int(Code.UNSET), None)
-_TAKEN: Final[Result] = (int(Code.CONFLICT), None)
+_NAME_TAKEN: Final[Result] = (int(Code.CONFLICT), None)
 _TOO_MANY: Final[Result] = (int(Code.LIMIT), None)
 
 
-class Key:
+class SealedKey:
     """One secret of a token, as sealed for the log; `until_ms` is 0 for the newest one."""
 
     __slots__ = ("seals", "until_ms")
@@ -52,7 +52,7 @@ class Key:
         self.seals, self.until_ms = seals, until_ms
 
     def __repr__(self) -> str:
-        return f"<Key seals={len(self.seals)} until_ms={self.until_ms}>"
+        return f"<SealedKey seals={len(self.seals)} until_ms={self.until_ms}>"
 
 
 class StoredToken:
@@ -60,7 +60,7 @@ class StoredToken:
 
     __slots__ = ("keys", "mark", "name", "rights", "size_bytes")
 
-    def __init__(self, name: str, rights: Rights, keys: tuple[Key, ...], mark: int) -> None:
+    def __init__(self, name: str, rights: Permissions, keys: tuple[SealedKey, ...], mark: int) -> None:
         self.name, self.rights, self.keys, self.mark = name, rights, keys, mark
         self.size_bytes = 0
 
@@ -94,8 +94,8 @@ class Tokens:
     def __init__(self, context: Context, end_sessions: Callable[[str], None]) -> None:
         self._context, self._end_sessions = context, end_sessions
         self.table: dict[bytes, StoredToken] = {}
-        self.changes = self.answers_on_access = 0
-        self.observing = Observing(context, self._enter)
+        self.changes = self.access_updates = 0
+        self.observe_mode = ObserveMode(context, self._set_access)
         self.handlers: Mapping[type[Operation[Any]], Callable[[Any], Result]] = {
             AddToken: self._add,
             GrantRights: self._grant,
@@ -103,7 +103,7 @@ class Tokens:
             RotateToken: self._rotate,
             SealToken: self._seal,
             RemoveToken: self._remove,
-            SetAccess: lambda operation: self._enter(Access(operation.access)),
+            SetAccess: lambda operation: self._set_access(Access(operation.access)),
             ObserveAccess: self._observe,
         }
 
@@ -113,7 +113,7 @@ class Tokens:
     @property
     def access(self) -> Access:
         """Who needs a token."""
-        return Access(self._context.facts.get(FACT, Access.OPEN))
+        return Access(self._context.metadata.get(ACCESS_KEY, Access.OPEN))
 
     def needs_token(self, *, is_local: bool) -> bool:
         """Whether a replica refuses who has no token; `is_local` if it listens on loopback only."""
@@ -121,24 +121,24 @@ class Tokens:
             return bool(self.table) or not is_local
         return self.access is Access.CLOSED
 
-    def admits(self, bearer: str) -> bool:
+    def admits(self, principal: str) -> bool:
         """Whether the log opens a session for the bearer of this token; the replica has judged it before."""
-        if bearer == NO_BEARER:
+        if principal == ANONYMOUS:
             return not self.needs_token(is_local=True)
-        return bearer == SECRET_BEARER or bearer.encode() in self.table
+        return principal == SECRET_PRINCIPAL or principal.encode() in self.table
 
-    def permits(self, bearer: str, operation: Operation[Any]) -> bool:
+    def permits(self, principal: str, operation: Operation[Any]) -> bool:
         """Whether the log lets the bearer of a token have this done, though he does not ask for it now."""
-        token = self.find(bearer)
+        token = self.find(principal)
         if token is None:
-            return bearer in (NO_BEARER, SECRET_BEARER) and self.admits(bearer)
-        return token.rights.lack_for(operation) is None
+            return principal in (ANONYMOUS, SECRET_PRINCIPAL) and self.admits(principal)
+        return token.rights.missing_permission(operation) is None
 
     def find(self, name: str) -> StoredToken | None:
         """Return a token."""
         return self.table.get(name.encode())
 
-    def only_reads(self, name: str) -> bool:
+    def is_read_only(self, name: str) -> bool:
         """Whether there is a token of this name that permits to read, and nothing else."""
         token = self.find(name)
         return token is not None and not (token.rights.writes or token.rights.admin)
@@ -146,66 +146,68 @@ class Tokens:
     def _add(self, operation: AddToken) -> Result:
         existing, seals = self.find(operation.name), tuple(operation.seals)
         if existing is not None:
-            is_repeated = existing.keys[0].seals == seals and existing.rights == operation.rights
-            return DONE if is_repeated else _TAKEN
+            is_retry = existing.keys[0].seals == seals and existing.rights == operation.rights
+            return DONE if is_retry else _NAME_TAKEN
         if len(self.table) >= TOKENS_MAX:
             return _TOO_MANY
-        was_open = self.admits(NO_BEARER)
-        token = StoredToken(operation.name, operation.rights, (Key(seals),), self._context.copies.generation)
+        was_open = self.admits(ANONYMOUS)
+        token = StoredToken(
+            operation.name, operation.rights, (SealedKey(seals),), self._context.cow.generation
+        )
         self.table[operation.name.encode()] = token
-        self._changed(token)
-        if was_open and not self.admits(NO_BEARER):
-            self._disprove(NO_BEARER)
+        self._on_changed(token)
+        if was_open and not self.admits(ANONYMOUS):
+            self._invalidate(ANONYMOUS)
         return DONE
 
     def _grant(self, operation: GrantRights) -> Result:
-        token = self._touched(operation.name)
+        token = self._find_for_update(operation.name)
         if token is None:
             return _NO_TOKEN
-        rights = token.rights.joined(operation.rights)
-        if max(len(rights.reads), len(rights.writes)) > GRANTS_MAX:
+        rights = token.rights.union(operation.rights)
+        if max(len(rights.reads), len(rights.writes)) > PATTERNS_MAX:
             return _TOO_MANY
         token.rights = rights
-        self._changed(token)
+        self._on_changed(token)
         return DONE
 
     def _revoke(self, operation: RevokeRights) -> Result:
-        token = self._touched(operation.name)
+        token = self._find_for_update(operation.name)
         if token is None:
             return _NO_TOKEN
         rights = token.rights.without(operation.rights)
         if rights == token.rights:
             return OK, False
         token.rights = rights
-        self._changed(token)
-        self._disprove(token.name)
+        self._on_changed(token)
+        self._invalidate(token.name)
         return OK, True
 
     def _rotate(self, operation: RotateToken) -> Result:
-        token = self._touched(operation.name)
+        token = self._find_for_update(operation.name)
         if token is None:
             return _NO_TOKEN
-        newest = Key(tuple(operation.seals))
+        newest = SealedKey(tuple(operation.seals))
         if token.keys[0].seals == newest.seals:
             return DONE
         until_ms = self._context.now_ms + operation.keep_ms
-        older = [Key(key.seals, min(key.until_ms or until_ms, until_ms)) for key in token.keys]
+        older = [SealedKey(key.seals, min(key.until_ms or until_ms, until_ms)) for key in token.keys]
         token.keys = (newest, *(older[: KEYS_MAX - 1] if operation.keep_ms else ()))
-        self._changed(token)
+        self._on_changed(token)
         self._set_deadline(token)
         if not operation.keep_ms:
-            self._context.applied.disproved.append(token.name)
+            self._context.applied.invalidated_principals.append(token.name)
         return DONE
 
     def _seal(self, operation: SealToken) -> Result:
-        token = self._touched(operation.name)
+        token = self._find_for_update(operation.name)
         if token is None:
             return _NO_TOKEN
         token.keys = tuple(
-            Key(tuple(operation.seals), key.until_ms) if key.seals[0] == operation.before else key
+            SealedKey(tuple(operation.seals), key.until_ms) if key.seals[0] == operation.before else key
             for key in token.keys
         )
-        self._changed(token)
+        self._on_changed(token)
         return DONE
 
     def _remove(self, operation: RemoveToken) -> Result:
@@ -215,46 +217,46 @@ class Tokens:
         self.changes += 1
         self._context.store_bytes -= token.size_bytes
         self._context.deadlines.clear(self, token.name.encode())
-        self._disprove(token.name)
+        self._invalidate(token.name)
         return OK, True
 
-    def _enter(self, access: Access) -> Result:
+    def _set_access(self, access: Access) -> Result:
         """From now on, these need a token."""
-        was_open = self.admits(NO_BEARER)
-        self.observing.end()
-        self._context.facts[FACT] = access
+        was_open = self.admits(ANONYMOUS)
+        self.observe_mode.end()
+        self._context.metadata[ACCESS_KEY] = access
         self.changes += 1
-        self.answers_on_access += 1
-        if was_open and not self.admits(NO_BEARER):
-            self._disprove(NO_BEARER)
+        self.access_updates += 1
+        if was_open and not self.admits(ANONYMOUS):
+            self._invalidate(ANONYMOUS)
         return DONE
 
     def _observe(self, operation: ObserveAccess) -> Result:
-        self.observing.begin(self.access, operation.for_ms)
-        self._context.facts[FACT] = Access.OBSERVED
+        self.observe_mode.start(self.access, operation.for_ms)
+        self._context.metadata[ACCESS_KEY] = Access.OBSERVED
         self.changes += 1
-        self.answers_on_access += 1
+        self.access_updates += 1
         return DONE
 
-    def _disprove(self, bearer: str) -> None:
+    def _invalidate(self, principal: str) -> None:
         """What the bearer has proved does not count any more: end his sessions and connections."""
-        self._context.applied.disproved.append(bearer)
-        self._end_sessions(bearer)
+        self._context.applied.invalidated_principals.append(principal)
+        self._end_sessions(principal)
 
-    def _touched(self, name: str) -> StoredToken | None:
+    def _find_for_update(self, name: str) -> StoredToken | None:
         token = self.find(name)
         if token is not None:
             self._context.touch(token)
         return token
 
-    def _changed(self, token: StoredToken) -> None:
+    def _on_changed(self, token: StoredToken) -> None:
         self.changes += 1
         self._context.grow(token, size_of_stored(token.fields()) - token.size_bytes)
 
     def _set_deadline(self, token: StoredToken) -> None:
-        name, ends = token.name.encode(), [key.until_ms for key in token.keys if key.until_ms]
-        if ends:
-            self._context.deadlines.set(self, name, min(ends), 0)
+        name, expiries_ms = token.name.encode(), [key.until_ms for key in token.keys if key.until_ms]
+        if expiries_ms:
+            self._context.deadlines.set(self, name, min(expiries_ms), 0)
         else:
             self._context.deadlines.clear(self, name)
 
@@ -263,13 +265,13 @@ class Tokens:
         token, now_ms = self.table[name], self._context.now_ms
         self._context.touch(token)
         token.keys = tuple(key for key in token.keys if not 0 < key.until_ms <= now_ms)
-        self._changed(token)
+        self._on_changed(token)
         self._set_deadline(token)
-        self._context.applied.disproved.append(token.name)
+        self._context.applied.invalidated_principals.append(token.name)
 
     # Snapshots and backups.
 
-    def stored(self) -> list[Stored]:
+    def snapshot_objects(self) -> list[SnapshotObject]:
         """Return the tokens for a snapshot."""
         return list(self.table.values())
 
@@ -278,9 +280,9 @@ class Tokens:
         name, rights, keys = fields
         token = StoredToken(
             name,
-            msgspec.convert(rights, Rights),
-            tuple(Key(tuple(seals), until_ms) for seals, until_ms in keys),
-            self._context.copies.generation,
+            msgspec.convert(rights, Permissions),
+            tuple(SealedKey(tuple(seals), until_ms) for seals, until_ms in keys),
+            self._context.cow.generation,
         )
         self.table[name.encode()] = token
         self._set_deadline(token)

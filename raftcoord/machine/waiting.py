@@ -6,20 +6,22 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
-from raftcoord.machine.sizes import PLACE_BYTES, size_of
+from raftcoord.machine.sizes import SLOT_BYTES, size_of
 from raftcoord.protocol.operation import Operation
 
 WAITERS_PER_OBJECT_MAX: Final = 100_000
-SERVED_AT_ONCE_MAX: Final = 10_000  # so many wait at most since version 3: one command may serve all of them
-FREE_IN_LINE: Final = 100  # waits of each object that do not count as a crowd
-CROWD_MAX: Final = 10_000  # waits behind those, at all objects whose changes answer a whole line
+WAIT_QUEUE_LENGTH_MAX: Final = (
+    10_000  # so many wait at most since version 3: one command may serve all of them
+)
+BROADCAST_EXEMPT_WAITERS: Final = 100  # waits of each object that do not count as a crowd
+BROADCAST_WAITERS_MAX: Final = 10_000  # waits behind those, at all objects whose changes answer a whole line
 
 
 class Kind(Protocol):
     """What sessions and waits need of the kind of an object: see `ObjectKind`."""
 
     tag: ClassVar[str]
-    answers_whole_lines: ClassVar[bool]
+    wakes_all_waiters: ClassVar[bool]
 
     def remove_waiter(self, waiter: Waiter) -> None: ...
 
@@ -27,7 +29,7 @@ class Kind(Protocol):
 
     def release(self, sessions: Any, holds: Any) -> Iterable[bytes]: ...
 
-    def objects_in(self, fence: int) -> int: ...
+    def count_held_objects(self, fence: int) -> int: ...
 
     def confirm_loan(self, loan: Any) -> None: ...
 
@@ -40,7 +42,7 @@ class Waiter:
         stored: the wait as plain values. To make these in a snapshot would take long if many wait.
     """
 
-    __slots__ = ("began_ms", "kind", "name", "operation", "sequence", "session", "size_bytes", "stored")
+    __slots__ = ("encoded", "kind", "name", "operation", "sequence", "session", "size_bytes", "started_ms")
 
     def __init__(
         self,
@@ -49,12 +51,12 @@ class Waiter:
         session: int,
         sequence: int,
         operation: Operation[Any],
-        began_ms: int = 0,
+        started_ms: int = 0,
     ) -> None:
-        self.kind, self.name, self.began_ms = kind, name, began_ms
+        self.kind, self.name, self.started_ms = kind, name, started_ms
         self.session, self.sequence, self.operation = session, sequence, operation
-        self.stored = [session, sequence, operation, *([began_ms] if began_ms else ())]
-        self.size_bytes = PLACE_BYTES + size_of(self.stored)
+        self.encoded = [session, sequence, operation, *([started_ms] if started_ms else ())]
+        self.size_bytes = SLOT_BYTES + size_of(self.encoded)
 
     def __repr__(self) -> str:
         return f"<Waiter session={self.session} sequence={self.sequence} {self.operation!r:.80}>"
@@ -64,11 +66,11 @@ class Waiter:
 Waiters: TypeAlias = "OrderedDict[tuple[int, int], Waiter]"
 
 
-def all_of(waiters: Waiters) -> list[Waiter]:
+def list_waiters(waiters: Waiters) -> list[Waiter]:
     """Return a whole line. As a dict it has the same order, and a long line takes a tenth of the time."""
     return list(dict.values(waiters))
 
 
 def encode_waiters(waiters: Waiters) -> list[Any]:
     """Return waiters as plain values, in order."""
-    return [waiter.stored for waiter in all_of(waiters)]
+    return [waiter.encoded for waiter in list_waiters(waiters)]

@@ -39,91 +39,91 @@ class AddressBook:
     """
 
     def __init__(
-        self, own_address: str = "", configured: Mapping[str, str] | None = None, folder: str = ""
+        self, own_address: str = "", configured: Mapping[str, str] | None = None, data_dir: str = ""
     ) -> None:
-        self.own_address, self.folder = own_address, folder
+        self.own_address, self.data_dir = own_address, data_dir
         self._configured = dict(configured or {})
-        self._told: dict[str, list[str]] = {}
-        self.introduced: dict[str, Contact] = {}
-        self.views: dict[str, frozenset[str]] = {}
-        self.witnesses: set[str] = set()
-        self.lost: dict[str, Contact] = {}
-        self.has_news = self.has_lost = False
+        self._hints: dict[str, list[str]] = {}
+        self.peer_contacts: dict[str, Contact] = {}
+        self.voter_views: dict[str, frozenset[str]] = {}
+        self.relay_capable: set[str] = set()
+        self.wiped_peers: dict[str, Contact] = {}
+        self.has_new_addresses = self.has_wiped_peers = False
 
     def __repr__(self) -> str:
-        return f"<Contacts of {self.own_address} told={self._told}>"
+        return f"<AddressBook of {self.own_address} told={self._hints}>"
 
-    def hear(self, profile: PeerHello) -> None:
+    def record_hello(self, hello: PeerHello) -> None:
         """A replica has connected, and says where it is, and where others are."""
-        self.introduced[profile.sender] = profile.contact
-        self.lost.pop(profile.sender, None)
-        (self.witnesses.add if profile.witness else self.witnesses.discard)(profile.sender)
-        if profile.is_member:
-            self.views[profile.sender] = frozenset(profile.voters)
-        self._note(profile.sender, profile.peer_address, first=True)
-        self.hear_of_others(profile.addresses)
+        self.peer_contacts[hello.sender] = hello.contact
+        self.wiped_peers.pop(hello.sender, None)
+        (self.relay_capable.add if hello.witness else self.relay_capable.discard)(hello.sender)
+        if hello.is_member:
+            self.voter_views[hello.sender] = frozenset(hello.voters)
+        self._add_hint(hello.sender, hello.peer_address, first=True)
+        self.add_hints(hello.addresses)
 
-    def find_lost(self, profile: PeerHello) -> None:
+    def record_wiped_peer(self, hello: PeerHello) -> None:
         """A replica has proved itself that has only the name and the address of the one that was sought."""
-        if profile.folder:
-            self.lost[profile.sender] = profile.contact
-            self.has_lost = True
+        if hello.folder:
+            self.wiped_peers[hello.sender] = hello.contact
+            self.has_wiped_peers = True
 
-    def hear_of_others(self, addresses: Mapping[str, str]) -> None:
+    def add_hints(self, addresses: Mapping[str, str]) -> None:
         """A replica says where others are, by id."""
         for identifier, address in addresses.items():
-            self._note(identifier, address, first=False)
+            self._add_hint(identifier, address, first=False)
 
-    def _note(self, identifier: str, address: str, *, first: bool) -> None:
+    def _add_hint(self, identifier: str, address: str, *, first: bool) -> None:
         if not _is_address(address) or address == self.own_address:
             return
-        told = self._told.pop(identifier, [])
-        self.has_news = self.has_news or address not in told
-        if address not in told or first:
-            rest = [each for each in told if each != address]
-            told = [address, *rest] if first else [*rest[:1], address, *rest[1:]]
-        self._told[identifier] = told[:TOLD_MAX]  # the last one by now
-        while len(self._told) > REPLICAS_MAX:
-            oldest = next(iter(self._told))
-            del self._told[oldest]
-            self.introduced.pop(oldest, None)
-            self.views.pop(oldest, None)
-            self.witnesses.discard(oldest)
-            self.lost.pop(oldest, None)
+        hints = self._hints.pop(identifier, [])
+        self.has_new_addresses = self.has_new_addresses or address not in hints
+        if address not in hints or first:
+            rest = [each for each in hints if each != address]
+            hints = [address, *rest] if first else [*rest[:1], address, *rest[1:]]
+        self._hints[identifier] = hints[:TOLD_MAX]  # the last one by now
+        while len(self._hints) > REPLICAS_MAX:
+            oldest = next(iter(self._hints))
+            del self._hints[oldest]
+            self.peer_contacts.pop(oldest, None)
+            self.voter_views.pop(oldest, None)
+            self.relay_capable.discard(oldest)
+            self.wiped_peers.pop(oldest, None)
 
     def addresses_of(self, identifier: str, name: str, logged: str = "") -> tuple[str, ...]:
         """Return where a replica may be, the best hint first."""
-        hints = [*self._told.get(identifier, []), logged, self._configured.get(name, "")]
+        hints = [*self._hints.get(identifier, []), logged, self._configured.get(name, "")]
         return tuple(dict.fromkeys(address for address in hints if address and _is_address(address)))
 
     def client_address_of(self, identifier: str, logged: str = "") -> str:
         """Return where a replica listens for clients: what it said last, or what the log says."""
-        said = self.introduced.get(identifier)
-        return logged if said is None else said.client_address
+        contact = self.peer_contacts.get(identifier)
+        return logged if contact is None else contact.client_address
 
-    def known(self, membership: Membership) -> dict[str, str]:
+    def member_addresses(self, membership: Membership) -> dict[str, str]:
         """Return one address for each member that has any."""
         hints = {
             member.id: self.addresses_of(member.id, member.name, member.peer_address)
             for member in membership.members
         }
-        return {identifier: found[0] for identifier, found in hints.items() if found}
+        return {identifier: addresses[0] for identifier, addresses in hints.items() if addresses}
 
-    def knows_any(self, addresses: Collection[str], membership: Membership) -> bool:
+    def contains_any(self, addresses: Collection[str], membership: Membership) -> bool:
         """Whether another member, or a replica that may join, is at one of these addresses."""
         known = {each.peer_address for each in membership.expected}
         for member in membership.members:
             known.update(self.addresses_of(member.id, member.name, member.peer_address))
         return not known.isdisjoint({*addresses} - {self.own_address})
 
-    def to_seek(self, own_id: str, membership: Membership) -> dict[str, tuple[str, ...]]:
+    def dial_targets(self, own_id: str, membership: Membership) -> dict[str, tuple[str, ...]]:
         """Return with whom a replica should be connected, and where to look for them.
 
         A member seeks all others. If this replica is no member by its own log, that log may be very old:
         then it seeks those of whom it was told.
         """
-        if membership.find(own_id) is None and self._told:
-            return {each: self.addresses_of(each, "") for each in list(self._told)[-NAMES_MAX:]}
+        if membership.find(own_id) is None and self._hints:
+            return {each: self.addresses_of(each, "") for each in list(self._hints)[-NAMES_MAX:]}
         return {
             member.id: self.addresses_of(member.id, member.name, member.peer_address)
             for member in membership.members

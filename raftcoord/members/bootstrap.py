@@ -20,14 +20,14 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from raftcoord.members.membership import Membership, founding
+from raftcoord.members.membership import Membership, initial_membership
 from raftcoord.runtime import Clock
 from raftcoord.storage.data_directory import DataDirectory
 
 logger = logging.getLogger(__name__)
 
 # Others try every second to connect with a member that is absent, and need two seconds to notice that it is.
-OBJECTIONS_S: Final = 3.0
+OBJECTION_PERIOD_S: Final = 3.0
 
 
 class Bootstrap:
@@ -48,52 +48,56 @@ class Bootstrap:
     """
 
     def __init__(
-        self, folder: DataDirectory, name: str, names: list[str], clock: Clock | None = None
+        self, directory: DataDirectory, name: str, names: list[str], clock: Clock | None = None
     ) -> None:
-        self._folder = folder
+        self._directory = directory
         self._clock = clock
-        self.lost_place = ""
+        self.rejoin_advice = ""
         self._reachable_since: float | None = None
-        self.joins = folder.id != folder.name
+        self.joins = directory.id != directory.name
         self.names = [] if self.joins else sorted(names)
-        self.known: dict[str, str] = dict(folder.members or ({} if self.joins else {name: folder.identity}))
-        self.has_founded = False
-        self.is_announced = self.is_formed
-        self.form_when_complete()
+        self.identities: dict[str, str] = dict(
+            directory.members or ({} if self.joins else {name: directory.identity})
+        )
+        self.has_bootstrapped = False
+        self.is_announced = self.is_bootstrapped
+        self.maybe_bootstrap()
 
     def __repr__(self) -> str:
-        return f"<Bootstrap known={len(self.known)} of={len(self.names)} formed={self.is_formed}>"
+        return f"<Bootstrap known={len(self.identities)} of={len(self.names)} formed={self.is_bootstrapped}>"
 
     @property
-    def is_formed(self) -> bool:
+    def is_bootstrapped(self) -> bool:
         """Whether this replica may take part."""
-        return self._folder.members is not None
+        return self._directory.members is not None
 
     @property
-    def missing(self) -> list[str]:
+    def missing_members(self) -> list[str]:
         """The names of those whose identity is unknown, and who are needed to form the cluster."""
-        return [] if self.is_formed else [name for name in self.names if name not in self.known]
+        return [] if self.is_bootstrapped else [name for name in self.names if name not in self.identities]
 
     @property
-    def recorded(self) -> Mapping[str, str]:
+    def stored_identities(self) -> Mapping[str, str]:
         """The identities of those with whom the cluster began, once this replica is formed; empty before."""
-        return self._folder.members or {}
+        return self._directory.members or {}
 
     @property
-    def founders(self) -> Membership:
+    def initial_members(self) -> Membership:
         """The members as of the first entry of the log."""
-        return founding(self.recorded or {name: self.known.get(name, "") for name in self.names})
+        return initial_membership(
+            self.stored_identities or {name: self.identities.get(name, "") for name in self.names}
+        )
 
     @property
-    def objections_s(self) -> float:
+    def objection_remaining_s(self) -> float:
         """How long others may still object before this replica founds a cluster alone."""
-        if self._clock is None or self.joins or self.is_formed or self.names != [self._folder.name]:
+        if self._clock is None or self.joins or self.is_bootstrapped or self.names != [self._directory.name]:
             return 0.0
-        if self.lost_place:  # it never founds one: there is one
-            return OBJECTIONS_S
+        if self.rejoin_advice:  # it never founds one: there is one
+            return OBJECTION_PERIOD_S
         if self._reachable_since is None:
-            return OBJECTIONS_S
-        return max(0.0, self._reachable_since + OBJECTIONS_S - self._clock.now())
+            return OBJECTION_PERIOD_S
+        return max(0.0, self._reachable_since + OBJECTION_PERIOD_S - self._clock.now())
 
     def start_objection_period(self) -> None:
         """Others can connect from now on, and object."""
@@ -103,40 +107,45 @@ class Bootstrap:
     @property
     def can_rejoin(self) -> bool:
         """Whether this replica has nothing to lose, and may take a place that it had with another folder."""
-        return self._folder.owner.is_fresh and not self.is_formed
+        return self._directory.owner.is_fresh and not self.is_bootstrapped
 
-    def learn(self, name: str, identity: str, recorded: Mapping[str, str]) -> None:
+    def learn_identity(self, name: str, identity: str, recorded: Mapping[str, str]) -> None:
         """Store what a replica said of itself and of its cluster; `Admission` has accepted it."""
-        if self.is_formed:
+        if self.is_bootstrapped:
             return
         if recorded:  # all of them: after a move, the settings may name only some
-            self.known, self.names = dict(recorded), sorted(recorded)
+            self.identities, self.names = dict(recorded), sorted(recorded)
         elif name in self.names:
-            self.known[name] = identity
-        self.form_when_complete()
+            self.identities[name] = identity
+        self.maybe_bootstrap()
 
-    def disconnected(self, peer: str) -> None:
+    def on_peer_down(self, peer: str) -> None:
         """Before the cluster has formed, an identity counts only while its owner is connected.
 
         Else it may be that of a folder that was wiped, or its owner may have formed a cluster meanwhile.
         """
-        if not self.is_formed:
-            self.known.pop(peer, None)
+        if not self.is_bootstrapped:
+            self.identities.pop(peer, None)
 
-    def hear_formed(self, peer: str, recorded: Mapping[str, str]) -> None:
+    def on_peer_bootstrapped(self, peer: str, recorded: Mapping[str, str]) -> None:
         """A connected replica says that the cluster has formed."""
         conflicts = [
-            name for name, identity in self.known.items() if recorded.get(name, identity) != identity
+            name for name, identity in self.identities.items() if recorded.get(name, identity) != identity
         ]
-        if conflicts or (not self.joins and self._folder.name not in recorded):
+        if conflicts or (not self.joins and self._directory.name not in recorded):
             logger.error("formed_otherwise peer=%s conflicts=%s", peer, conflicts)
         else:
-            self.learn("", "", recorded)
+            self.learn_identity("", "", recorded)
 
-    def form_when_complete(self) -> None:
+    def maybe_bootstrap(self) -> None:
         """Store who begins the cluster, once all of them are known and nobody may object any more."""
-        if not self.is_formed and self.names and not self.missing and not self.objections_s:
-            self._folder.record_members({name: self.known[name] for name in self.names})
-            self.has_founded = not self.joins
+        if (
+            not self.is_bootstrapped
+            and self.names
+            and not self.missing_members
+            and not self.objection_remaining_s
+        ):
+            self._directory.record_members({name: self.identities[name] for name in self.names})
+            self.has_bootstrapped = not self.joins
             level, event = (logging.INFO, "joins") if self.joins else (logging.WARNING, "new_cluster")
             logger.log(level, "%s founders=%s", event, ",".join(self.names))

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from raftcoord.members.membership import Membership, founding
+from raftcoord.members.membership import Membership, initial_membership
 from raftcoord.runtime import Disk
 from raftcoord.storage.data_directory import read_owner
 from raftcoord.storage.errors import FatalError
@@ -22,7 +22,7 @@ from raftcoord.storage.journal.salvage import JournalRuns
 from raftcoord.storage.snapshot.store import SnapshotStore
 
 
-def members_command(membership: Membership) -> bytes:
+def encode_membership_entry(membership: Membership) -> bytes:
     """Return the command of the log entry that puts a membership in force."""
     return bytes([MEMBERS]) + membership.encode()
 
@@ -42,21 +42,23 @@ class MembershipLog:
         removed: the identities whose removal is in `committed` (invariant 3).
     """
 
-    def __init__(self, journal: Journal, founders: Membership, snapshot: tuple[int, bytes] | None) -> None:
+    def __init__(
+        self, journal: Journal, initial_members: Membership, snapshot: tuple[int, bytes] | None
+    ) -> None:
         self._journal = journal
         index, stored = snapshot or (0, b"")
-        self._base_index, self._base = index, decoded(stored) if stored else founders
-        self._is_founding = not stored
-        self._seen: tuple[int, int] | None = None
+        self._base_index, self._base = index, decode_membership(stored) if stored else initial_members
+        self._is_initial = not stored
+        self._last_seen_entry: tuple[int, int] | None = None
         self.index = 0
         self.newest = self._base
-        self.latest = founders
+        self.latest = initial_members
         self.committed = Membership()
         self.removed: frozenset[str] = frozenset()
         self.refresh()
 
     def __repr__(self) -> str:
-        return f"<MembersInForce index={self.index} voters={self.newest.voters}>"
+        return f"<MembershipLog index={self.index} voters={self.newest.voters}>"
 
     def publish_latest(self) -> None:
         """Update `latest`. The caller must reconfigure elections and replication in the same step."""
@@ -70,63 +72,63 @@ class MembershipLog:
     def at(self, index: int) -> Membership:
         """Return the members as of an index, which must not be below the newest snapshot's."""
         entry = self._entry_at(index)
-        return self._base if entry is None else self._decoded_entry(entry)
+        return self._base if entry is None else self._decode_entry(entry)
 
-    def stored_at(self, index: int) -> bytes:
+    def encoded_at(self, index: int) -> bytes:
         """Return the members' part of a snapshot: empty while those count with whom the cluster began.
 
         A snapshot may be older than the cluster: nobody knows yet who they are.
         """
-        return b"" if self._is_founding and self._entry_at(index) is None else self.at(index).encode()
+        return b"" if self._is_initial and self._entry_at(index) is None else self.at(index).encode()
 
     def _entry_at(self, index: int) -> int | None:
-        for entry, _ in reversed(self._journal.members_entries):
+        for entry, _ in reversed(self._journal.membership_entries):
             if entry <= self._base_index:
                 break
             if entry <= index:
                 return entry
         return None
 
-    def _decoded_entry(self, index: int) -> Membership:
+    def _decode_entry(self, index: int) -> Membership:
         command: bytes = self._journal[index - self._journal.first_index][0]
-        return decoded(command[1:])
+        return decode_membership(command[1:])
 
     def refresh(self) -> bool:
         """Look whether the log has changed who the members are; return whether it has."""
-        entries = self._journal.members_entries
+        entries = self._journal.membership_entries
         seen = entries[-1] if entries else None
-        if seen == self._seen:
+        if seen == self._last_seen_entry:
             return False
-        self._seen = seen
-        return self._renew()
+        self._last_seen_entry = seen
+        return self._recompute()
 
-    def _renew(self) -> bool:
+    def _recompute(self) -> bool:
         before = self.newest
         self.index = self._entry_at(self._journal.last_index) or 0
-        self.newest = self._decoded_entry(self.index) if self.index else self._base
+        self.newest = self._decode_entry(self.index) if self.index else self._base
         return self.newest != before
 
-    def found(self, founders: Membership) -> None:
+    def set_initial_members(self, initial_members: Membership) -> None:
         """The members with which the cluster began are known now."""
-        if self._is_founding:
-            self._base = founders
-            self._renew()
+        if self._is_initial:
+            self._base = initial_members
+            self._recompute()
 
-    def snapshot_written(self, index: int) -> None:
+    def on_snapshot_written(self, index: int) -> None:
         """The log may be compacted up to an index: what it says about members up to there is kept here."""
-        self._is_founding = self._is_founding and self._entry_at(index) is None
+        self._is_initial = self._is_initial and self._entry_at(index) is None
         self._base_index, self._base = index, self.at(index)
 
-    def snapshot_installed(self, index: int, stored: bytes) -> None:
+    def on_snapshot_installed(self, index: int, stored: bytes) -> None:
         """A snapshot of the leader has replaced the log."""
         if stored:
-            self._base, self._is_founding = decoded(stored), False
+            self._base, self._is_initial = decode_membership(stored), False
         self._base_index = index
-        self._renew()
+        self._recompute()
 
 
 @lru_cache(maxsize=16)
-def decoded(data: bytes) -> Membership:
+def decode_membership(data: bytes) -> Membership:
     """Raises FatalError if a later release has written these bytes."""
     try:
         return Membership.decode(data)
@@ -137,7 +139,7 @@ def decoded(data: bytes) -> Membership:
         ) from None
 
 
-def newest_members(disk: Disk, path: str) -> Membership | None:
+def salvage_membership(disk: Disk, path: str) -> Membership | None:
     """Return the members by the newest entry that says who they are, also if it is behind damage.
 
     None if that cannot be known. Raises OSError.
@@ -155,4 +157,4 @@ def newest_members(disk: Disk, path: str) -> Membership | None:
         if header is None:
             return None
         members = header.members
-    return decoded(members) if members else founding(read_owner(disk, path).members or {})
+    return decode_membership(members) if members else initial_membership(read_owner(disk, path).members or {})

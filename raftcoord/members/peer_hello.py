@@ -1,7 +1,7 @@
 """What a replica says of itself when it connects to another one, and its check.
 
 Invariants:
-  1. What `parse_profile` returns has the types of its fields, bounded sizes, and an id that belongs to its
+  1. What `parse_hello` returns has the types of its fields, bounded sizes, and an id that belongs to its
      identity.
 """
 
@@ -24,11 +24,11 @@ NAMES_MAX: Final = 64
 TEXT_LENGTH_MAX: Final = 4096  # the path of a data folder is the longest one
 
 
-class Refused(Exception):
+class PeerRejected(Exception):
     """The other side cannot be a peer; the text says why."""
 
 
-class Unproved(Refused):
+class PeerUnauthenticated(PeerRejected):
     """The other side has not proved the secret. The text has nothing that it said, and tells it nothing."""
 
 
@@ -94,33 +94,33 @@ class PeerHello(msgspec.Struct, frozen=True):
         return self.sender != self.name
 
     @property
-    def sought(self) -> str:
+    def receiver_identity(self) -> str:
         """The identity by which the sender knows the receiver; empty if it does not say."""
         return self.remembers[0] if self.remembers else self.members.get(self.receiver, "")
 
 
 # Each field with its type; of a list or a dict, the type of its items is checked apart.
 _FIELDS: Final = {name: get_origin(hint) or hint for name, hint in get_type_hints(PeerHello).items()}
-_START: Final = "incarnation"  # so release 0.1.0 calls the start of a replica
+_BOOT_ID_FIELD: Final = "incarnation"  # so release 0.1.0 calls the start of a replica
 
 
-def pack_profile(profile: PeerHello) -> bytes:
+def encode_hello(hello: PeerHello) -> bytes:
     """Return a profile as it is sent."""
-    fields = {_START if name == "start" else name: value for name, value in asdict(profile).items()}
+    fields = {_BOOT_ID_FIELD if name == "start" else name: value for name, value in asdict(hello).items()}
     packed: bytes = msgpack.packb({"magic": PEER_MAGIC, **fields})
     return packed
 
 
-def is_text(value: Any) -> bool:
+def is_printable(value: Any) -> bool:
     """Whether this is a text that can be shown: it may come to terminals, logs and commands to copy."""
     return type(value) is str and len(value) <= TEXT_LENGTH_MAX and value.isprintable()
 
 
-def _all_texts(items: Any) -> bool:
-    return all(map(is_text, items))
+def _all_printable(items: Any) -> bool:
+    return all(map(is_printable, items))
 
 
-def parse_profile(packed: bytes) -> PeerHello:
+def parse_hello(packed: bytes) -> PeerHello:
     """Return the profile in `packed`.
 
     Raises:
@@ -131,38 +131,38 @@ def parse_profile(packed: bytes) -> PeerHello:
     if type(fields) is not dict or fields.pop("magic", None) != PEER_MAGIC:
         raise FrameError("not a profile of a replica")
     if type(fields.get("version")) is int and fields["version"] != PEER_VERSION:
-        raise Unproved(
+        raise PeerUnauthenticated(
             f"peer protocol version {fields['version']} is not {PEER_VERSION}: "
             "the replicas have releases that cannot work together"
         )
     # A later release may say more, and an earlier one less: replicas of both must be able to connect.
     absent = {"witness": False, "knows_tls": False, "wants_tls": False, "certificate": b""}
     absent |= {"folder": "", "awaits": False, "proves_first": False}
-    fields = {**absent, **fields, "start": fields.get(_START)}
+    fields = {**absent, **fields, "start": fields.get(_BOOT_ID_FIELD)}
     if "voters" not in fields and type(fields.get("addresses")) is dict:
         fields["voters"] = [fields.get("sender"), *fields["addresses"]]
     if any(type(fields.get(key)) is not kind for key, kind in _FIELDS.items()):
         raise FrameError("malformed profile")
-    if not is_text(fields["folder"]):
+    if not is_printable(fields["folder"]):
         fields["folder"] = ""  # then an operator must order that it gets its place again
-    profile = PeerHello(**{key: fields[key] for key in _FIELDS})
+    hello = PeerHello(**{key: fields[key] for key in _FIELDS})
     texts = [
-        profile.names,
-        profile.members,
-        profile.members.values(),
-        profile.addresses,
-        profile.addresses.values(),
-        profile.voters,
-        profile.remembers,
-        [profile.name, profile.identity, profile.start, profile.receiver],
-        [profile.peer_address, profile.client_address],
+        hello.names,
+        hello.members,
+        hello.members.values(),
+        hello.addresses,
+        hello.addresses.values(),
+        hello.voters,
+        hello.remembers,
+        [hello.name, hello.identity, hello.start, hello.receiver],
+        [hello.peer_address, hello.client_address],
     ]
     if (
         any(len(items) > NAMES_MAX for items in texts)
-        or len(profile.nonce) != NONCE_BYTES
-        or not all(map(_all_texts, texts))
-        or len(profile.remembers) not in (0, 2)
-        or profile.sender != id_of(profile.name, profile.identity, joins=profile.joins)
+        or len(hello.nonce) != NONCE_BYTES
+        or not all(map(_all_printable, texts))
+        or len(hello.remembers) not in (0, 2)
+        or hello.sender != id_of(hello.name, hello.identity, joins=hello.joins)
     ):
         raise FrameError("malformed profile")
-    return profile
+    return hello

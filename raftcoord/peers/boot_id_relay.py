@@ -26,7 +26,7 @@ from raftcoord.peers import messages as m
 from raftcoord.runtime import Clock
 from raftcoord.storage.boot_history import BootHistory
 
-ASK_EVERY_S: Final = 1.0
+ANNOUNCE_INTERVAL_S: Final = 1.0
 
 
 class BootIdRelay:
@@ -39,45 +39,45 @@ class BootIdRelay:
     def __init__(
         self,
         own_id: str,
-        lives: BootHistory,
+        boot_history: BootHistory,
         membership_log: MembershipLog,
-        contacts: AddressBook,
+        address_book: AddressBook,
         queue: Callable[[str, m.Body], int],
         clock: Clock,
     ) -> None:
         self._own_id = own_id
-        self._lives = lives
+        self._boot_history = boot_history
         self._membership_log = membership_log
-        self._contacts = contacts
+        self._address_book = address_book
         self._queue, self._clock = queue, clock
-        self._ask_at = 0.0
+        self._announce_at = 0.0
 
     def __repr__(self) -> str:
-        return f"<Witnesses of {self._own_id} confirmed={sorted(self._lives.confirmed)}>"
+        return f"<BootIdRelay of {self._own_id} confirmed={sorted(self._boot_history.confirmed_by)}>"
 
-    def ask(self, connected: Collection[str]) -> None:
+    def announce_boot_id(self, connected: Collection[str]) -> None:
         """Have others told of this start; once in a while, until enough of them have stored it."""
         now = self._clock.now()
-        if now >= self._ask_at:
-            self._ask_at = now + ASK_EVERY_S
-            identity, starts = self._lives.identity, self._lives.starts
-            self._tell(
-                connected, {"type": m.STARTS, "id": self._own_id, "identity": identity, "starts": starts}
+        if now >= self._announce_at:
+            self._announce_at = now + ANNOUNCE_INTERVAL_S
+            identity, boot_ids = self._boot_history.identity, self._boot_history.boot_ids
+            self._send_to(
+                connected, {"type": m.BOOT_IDS, "id": self._own_id, "identity": identity, "starts": boot_ids}
             )
 
-    def _tell(self, peers: Collection[str], body: m.Body) -> None:
-        for peer in sorted(self._contacts.witnesses.intersection(peers)):
+    def _send_to(self, peers: Collection[str], body: m.Body) -> None:
+        for peer in sorted(self._address_book.relay_capable.intersection(peers)):
             self._queue(peer, body)
 
     def receive(self, peer: str, body: m.Body, connected: Collection[str]) -> None:
         """Handle one of these messages from a connected replica. Raises DataFolderError if the disk fails."""
         subject = body["id"]
-        if body["type"] == m.STARTS:
+        if body["type"] == m.BOOT_IDS:
             if subject == peer:
-                self._tell({*connected} - {peer}, body)
-            elif subject not in connected and self._stores(subject, body["identity"], body["starts"]):
+                self._send_to({*connected} - {peer}, body)
+            elif subject not in connected and self._store_boot_id(subject, body["identity"], body["starts"]):
                 stored = {
-                    "type": m.START_STORED,
+                    "type": m.BOOT_ID_STORED,
                     "id": subject,
                     "start": body["starts"][-1],
                     "by": self._own_id,
@@ -85,17 +85,17 @@ class BootIdRelay:
                 self._queue(peer, stored)
         elif subject != self._own_id:
             if body["by"] == peer:
-                self._tell({*connected}.intersection([subject]), body)
-        elif body["start"] == self._lives.start:
-            self._lives.stored_by(body["by"])
+                self._send_to({*connected}.intersection([subject]), body)
+        elif body["start"] == self._boot_history.boot_id:
+            self._boot_history.record_confirmation(body["by"])
 
-    def _stores(self, subject: str, identity: str, starts: list[str]) -> bool:
+    def _store_boot_id(self, subject: str, identity: str, boot_ids: list[str]) -> bool:
         """Store the newest start of a member, if its folder is no older copy."""
         member = self._membership_log.latest.find(subject)
-        remembered = self._lives.remembered_of(subject)
+        remembered = self._boot_history.last_boot_of(subject)
         if subject == self._own_id or member is None or member.identity != identity:
             return False
-        if remembered and (remembered[0] != identity or remembered[1] not in starts):
+        if remembered and (remembered[0] != identity or remembered[1] not in boot_ids):
             return False
-        self._lives.meet(subject, identity, starts[-1])
+        self._boot_history.record_peer_boot(subject, identity, boot_ids[-1])
         return True

@@ -16,7 +16,7 @@ from raftcoord.runtime.tls import Certificate, TlsError
 
 def wants_tls(address: str, certificate: Certificate) -> bool:
     """Whether a connection to this address must be encrypted, if the replica there knows how."""
-    return certificate.has_authorities or not is_loopback(parse_address(address)[0])
+    return certificate.has_ca or not is_loopback(parse_address(address)[0])
 
 
 async def dial(
@@ -33,6 +33,6 @@ async def dial(
             await network.connect(lambda: protocol, host, port, tls=True, certificate=certificate)
             return
         except TlsError:
-            if certificate.has_authorities:
+            if certificate.has_ca:
                 raise
     await network.connect(lambda: protocol, host, port)

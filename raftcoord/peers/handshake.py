@@ -22,7 +22,7 @@ Invariants:
      plain text (`dialling.py`).
   5. Before the dialer's proof leaves, it has stored the acceptor's start; before the welcome leaves, the
      acceptor has stored the dialer's.
-  6. A guarded replica (`Admission.is_guarded`) tells nothing of itself, its cluster or others before a proof.
+  6. A guarded replica (`Admission.requires_preauth`) tells nothing of itself, its cluster or others before a proof.
 """
 
 from __future__ import annotations
@@ -40,30 +40,30 @@ from raftcoord.members.peer_hello import (
     NONCE_BYTES,
     PEER_VERSION,
     PeerHello,
-    Refused,
-    Unproved,
-    pack_profile,
-    parse_profile,
+    PeerRejected,
+    PeerUnauthenticated,
+    encode_hello,
+    parse_hello,
 )
-from raftcoord.protocol.authentication import is_one_of, proof
+from raftcoord.protocol.authentication import compute_proof, contains_proof
 from raftcoord.runtime import Rng
 from raftcoord.runtime.tls import Certificate
 from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import id_of
 from raftcoord.storage.eligibility import Condition
 
-__all__ = ["NONCE_BYTES", "Handshake", "PeerHello", "Refused", "parse_profile"]
+__all__ = ["NONCE_BYTES", "Handshake", "PeerHello", "PeerRejected", "parse_hello"]
 
 _PROOF_BYTES: Final = 32
 _PROOFS_BYTES_MAX: Final = 2 * _PROOF_BYTES
-_NOBODY: Final = "0" * 32  # in place of an identity
-_BLANK: Final = PeerHello(
+_NULL_IDENTITY: Final = "0" * 32  # in place of an identity
+_ANONYMOUS_HELLO: Final = PeerHello(
     version=PEER_VERSION,
-    sender=id_of("blank", _NOBODY, joins=True),
+    sender=id_of("blank", _NULL_IDENTITY, joins=True),
     name="blank",
     receiver="",
-    identity=_NOBODY,
-    start=_NOBODY,
+    identity=_NULL_IDENTITY,
+    start=_NULL_IDENTITY,
     epoch=0,
     names=[],
     members={},
@@ -104,9 +104,9 @@ class Handshake:
         bootstrap: Bootstrap,
         admission: Admission,
         membership_log: MembershipLog,
-        lives: BootHistory,
+        boot_history: BootHistory,
         rng: Rng,
-        contacts: AddressBook,
+        address_book: AddressBook,
         certificate: Certificate,
         secret_old: str | None = None,
     ) -> None:
@@ -121,26 +121,33 @@ class Handshake:
         self._bootstrap = bootstrap
         self._admission = admission
         self._membership_log = membership_log
-        self.lives = lives
+        self.boot_history = boot_history
         self._rng = rng
-        self.contacts = contacts
+        self.address_book = address_book
         self._epoch = 0
 
     def __repr__(self) -> str:
         return f"<Handshake id={self.id} epoch={self._epoch}>"
 
     @property
-    def is_guarded(self) -> bool:
+    def requires_preauth(self) -> bool:
         """Whether others must prove the secret before they are told anything."""
-        return self._admission.is_guarded
+        return self._admission.requires_preauth
 
-    def make_blank(self, *, certificate: bytes = b"", wants_tls: bool = False) -> bytes:
+    def make_anonymous_hello(self, *, certificate: bytes = b"", wants_tls: bool = False) -> bytes:
         """Return a packed profile that says nothing about this replica; see `make_profile`."""
         nonce = self._rng.token(NONCE_BYTES)
-        return pack_profile(replace(_BLANK, nonce=nonce, certificate=certificate, wants_tls=wants_tls))
+        return encode_hello(
+            replace(_ANONYMOUS_HELLO, nonce=nonce, certificate=certificate, wants_tls=wants_tls)
+        )
 
-    def make_profile(
-        self, receiver: str, to: PeerHello | None = None, *, certificate: bytes = b"", wants_tls: bool = False
+    def make_hello(
+        self,
+        receiver: str,
+        peer_hello: PeerHello | None = None,
+        *,
+        certificate: bytes = b"",
+        wants_tls: bool = False,
     ) -> tuple[bytes, int]:
         """Return a packed profile for one connection, and the epoch that it announces.
 
@@ -151,35 +158,35 @@ class Handshake:
             wants_tls: see `PeerHello`.
         """
         self._epoch += 1
-        profile = PeerHello(
+        hello = PeerHello(
             version=PEER_VERSION,
             sender=self.id,
             name=self._name,
             receiver=receiver,
             identity=self._identity,
-            start=self.lives.start,
+            start=self.boot_history.boot_id,
             epoch=self._epoch,
             names=self._bootstrap.names,
-            members=dict(self._bootstrap.recorded),
+            members=dict(self._bootstrap.stored_identities),
             is_member=self._membership_log.latest.find(self.id) is not None,
-            removed=to is not None and to.identity in self._membership_log.removed,
-            remembers=self.lives.remembered_of(receiver),
-            holds=to is None or self.lives.holds(to.remembers),
-            peer_address=self.contacts.own_address,
+            removed=peer_hello is not None and peer_hello.identity in self._membership_log.removed,
+            remembers=self.boot_history.last_boot_of(receiver),
+            holds=peer_hello is None or self.boot_history.contains_boot(peer_hello.remembers),
+            peer_address=self.address_book.own_address,
             client_address=self._client_address,
-            addresses=self.contacts.known(self._membership_log.latest),
+            addresses=self.address_book.member_addresses(self._membership_log.latest),
             voters=[*self._membership_log.latest.voters],
             nonce=self._rng.token(NONCE_BYTES),
             certificate=certificate,
             wants_tls=wants_tls,
-            folder=self.contacts.folder,
-            awaits=self._admission.awaits(receiver, to),
+            folder=self.address_book.data_dir,
+            awaits=self._admission.expects_joiner(receiver, peer_hello),
             proves_first=True,
         )
-        return pack_profile(profile), self._epoch
+        return encode_hello(hello), self._epoch
 
-    def make_question(
-        self, to: PeerHello | None = None, *, certificate: bytes = b"", is_proven: bool = True
+    def make_probe_hello(
+        self, peer_hello: PeerHello | None = None, *, certificate: bytes = b"", is_authenticated: bool = True
     ) -> bytes:
         """Return a profile that others answer with their proof, and of which no connection comes.
 
@@ -193,111 +200,125 @@ class Handshake:
                 it was told.
         """
         self._epoch += 1
-        known = None if to is None else self._admission.identity_known_to(to)
-        profile = PeerHello(
+        known = None if peer_hello is None else self._admission.identity_known_to(peer_hello)
+        hello = PeerHello(
             version=PEER_VERSION,
-            sender=id_of(self._name, self._identity, joins=True) if to is None else to.receiver,
+            sender=id_of(self._name, self._identity, joins=True)
+            if peer_hello is None
+            else peer_hello.receiver,
             name=self._name,
-            receiver="" if to is None else to.sender,
+            receiver="" if peer_hello is None else peer_hello.sender,
             identity=known or self._identity,
-            start=self.lives.start,
+            start=self.boot_history.boot_id,
             epoch=self._epoch,
             names=[],
             members={},
-            is_member=to is None,
+            is_member=peer_hello is None,
             removed=False,
             remembers=[],
             holds=False,
-            peer_address=self.contacts.own_address,
+            peer_address=self.address_book.own_address,
             client_address=self._client_address,
             addresses={},
             voters=[],
             nonce=self._rng.token(NONCE_BYTES),
             certificate=certificate,
-            folder=self.contacts.folder if self._admission.asks_for_place else "",
+            folder=self.address_book.data_dir if self._admission.requests_rejoin else "",
             proves_first=True,
         )
-        if to is not None and self.is_guarded and not is_proven:
-            profile = replace(
-                profile, identity=known or _NOBODY, start=_NOBODY, epoch=0, peer_address="", client_address=""
+        if peer_hello is not None and self.requires_preauth and not is_authenticated:
+            hello = replace(
+                hello,
+                identity=known or _NULL_IDENTITY,
+                start=_NULL_IDENTITY,
+                epoch=0,
+                peer_address="",
+                client_address="",
             )
-        return pack_profile(profile)
+        return encode_hello(hello)
 
-    def make_farewell(self, to: PeerHello, *, certificate: bytes = b"") -> bytes:
-        """Return a hello that tells a member of an older cluster (`Admission.is_older`) that it was removed.
+    def make_eviction_hello(self, peer_hello: PeerHello, *, certificate: bytes = b"") -> bytes:
+        """Return a hello that tells a member of an older cluster (`Admission.is_predecessor_member`) that it was removed.
 
         It says nothing that the other side has not said itself: so it may leave before a proof. Members of
         all releases believe whoever answers with the proof, and as the replica that they seek.
         """
-        known = to.sought or (to.receiver.partition("~")[2] + _NOBODY)[: len(_NOBODY)]
-        name = name_of(to.receiver) or self._name
-        sender = to.receiver or id_of(name, known, joins=True)
-        farewell = replace(
-            _BLANK,
+        known = (
+            peer_hello.receiver_identity
+            or (peer_hello.receiver.partition("~")[2] + _NULL_IDENTITY)[: len(_NULL_IDENTITY)]
+        )
+        name = name_of(peer_hello.receiver) or self._name
+        sender = peer_hello.receiver or id_of(name, known, joins=True)
+        eviction = replace(
+            _ANONYMOUS_HELLO,
             proves_first=False,  # else a dialer that has told all begins again
             sender=sender,
             name=name,
-            receiver=to.sender,
+            receiver=peer_hello.sender,
             identity=known,
             removed=True,
             nonce=self._rng.token(NONCE_BYTES),
             certificate=certificate,
         )
-        return pack_profile(farewell)
+        return encode_hello(eviction)
 
-    def sends_away(self, profile: PeerHello) -> bool:
+    def should_evict(self, hello: PeerHello) -> bool:
         """Whether the sender belongs to an older cluster, and must hear that. Only a secret proves it."""
-        return any(self._secrets) and not self._admission.is_copy and self._admission.is_older(profile)
+        return (
+            any(self._secrets)
+            and not self._admission.is_copy
+            and self._admission.is_predecessor_member(hello)
+        )
 
-    def is_known_otherwise(self, profile: PeerHello) -> bool:
+    def has_identity_mismatch(self, hello: PeerHello) -> bool:
         """Whether a member of another cluster seeks this replica, and knows it by another identity."""
-        return self._admission.identity_known_to(profile) is not None
+        return self._admission.identity_known_to(hello) is not None
 
-    def heed_expectation(self, profile: PeerHello) -> None:
+    def handle_identity_mismatch(self, hello: PeerHello) -> None:
         """A member has answered such a question with its proof.
 
         Raises:
             FatalError: this replica ends so, for good or to take its old place.
             Refused: it waits for that place, or its cluster has got other members meanwhile.
         """
-        if not self.is_known_otherwise(profile):
-            raise Refused("this replica belongs to another cluster")
+        if not self.has_identity_mismatch(hello):
+            raise PeerRejected("this replica belongs to another cluster")
         if self._bootstrap.can_rejoin:  # those of whom it was told first may have gone meanwhile
-            self.contacts.hear_of_others({profile.sender: profile.peer_address, **profile.addresses})
-        self._admission.follow_expectation(profile, self.contacts.own_address)
+            self.address_book.add_hints({hello.sender: hello.peer_address, **hello.addresses})
+        self._admission.handle_rejoin_offer(hello, self.address_book.own_address)
 
     def proof(
-        self, role: bytes, dialer_profile: bytes, acceptor_profile: bytes, secret: bytes | None = None
+        self, role: bytes, dialer_hello: bytes, acceptor_hello: bytes, secret: bytes | None = None
     ) -> bytes:
         """Return the HMAC of these two profiles under a secret, or under the one that release 0.1.0 knows."""
-        return proof(self._secrets[0] if secret is None else secret, role, (dialer_profile, acceptor_profile))
-
-    def proofs(self, role: bytes, dialer_profile: bytes, acceptor_profile: bytes) -> bytes:
-        """Return such a proof for each secret, in one text."""
-        return b"".join(
-            self.proof(role, dialer_profile, acceptor_profile, secret) for secret in self._secrets
+        return compute_proof(
+            self._secrets[0] if secret is None else secret, role, (dialer_hello, acceptor_hello)
         )
 
-    def check_proof(self, role: bytes, dialer_profile: bytes, acceptor_profile: bytes, given: Any) -> bytes:
+    def proofs(self, role: bytes, dialer_hello: bytes, acceptor_hello: bytes) -> bytes:
+        """Return such a proof for each secret, in one text."""
+        return b"".join(self.proof(role, dialer_hello, acceptor_hello, secret) for secret in self._secrets)
+
+    def check_proof(self, role: bytes, dialer_hello: bytes, acceptor_hello: bytes, given: Any) -> bytes:
         """Return the secret that the other side has proved; raise Refused if it proves none."""
         if type(given) is bytes and len(given) <= _PROOFS_BYTES_MAX:
             proofs = [given[at : at + _PROOF_BYTES] for at in range(0, len(given), _PROOF_BYTES)]
             for secret in self._secrets:
-                if is_one_of(proofs, self.proof(role, dialer_profile, acceptor_profile, secret)):
+                if contains_proof(proofs, self.proof(role, dialer_hello, acceptor_hello, secret)):
                     return secret
-        raise Unproved(
+        raise PeerUnauthenticated(
             "the secrets of the replicas differ; give all of them the same one. "
             "While you change it, set the one before as secret_old"
         )
 
-    def refuse_old(self) -> None:
+    def reject_legacy_peer(self) -> None:
         """Raise Refused if this replica tells nothing to a dialer whose release cannot prove itself first."""
-        if self.is_guarded:
-            raise Unproved(
+        if self.requires_preauth:
+            raise PeerUnauthenticated(
                 "this cluster needs a newer release: install raftcoord 0.3.0 or newer on this host"
             )
 
-    def check_certificate(self, profile: PeerHello, certificate: bytes, *, wants_tls: bool) -> None:
+    def check_certificate(self, hello: PeerHello, certificate: bytes, *, wants_tls: bool) -> None:
         """Raise Refused if somebody in between decrypts the connection, or prevents that it is encrypted.
 
         Args:
@@ -305,64 +326,68 @@ class Handshake:
             certificate: the hash of the one that was shown on this connection, as this side knows it.
             wants_tls: whether the dialer wanted TLS.
         """
-        if profile.certificate != certificate:
-            raise Unproved("somebody in between has shown a certificate of their own")
+        if hello.certificate != certificate:
+            raise PeerUnauthenticated("somebody in between has shown a certificate of their own")
         if certificate:
             return
-        if self.certificate.has_authorities:
-            raise Unproved("tls_ca is set here, so replicas must speak TLS")
-        if wants_tls and profile.knows_tls:
-            raise Unproved("both replicas know TLS, but somebody in between prevents it")
+        if self.certificate.has_ca:
+            raise PeerUnauthenticated("tls_ca is set here, so replicas must speak TLS")
+        if wants_tls and hello.knows_tls:
+            raise PeerUnauthenticated("both replicas know TLS, but somebody in between prevents it")
 
-    def check_profile(self, profile: PeerHello) -> None:
+    def check_hello(self, hello: PeerHello) -> None:
         """Raise Refused if the sender of `profile` cannot be a peer.
 
         One that was removed may seek only replicas that have gone, too: whoever it finds instead tells it so.
         """
-        if profile.receiver not in ("", self.id) and profile.identity not in self._membership_log.removed:
-            raise Refused(f"this is replica {self.id!r}, not {profile.receiver!r}: check the peer addresses")
-        if profile.sender == self.id:
-            raise Refused(f"replica {profile.sender!r} has connected to itself: check the peer addresses")
-        objection = self._admission.rejection_reason(profile)
-        if objection is not None:
-            raise Refused(objection)
+        if hello.receiver not in ("", self.id) and hello.identity not in self._membership_log.removed:
+            raise PeerRejected(
+                f"this is replica {self.id!r}, not {hello.receiver!r}: check the peer addresses"
+            )
+        if hello.sender == self.id:
+            raise PeerRejected(f"replica {hello.sender!r} has connected to itself: check the peer addresses")
+        rejection_reason = self._admission.rejection_reason(hello)
+        if rejection_reason is not None:
+            raise PeerRejected(rejection_reason)
 
-    def invites(self, profile: PeerHello) -> bool:
+    def should_invite(self, hello: PeerHello) -> bool:
         """Whether the sender wants to form a cluster with members of this one, and may join it instead.
 
         Raises:
             Refused: an operator must add it first.
         """
-        if not self._admission.is_newcomer(profile):
+        if not self._admission.is_newcomer(hello):
             return False
-        if not self._admission.awaits(profile.sender, profile):
-            raise Refused(self._admission.order_for(profile))
+        if not self._admission.expects_joiner(hello.sender, hello):
+            raise PeerRejected(self._admission.join_instructions(hello))
         return True
 
-    def follow_invitation(self, profile: PeerHello) -> None:
+    def accept_invitation(self, hello: PeerHello) -> None:
         """Raise the error with which this replica begins again if the sender, a member, awaits it."""
-        if profile.awaits and self._bootstrap.can_rejoin and not self._bootstrap.joins:
-            self._admission.follow_expectation(profile, self.contacts.own_address)
+        if hello.awaits and self._bootstrap.can_rejoin and not self._bootstrap.joins:
+            self._admission.handle_rejoin_offer(hello, self.address_book.own_address)
 
-    def refuse_removed(self, profile: PeerHello) -> None:
+    def reject_removed_peer(self, hello: PeerHello) -> None:
         """Raise Refused if the sender was removed; our profile has told it so."""
-        if profile.identity in self._membership_log.removed:
-            raise Refused(f"replica {profile.sender!r} was removed from the cluster")
+        if hello.identity in self._membership_log.removed:
+            raise PeerRejected(f"replica {hello.sender!r} was removed from the cluster")
 
-    def heed(self, profile: PeerHello) -> None:
+    def apply_peer_claims(self, hello: PeerHello) -> None:
         """The sender has proved itself: believe what it says of this replica.
 
         Raises:
             FatalError: this replica was removed, or its folder is an older copy.
         """
-        if profile.removed:
+        if hello.removed:
             self._admission.apply_policy(Condition.REMOVED)
-        if not self.lives.holds(profile.remembers):
-            self._admission.apply_policy(Condition.OLDER, self.contacts.own_address)
-        if not (profile.holds or profile.members):  # such a question, from the place of a member
-            self.contacts.find_lost(profile)
+        if not self.boot_history.contains_boot(hello.remembers):
+            self._admission.apply_policy(Condition.ROLLED_BACK, self.address_book.own_address)
+        if not (hello.holds or hello.members):  # such a question, from the place of a member
+            self.address_book.record_wiped_peer(hello)
 
-    def meet(self, profile: PeerHello, asked: list[str], *, has_stored: bool = False) -> None:
+    def store_peer_boot_id(
+        self, hello: PeerHello, expected_boot: list[str], *, has_stored: bool = False
+    ) -> None:
         """Store the start of the sender, which holds what it was asked for.
 
         Args:
@@ -371,11 +396,11 @@ class Handshake:
         Raises:
             Refused: a later start was met since then, over another connection.
         """
-        if self.lives.remembered_of(profile.sender) not in (asked, [profile.identity, profile.start]):
-            raise Refused(f"another process of replica {profile.sender!r} has connected meanwhile")
-        self.lives.meet(profile.sender, profile.identity, profile.start, has_stored=has_stored)
+        if self.boot_history.last_boot_of(hello.sender) not in (expected_boot, [hello.identity, hello.start]):
+            raise PeerRejected(f"another process of replica {hello.sender!r} has connected meanwhile")
+        self.boot_history.record_peer_boot(hello.sender, hello.identity, hello.start, has_stored=has_stored)
 
-    def accept(self, profile: PeerHello) -> None:
+    def admit_peer(self, hello: PeerHello) -> None:
         """The sender has proved that it knows the secret: store its identity."""
-        self._bootstrap.learn(profile.sender, profile.identity, profile.members)
-        self.contacts.hear(profile)
+        self._bootstrap.learn_identity(hello.sender, hello.identity, hello.members)
+        self.address_book.record_hello(hello)

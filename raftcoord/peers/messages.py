@@ -7,7 +7,7 @@ A message is a msgpack map `{term, epoch, number, echo, body}`:
   echo    [term, number] of the append that a reply answers, else None
   body    a map with a `type` and the keys that `_SCHEMAS` lists for it, no others
 
-Appends and their answers are most of all messages. They travel in a fixed layout (`Append`, `Answer`), which
+Appends and their answers are most of all messages. They travel in a fixed layout (`AppendRequest`, `AppendResponse`), which
 replicas of release 0.1.0 do not know.
 
 Invariants:
@@ -22,13 +22,13 @@ from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
-from raftcoord.members.peer_hello import is_text
+from raftcoord.members.peer_hello import is_printable
 from raftcoord.protocol.frames import FrameError, decode_payload, encode_frame
 
 ENTRIES_MAX: Final = 100_000
 INDEX_MAX: Final = 2**62
-FOUNDERS_MAX: Final = 64
-STARTS_MAX: Final = 4096
+INITIAL_MEMBERS_MAX: Final = 64
+BOOT_IDS_MAX: Final = 4096
 TEXT_LENGTH_MAX: Final = 1024
 _MISSING: Final = object()
 
@@ -40,20 +40,20 @@ VOTE_REPLY: Final = "response_vote"
 TIMEOUT_NOW: Final = "timeout_now"
 PRE_VOTE: Final = "pre_vote"
 PRE_VOTE_REPLY: Final = "pre_vote_reply"
-STALE: Final = "stale"
+STALE_TERM: Final = "stale"
 SNAPSHOT_CHUNK: Final = "snapshot_chunk"
 SNAPSHOT_REPLY: Final = "snapshot_reply"
 REPORT: Final = "report"
-FORMED: Final = "formed"
+BOOTSTRAPPED: Final = "formed"
 REMOVED: Final = "removed"
-OLDER: Final = "older"
-DAMAGED: Final = "damaged"
+ROLLED_BACK: Final = "older"
+LOG_REPAIRED: Final = "damaged"
 SNAPSHOT_REFUSED: Final = "snapshot_refused"
 ADDRESSES: Final = "addresses"
 READ_INDEX: Final = "read_index"
 READ_INDEX_REPLY: Final = "read_index_reply"
-STARTS: Final = "starts"
-START_STORED: Final = "start_stored"
+BOOT_IDS: Final = "starts"
+BOOT_ID_STORED: Final = "start_stored"
 PING: Final = "ping"
 
 Body = dict[str, Any]
@@ -67,7 +67,7 @@ _Entries: TypeAlias = Annotated[
 ]  # command, index, term
 
 
-class Append(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
+class AppendRequest(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     """The fixed layout of an append. Its sender leads, so there is one term."""
 
     epoch: _Number
@@ -79,7 +79,7 @@ class Append(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1)
     entries: _Entries
 
 
-class Answer(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=2):
+class AppendResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=2):
     """The fixed layout of the answer to an append."""
 
     epoch: _Number
@@ -90,11 +90,11 @@ class Answer(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=2)
     success: bool
 
 
-_decode_fixed: Final = msgspec.msgpack.Decoder(Append | Answer).decode
+_decode_fixed: Final = msgspec.msgpack.Decoder(AppendRequest | AppendResponse).decode
 _ARRAYS: Final = frozenset(bytes((first,)) for first in range(0x90, 0xA0))
 
 
-def _entries(value: Any) -> bool:
+def _is_entry_list(value: Any) -> bool:
     try:
         msgspec.convert(value, _Entries, builtin_types=(bytes,))  # else texts are taken for base64
     except msgspec.ValidationError:
@@ -102,20 +102,20 @@ def _entries(value: Any) -> bool:
     return True
 
 
-def _texts(value: Any) -> bool:
+def _is_text_map(value: Any) -> bool:
     return (
         type(value) is dict
-        and 0 < len(value) <= FOUNDERS_MAX
-        and all(is_text(text) for pair in value.items() for text in pair)
+        and 0 < len(value) <= INITIAL_MEMBERS_MAX
+        and all(is_printable(text) for pair in value.items() for text in pair)
     )
 
 
-def _text(value: Any) -> bool:
-    return is_text(value) and 0 < len(value) <= TEXT_LENGTH_MAX
+def _is_short_text(value: Any) -> bool:
+    return is_printable(value) and 0 < len(value) <= TEXT_LENGTH_MAX
 
 
-def _starts(value: Any) -> bool:
-    return type(value) is list and 0 < len(value) <= STARTS_MAX and all(map(_text, value))
+def _is_boot_id_list(value: Any) -> bool:
+    return type(value) is list and 0 < len(value) <= BOOT_IDS_MAX and all(map(_is_short_text, value))
 
 
 # What each value must be. An `int` is at least 0, and at most `INDEX_MAX`.
@@ -125,7 +125,7 @@ _SCHEMAS: Final[dict[str, dict[str, type | Callable[[Any], bool]]]] = {
         "commit_index": int,
         "prevLogIdx": int,
         "prevLogTerm": int,
-        "entries": _entries,
+        "entries": _is_entry_list,
     },
     APPEND_REPLY: {"next_node_idx": int, "reset": bool, "success": bool},
     VOTE_REQUEST: {"term": int, "last_log_index": int, "last_log_term": int, "transfer": bool},
@@ -133,7 +133,7 @@ _SCHEMAS: Final[dict[str, dict[str, type | Callable[[Any], bool]]]] = {
     TIMEOUT_NOW: {"term": int},
     PRE_VOTE: {"term": int, "last_log_index": int, "last_log_term": int},
     PRE_VOTE_REPLY: {"term": int, "granted": bool},
-    STALE: {},
+    STALE_TERM: {},
     SNAPSHOT_CHUNK: {
         "term": int,
         "index": int,
@@ -144,14 +144,14 @@ _SCHEMAS: Final[dict[str, dict[str, type | Callable[[Any], bool]]]] = {
     },
     SNAPSHOT_REPLY: {"index": int, "offset": int, "next_index": int},
     REPORT: {"data": bytes},
-    FORMED: {"members": _texts},
-    ADDRESSES: {"addresses": _texts},
-    STARTS: {"id": _text, "identity": _text, "starts": _starts},
-    START_STORED: {"id": _text, "start": _text, "by": _text},
+    BOOTSTRAPPED: {"members": _is_text_map},
+    ADDRESSES: {"addresses": _is_text_map},
+    BOOT_IDS: {"id": _is_short_text, "identity": _is_short_text, "starts": _is_boot_id_list},
+    BOOT_ID_STORED: {"id": _is_short_text, "start": _is_short_text, "by": _is_short_text},
     REMOVED: {},
-    DAMAGED: {},
+    LOG_REPAIRED: {},
     SNAPSHOT_REFUSED: {"index": int},
-    OLDER: {},
+    ROLLED_BACK: {},
     READ_INDEX: {"number": int},
     READ_INDEX_REPLY: {"number": int, "index": int},
     PING: {},
@@ -223,7 +223,7 @@ def encode(envelope: Envelope, *, is_fixed: bool) -> bytes:
         body = envelope["body"]
         if body["type"] == APPEND:
             return encode_frame(
-                Append(
+                AppendRequest(
                     envelope["epoch"],
                     envelope["number"],
                     body["term"],
@@ -235,7 +235,7 @@ def encode(envelope: Envelope, *, is_fixed: bool) -> bytes:
             )
         if body["type"] == APPEND_REPLY:
             return encode_frame(
-                Answer(
+                AppendResponse(
                     envelope["epoch"],
                     envelope["number"],
                     envelope["term"],
@@ -261,7 +261,7 @@ def decode(payload: bytes) -> Envelope:
         raise FrameError(f"malformed message: {error}") from None
     term = message.term
     envelope: Envelope = {"term": term, "epoch": message.epoch, "number": message.number, "echo": None}
-    if isinstance(message, Answer):
+    if isinstance(message, AppendResponse):
         success = message.success
         envelope["echo"] = message.echo
         envelope["body"] = {

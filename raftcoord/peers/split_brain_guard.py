@@ -20,30 +20,30 @@ from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
 from raftcoord.members.membership import is_same_host
 from raftcoord.members.membership_log import MembershipLog
-from raftcoord.members.peer_hello import PeerHello, Refused, parse_profile
+from raftcoord.members.peer_hello import PeerHello, PeerRejected, parse_hello
 from raftcoord.peers.dialling import dial
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol.frames import FrameDecoder, FrameError, encode_frame
 from raftcoord.runtime import Network, Runtime
-from raftcoord.runtime.tls import certificate_of
+from raftcoord.runtime.tls import channel_binding
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.eligibility import Condition
 
 logger = logging.getLogger(__name__)
 
-ANSWER_S = 2.0
-ASK_EVERY_S = 0.5
-OTHERS_RETURN_S = 10.0  # as a restart takes
-_PROFILE_BYTES_MAX = 64 * 1024
+PROBE_TIMEOUT_S = 2.0
+PROBE_INTERVAL_S = 0.5
+PREDECESSOR_RESTART_S = 10.0  # as a restart takes
+_HELLO_BYTES_MAX = 64 * 1024
 
 
-async def refuse_own_cluster(
+async def check_join_target(
     join: Sequence[str],
     *,
     bootstrap: Bootstrap,
     admission: Admission,
     membership_log: MembershipLog,
-    contacts: AddressBook,
+    address_book: AddressBook,
     handshake: Handshake,
     network: Network,
 ) -> None:
@@ -53,47 +53,52 @@ async def refuse_own_cluster(
     folder is lost. Members may have moved. So whoever is at an address that is not known is asked; if nobody
     answers, the replica goes on.
     """
-    others = [address for address in join if address != contacts.own_address]
+    others = [address for address in join if address != address_book.own_address]
     if (
         not others
         or bootstrap.joins
-        or not bootstrap.is_formed
-        or contacts.knows_any(others, membership_log.latest)
+        or not bootstrap.is_bootstrapped
+        or address_book.contains_any(others, membership_log.latest)
     ):
         return
-    if not admission.is_alone:
-        profiles = await asyncio.gather(*(_ask(address, handshake, network) for address in others))
-        clusters = [profile.members for profile in profiles if profile is not None]
-        if not clusters or bootstrap.recorded in clusters:
+    if not admission.is_singleton:
+        hellos = await asyncio.gather(*(_probe(address, handshake, network) for address in others))
+        clusters = [hello.members for hello in hellos if hello is not None]
+        if not clusters or bootstrap.stored_identities in clusters:
             return
-    admission.apply_policy(Condition.ASTRAY)
+    admission.apply_policy(Condition.WRONG_CLUSTER)
 
 
-async def refuse_beside_older(
-    folder: DataDirectory, admission: Admission, own_address: str, handshake: Handshake, runtime: Runtime
+async def probe_predecessor(
+    directory: DataDirectory, admission: Admission, own_address: str, handshake: Handshake, runtime: Runtime
 ) -> None:
     """Raise FatalError if the cluster from which this one was restored still runs.
 
     It is asked only before this one first serves: from then on, members of the older one are sent away. If
     some of them run, others may just restart: so they are asked for a while.
     """
-    voters = folder.owner.older  # their last known addresses; the replicas that respond may know more
-    until = runtime.clock.now() + OTHERS_RETURN_S
+    voters = directory.owner.older  # their last known addresses; the replicas that respond may know more
+    until = runtime.clock.now() + PREDECESSOR_RESTART_S
     while True:
-        asked, answers = {own_address, ""}, list[PeerHello]()
-        while to_ask := {*voters, *(each for one in answers for each in one.addresses.values())} - asked:
-            asked |= to_ask
-            questions = (_ask(address, handshake, runtime.network) for address in sorted(to_ask))
-            answers += [profile for profile in await asyncio.gather(*questions) if profile is not None]
-        living = [*{hello.identity: hello for hello in answers if admission.is_older(hello)}.values()]
-        if not living or 2 * len(living) > len(voters) or runtime.clock.now() > until:
+        probed, responses = {own_address, ""}, list[PeerHello]()
+        while (
+            to_probe := {*voters, *(each for response in responses for each in response.addresses.values())}
+            - probed
+        ):
+            probed |= to_probe
+            probes = (_probe(address, handshake, runtime.network) for address in sorted(to_probe))
+            responses += [reply for reply in await asyncio.gather(*probes) if reply is not None]
+        live_members = [
+            *{hello.identity: hello for hello in responses if admission.is_predecessor_member(hello)}.values()
+        ]
+        if not live_members or 2 * len(live_members) > len(voters) or runtime.clock.now() > until:
             break
-        await asyncio.sleep(ASK_EVERY_S)
-    check_predecessor(folder, admission, living, own_address)
+        await asyncio.sleep(PROBE_INTERVAL_S)
+    check_predecessor(directory, admission, live_members, own_address)
 
 
 def check_predecessor(
-    folder: DataDirectory, admission: Admission, living: Collection[PeerHello], own_address: str
+    directory: DataDirectory, admission: Admission, live_members: Collection[PeerHello], own_address: str
 ) -> None:
     """Decide whether a restored replica may serve, given the running members of the predecessor cluster.
 
@@ -104,75 +109,77 @@ def check_predecessor(
     Raises:
         FatalError: this replica must not serve.
     """
-    is_copy = 2 * len(living) > len(folder.owner.older)
+    is_copy = 2 * len(live_members) > len(directory.owner.older)
     if is_copy:
-        found = ", ".join(sorted(f"{each.name} ({each.peer_address})" for each in living))
-        is_same = any(is_same_host(own_address, address) for address in folder.owner.older)
-        admission.apply_policy(Condition.COPIED | Condition.SAME_HOST.when(is_same), own_address, found)
-        logger.warning("copy_of_a_cluster_that_runs members=%r", found)
-    folder.record_begin(is_copy=is_copy)
+        member_list = ", ".join(sorted(f"{each.name} ({each.peer_address})" for each in live_members))
+        is_same = any(is_same_host(own_address, address) for address in directory.owner.older)
+        admission.apply_policy(
+            Condition.PREDECESSOR_RUNNING | Condition.SAME_HOST.when(is_same), own_address, member_list
+        )
+        logger.warning("copy_of_a_cluster_that_runs members=%r", member_list)
+    directory.record_first_serve(is_copy=is_copy)
 
 
-async def _ask(address: str, handshake: Handshake, network: Network) -> PeerHello | None:
+async def _probe(address: str, handshake: Handshake, network: Network) -> PeerHello | None:
     """Return what the member at an address says of itself; None if there is none."""
-    question = _Question(handshake)
+    probe = _ProbeProtocol(handshake)
     try:
-        async with asyncio.timeout(ANSWER_S):
-            await dial(network, question, address, handshake.certificate)
-            return await question.answer
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
+            await dial(network, probe, address, handshake.certificate)
+            return await probe.response
     except (OSError, ValueError):  # the latter if a host cannot be a name
         return None
     finally:
-        question.close()
+        probe.close()
 
 
-class _Question(asyncio.Protocol):
+class _ProbeProtocol(asyncio.Protocol):
     """A handshake that ends when the other side has said who it is, and has proved the secret."""
 
     def __init__(self, handshake: Handshake) -> None:
-        self.answer: asyncio.Future[PeerHello | None] = asyncio.get_running_loop().create_future()
+        self.response: asyncio.Future[PeerHello | None] = asyncio.get_running_loop().create_future()
         self._handshake = handshake
-        self._profile, self._is_proven = b"", False
-        self._decoder = FrameDecoder(_PROFILE_BYTES_MAX)
+        self._own_hello, self._is_authenticated = b"", False
+        self._decoder = FrameDecoder(_HELLO_BYTES_MAX)
         self._transport: Any = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        self._ask(is_blank=self._handshake.is_guarded)
+        self._send_hello(is_anonymous=self._handshake.requires_preauth)
 
-    def _ask(self, *, is_blank: bool) -> None:
-        make = self._handshake.make_blank if is_blank else self._handshake.make_question
-        self._profile = make(certificate=certificate_of(self._transport))
-        self._transport.write(encode_frame([self._profile]))
+    def _send_hello(self, *, is_anonymous: bool) -> None:
+        make = self._handshake.make_anonymous_hello if is_anonymous else self._handshake.make_probe_hello
+        self._own_hello = make(certificate=channel_binding(self._transport))
+        self._transport.write(encode_frame([self._own_hello]))
 
     def data_received(self, data: bytes) -> None:
         try:
             for frame in self._decoder.feed(data):
-                self._hear(frame)
-        except (FrameError, Refused):
+                self._on_frame(frame)
+        except (FrameError, PeerRejected):
             self._finish(None)
 
-    def _hear(self, frame: Any) -> None:
+    def _on_frame(self, frame: Any) -> None:
         if type(frame) is not list or len(frame) != 2 or type(frame[0]) is not bytes:
             self._finish(None)
             return
-        secret = self._handshake.check_proof(b"acceptor", self._profile, *frame)
-        profile = parse_profile(frame[0])
-        self._handshake.check_certificate(profile, certificate_of(self._transport), wants_tls=False)
-        was_proven, self._is_proven = self._is_proven, True
-        if was_proven or not profile.proves_first:
-            self._finish(profile)
+        secret = self._handshake.check_proof(b"acceptor", self._own_hello, *frame)
+        hello = parse_hello(frame[0])
+        self._handshake.check_certificate(hello, channel_binding(self._transport), wants_tls=False)
+        was_authenticated, self._is_authenticated = self._is_authenticated, True
+        if was_authenticated or not hello.proves_first:
+            self._finish(hello)
         else:  # it says who it is once this side has proved itself, too
-            proof = self._handshake.proof(b"dialer", self._profile, frame[0], secret)
+            proof = self._handshake.proof(b"dialer", self._own_hello, frame[0], secret)
             self._transport.write(encode_frame([proof]))
-            self._ask(is_blank=False)
+            self._send_hello(is_anonymous=False)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._finish(None)
 
-    def _finish(self, profile: PeerHello | None) -> None:
-        if not self.answer.done():
-            self.answer.set_result(profile)
+    def _finish(self, hello: PeerHello | None) -> None:
+        if not self.response.done():
+            self.response.set_result(hello)
 
     def close(self) -> None:
         """Close the connection, if there is one."""

@@ -6,7 +6,7 @@ well: so it is enough that one of them can reach the other.
 Invariants:
   1. At most one link per peer is up; a newer link replaces it.
   2. Every `peer_up` is followed by exactly one `peer_down` before the next `peer_up` of that peer.
-  3. A link on which no message arrives for `SILENCE_S` is closed, and so is one that takes longer to come up.
+  3. A link on which no message arrives for `IDLE_TIMEOUT_S` is closed, and so is one that takes longer to come up.
   4. At most `STRANGERS_MAX` connections are in their handshake. Whoever has proved the secret, or was
      dialled, keeps his place.
 """
@@ -25,30 +25,32 @@ from raftcoord.peers.handshake import Handshake
 from raftcoord.peers.peer_link import PeerLink
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.runtime import Runtime
-from raftcoord.runtime.listener import Bounds
-from raftcoord.runtime.load_shedding import of_busiest_host
+from raftcoord.runtime.listener import ListenerLimits
+from raftcoord.runtime.load_shedding import from_busiest_host
 from raftcoord.runtime.log_throttle import LogThrottle
 from raftcoord.runtime.rng import draw_timeout_s
 
 logger = logging.getLogger(__name__)
 
-SILENCE_S: Final = 4.0
+IDLE_TIMEOUT_S: Final = 4.0
 PING_PERIOD_S: Final = 1.0
 CONNECT_TIMEOUT_S: Final = 2.0
 RETRY_S: Final = (0.02, 0.5)
-GROWTH: Final = 1.3  # so that a replica that comes back waits for a fraction of the time that it was away
+BACKOFF_FACTOR: Final = (
+    1.3  # so that a replica that comes back waits for a fraction of the time that it was away
+)
 REFUSED_RETRY_S: Final = 1.0
 STRANGERS_MAX: Final = 64
-PEER_BOUNDS: Final = Bounds(waiting_max=32, accepted_of_turn=1)
+PEER_BOUNDS: Final = ListenerLimits(pending_max=32, accepts_per_turn=1)
 # What this port can keep open: connections of members, of those that are no peers yet, and such that wait.
-PORT_FILES: Final = NAMES_MAX + STRANGERS_MAX + PEER_BOUNDS.waiting_max
-ANYONE: Final = ""  # in place of the id of a replica that is not known yet
+PEER_PORT_FDS: Final = NAMES_MAX + STRANGERS_MAX + PEER_BOUNDS.pending_max
+ANY_PEER: Final = ""  # in place of the id of a replica that is not known yet
 
 
 class PeerListener(Protocol):
     """The callbacks of the transport to the engine."""
 
-    def peer_up(self, peer: str, start: str) -> None: ...
+    def peer_up(self, peer: str, boot_id: str) -> None: ...
 
     def peer_down(self, peer: str) -> None: ...
 
@@ -89,17 +91,17 @@ class PeerTransport:
         self._listener = listener
         self._frame_bytes_max = frame_bytes_max
         self._links: dict[str, PeerLink] = {}
-        self._strangers: dict[PeerLink, float] = {}
+        self._handshaking: dict[PeerLink, float] = {}
         self._retries: dict[str, asyncio.Event] = {}
         self._attempts: dict[str, int] = {}  # since there was a connection
-        self._found: dict[str, str] = {}  # by address: a replica that was found there and is known
+        self._peer_by_address: dict[str, str] = {}  # by address: a replica that was found there and is known
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._server: asyncio.AbstractServer | None = None
         self._is_dialling = False
         self._last_reason: dict[str, str] = {}
-        self._of_old_release: set[str] = set()  # addresses where one has proved itself; see `handshake.py`
-        self._seldom, self._seldom_of_strangers = (
+        self._legacy_addresses: set[str] = set()  # addresses where one has proved itself; see `handshake.py`
+        self._log_throttle, self._unauthenticated_log_throttle = (
             LogThrottle(runtime.clock.now),
             LogThrottle(runtime.clock.now),
         )
@@ -111,21 +113,25 @@ class PeerTransport:
     @property
     def is_at_rest(self) -> bool:
         """Whether every other member is connected, once, and nobody else is."""
-        return self._links.keys() == self._addresses.keys() and not self._strangers
+        return self._links.keys() == self._addresses.keys() and not self._handshaking
 
     async def start(self) -> None:
         """Listen, and begin to dial. Raises OSError if listening fails."""
         host, port = parse_address(self._listen)
         self._server = await self._runtime.network.listen(
-            lambda: self._new_link(None, tells=False), host, port, self.handshake.certificate, PEER_BOUNDS
+            lambda: self._new_link(None, skips_preauth=False),
+            host,
+            port,
+            self.handshake.certificate,
+            PEER_BOUNDS,
         )
         self._is_dialling = True
-        self.seek(self._addresses)
+        self.set_peers(self._addresses)
         if self._join:
-            self._tasks.append(asyncio.create_task(self._dial_anyone(), name="dial anyone"))
-        self._tasks.append(asyncio.create_task(self._watch(), name="watch links"))
+            self._tasks.append(asyncio.create_task(self._dial_join_addresses(), name="dial anyone"))
+        self._tasks.append(asyncio.create_task(self._monitor_links(), name="watch links"))
 
-    def seek(self, addresses: Mapping[str, Sequence[str]]) -> None:
+    def set_peers(self, addresses: Mapping[str, Sequence[str]]) -> None:
         """Be connected with these replicas from now on, by id. Their addresses are tried in turn."""
         self._addresses = dict(addresses)
         if not self._is_dialling:
@@ -134,7 +140,7 @@ class PeerTransport:
             self._dialers.pop(peer).cancel()
             del self._retries[peer]
         for table in (self._attempts, self._last_reason):
-            for peer in table.keys() - {*addresses, ANYONE}:
+            for peer in table.keys() - {*addresses, ANY_PEER}:
                 del table[peer]
         for peer in sorted(addresses):
             if self.handshake.id < peer and peer not in self._dialers:
@@ -155,7 +161,7 @@ class PeerTransport:
 
     def close_links(self, reason: str) -> None:
         """Close every connection at once."""
-        for link in [*self._links.values(), *self._strangers]:
+        for link in [*self._links.values(), *self._handshaking]:
             link.close(reason)
 
     def send(self, peer: str, envelope: m.Envelope) -> None:
@@ -164,85 +170,87 @@ class PeerTransport:
         if link is not None:
             link.send(envelope)
 
-    def last_problem(self, peer: str) -> str | None:
+    def last_error(self, peer: str) -> str | None:
         """Return why the latest connection to a peer ended, or None while it is up."""
         return None if peer in self._links else self._last_reason.get(peer)
 
     # Links report here.
 
-    def _new_link(self, dial: str | None, *, tells: bool) -> PeerLink:
+    def _new_link(self, dial: str | None, *, skips_preauth: bool) -> PeerLink:
         link = PeerLink(
             on_up=self._link_up,
             on_down=self._link_down,
             on_message=self._listener.peer_message,
             on_fatal=self._listener.fail,
-            objection=self._twin_of,
+            rejection_reason=self._duplicate_process_reason,
             handshake=self.handshake,
             dial=dial,
-            tells=tells,
+            skips_preauth=skips_preauth,
             frame_bytes_max=self._frame_bytes_max,
         )
-        self._strangers[link] = self._runtime.clock.now()
-        if len(self._strangers) > STRANGERS_MAX:
-            self._make_room(link)
+        self._handshaking[link] = self._runtime.clock.now()
+        if len(self._handshaking) > STRANGERS_MAX:
+            self._evict_unauthenticated(link)
         return link
 
-    def _make_room(self, newest: PeerLink) -> None:
+    def _evict_unauthenticated(self, newest: PeerLink) -> None:
         """Have the address with most connections that prove nothing lose the oldest one (invariant 4)."""
-        unproven = [each for each in self._strangers if each.is_unproven and each is not newest]
-        if unproven:
-            of_busiest_host(unproven)[0].close("too many connections without a handshake")
+        unauthenticated = [
+            each for each in self._handshaking if each.is_unauthenticated and each is not newest
+        ]
+        if unauthenticated:
+            from_busiest_host(unauthenticated)[0].close("too many connections without a handshake")
 
-    def _twin_of(self, profile: PeerHello) -> str | None:
+    def _duplicate_process_reason(self, hello: PeerHello) -> str | None:
         """Object to a second process of a replica while the first one is connected.
 
         If it is the same replica, started again, and the end of its connection has not been noticed, that
-        takes up to `SILENCE_S`.
+        takes up to `IDLE_TIMEOUT_S`.
         """
-        link = self._links.get(profile.sender)
-        if link is None or link.start == profile.start:
+        link = self._links.get(hello.sender)
+        if link is None or link.peer_boot_id == hello.start:
             return None
-        known = self.handshake.contacts.introduced.get(profile.sender)
+        known = self.handshake.address_book.peer_contacts.get(hello.sender)
         where = known.peer_address if known is not None else "another address"
-        return f"replica {profile.name!r} already runs at {where}: stop one of the two processes"
+        return f"replica {hello.name!r} already runs at {where}: stop one of the two processes"
 
-    def _link_up(self, link: PeerLink, profile: PeerHello) -> None:
-        self._strangers.pop(link, None)
+    def _link_up(self, link: PeerLink, hello: PeerHello) -> None:
+        self._handshaking.pop(link, None)
         older = self._links.get(link.peer)
         if older is not None:
             older.close("replaced by a newer connection")
         self._links[link.peer] = link
-        for stranger in [each for each in self._strangers if each.dialled == link.peer]:
-            stranger.close("another connection came first")
-        for peer in (link.peer, ANYONE):
+        for pending_link in [each for each in self._handshaking if each.dialled == link.peer]:
+            pending_link.close("another connection came first")
+        for peer in (link.peer, ANY_PEER):
             self._last_reason.pop(peer, None)
             self._attempts.pop(peer, None)
-        logger.info("peer_up peer=%s start=%s", link.peer, profile.start[:8])
-        self._listener.peer_up(link.peer, profile.start)
+        logger.info("peer_up peer=%s start=%s", link.peer, hello.start[:8])
+        self._listener.peer_up(link.peer, hello.start)
 
     def _link_down(self, link: PeerLink, reason: str) -> None:
-        self._strangers.pop(link, None)
+        self._handshaking.pop(link, None)
         if self._links.get(link.peer) is link:
             del self._links[link.peer]
             logger.info("peer_down peer=%s reason=%s", link.peer, reason)
             self._listener.peer_down(link.peer)
         elif link.was_refused:
             self.refused_count += 1
-            seldom = self._seldom_of_strangers if link.is_unproven else self._seldom
-            peer = "?" if link.is_unproven else link.peer or "?"
-            if seldom.permits(text := f"peer={peer} reason={reason}"):
+            throttle = self._unauthenticated_log_throttle if link.is_unauthenticated else self._log_throttle
+            peer = "?" if link.is_unauthenticated else link.peer or "?"
+            if throttle.should_log(text := f"peer={peer} reason={reason}"):
                 logger.warning("peer_refused %s host=%s", text, link.host)
-        if link.is_unproven:
+        if link.is_unauthenticated:
             return
-        if link.is_of_old_release:
-            self._of_old_release.add(link.address)
-        if link.dialled == ANYONE and link.peer:
-            self._found[link.address] = link.peer
+        if link.is_legacy_peer:
+            self._legacy_addresses.add(link.address)
+        if link.dialled == ANY_PEER and link.peer:
+            self._peer_by_address[link.address] = link.peer
         elif link.was_refused:
-            self._found.pop(link.address, None)
-        sought = link.peer if link.dialled is None else link.dialled
-        if (sought in self._addresses and sought not in self._links) or link.dialled == ANYONE:
-            self._last_reason[sought] = reason
+            self._peer_by_address.pop(link.address, None)
+        target = link.peer if link.dialled is None else link.dialled
+        if (target in self._addresses and target not in self._links) or link.dialled == ANY_PEER:
+            self._last_reason[target] = reason
         retry = self._retries.get(link.peer)
         if retry is not None:
             retry.set()
@@ -263,13 +271,13 @@ class PeerTransport:
             elif link is not None and link.was_refused:
                 delay_s = REFUSED_RETRY_S
             await asyncio.sleep(draw_timeout_s(self._runtime.rng, delay_s / 2, delay_s))
-            delay_s = min(GROWTH * delay_s, RETRY_S[1])
+            delay_s = min(BACKOFF_FACTOR * delay_s, RETRY_S[1])
 
-    async def _dial_anyone(self) -> None:
+    async def _dial_join_addresses(self) -> None:
         """Find the cluster, or find it again."""
         while True:
             if not self._links:
-                await self._connect(ANYONE, self._join)
+                await self._connect(ANY_PEER, self._join)
             await asyncio.sleep(REFUSED_RETRY_S)
 
     async def _connect(self, peer: str, addresses: Sequence[str]) -> PeerLink | None:
@@ -279,9 +287,11 @@ class PeerTransport:
             return None
         attempt = self._attempts[peer] = self._attempts.get(peer, -1) + 1
         address = addresses[attempt % len(addresses)]
-        tells = address in self._of_old_release or not self.handshake.is_guarded
-        self._of_old_release.discard(address)  # another one may be there the next time
-        link = self._new_link(peer or self._found.get(address, ANYONE), tells=tells)
+        skips_preauth = address in self._legacy_addresses or not self.handshake.requires_preauth
+        self._legacy_addresses.discard(address)  # another one may be there the next time
+        link = self._new_link(
+            peer or self._peer_by_address.get(address, ANY_PEER), skips_preauth=skips_preauth
+        )
         certificate = self.handshake.certificate
         link.address, link.wants_tls = address, wants_tls(address, certificate)
         try:
@@ -293,7 +303,7 @@ class PeerTransport:
             return None
         finally:
             if link.is_unused:
-                self._strangers.pop(link, None)
+                self._handshaking.pop(link, None)
         return link
 
     def _dial_absent(self, absent: dict[str, int]) -> None:
@@ -305,21 +315,21 @@ class PeerTransport:
             absent[peer] = absent.get(peer, 0) + 1
             if absent[peer] > 1:
                 self._tasks = [task for task in self._tasks if not task.done()]
-                self._tasks.append(asyncio.create_task(self._try(peer, addresses), name=f"dial {peer}"))
+                self._tasks.append(asyncio.create_task(self._dial_once(peer, addresses), name=f"dial {peer}"))
 
-    async def _try(self, peer: str, addresses: Sequence[str]) -> None:
+    async def _dial_once(self, peer: str, addresses: Sequence[str]) -> None:
         await self._connect(peer, addresses)
 
-    async def _watch(self) -> None:
-        checks_of_silence = round(SILENCE_S / PING_PERIOD_S)
+    async def _monitor_links(self) -> None:
+        checks_of_silence = round(IDLE_TIMEOUT_S / PING_PERIOD_S)
         silent: dict[PeerLink, int] = {}
         absent: dict[str, int] = {}
         while True:
             await asyncio.sleep(PING_PERIOD_S)
             now = self._runtime.clock.now()
             self._dial_absent(absent)
-            for link, since in list(self._strangers.items()):
-                if now - since > SILENCE_S:  # also if it was accepted and broke before it could be used
+            for link, since in list(self._handshaking.items()):
+                if now - since > IDLE_TIMEOUT_S:  # also if it was accepted and broke before it could be used
                     link.close("handshake took too long")
             counts = {
                 link: 0 if link.received_since_check else silent.get(link, 0) + 1

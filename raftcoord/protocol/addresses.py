@@ -6,10 +6,10 @@ import ipaddress
 import re
 from typing import Final
 
-from raftcoord.protocol.sanitize import without_tokens
+from raftcoord.protocol.sanitize import redact_tokens
 
 # No host has them, and addresses stand in commands that people copy into a shell.
-_NOT_IN_HOSTS: Final = frozenset("[]/,;&|<>(){}$`\\\"'*?!#~=")
+_FORBIDDEN_HOST_CHARS: Final = frozenset("[]/,;&|<>(){}$`\\\"'*?!#~=")
 
 
 def parse_address(text: str, port_default: int | None = None) -> tuple[str, int]:
@@ -26,12 +26,14 @@ def parse_address(text: str, port_default: int | None = None) -> tuple[str, int]
         host = host[1:-1]
     elif ":" in host:
         host = ""  # an IPv6 address without brackets could end anywhere
-    shown = without_tokens(repr(text))
-    if not host or any(one in _NOT_IN_HOSTS or not one.isprintable() or one == " " for one in host):
-        raise ValueError(f"{shown} is not an address; write host:port, e.g. 127.0.0.1:7400")
+    redacted = redact_tokens(repr(text))
+    if not host or any(
+        char in _FORBIDDEN_HOST_CHARS or not char.isprintable() or char == " " for char in host
+    ):
+        raise ValueError(f"{redacted} is not an address; write host:port, e.g. 127.0.0.1:7400")
     if not (port_text.isascii() and port_text.isdigit()) or not 0 < int(port_text) <= 65_535:
-        port_shown = without_tokens(repr(port_text))
-        raise ValueError(f"{port_shown} is not a port in the address {shown}; write 1 to 65535")
+        redacted_port = redact_tokens(repr(port_text))
+        raise ValueError(f"{redacted_port} is not a port in the address {redacted}; write 1 to 65535")
     return host, int(port_text)
 
 

@@ -21,20 +21,20 @@ from typing import Any, Final
 
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.protocol.tokens import SECRET_BEARER
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 
 PROVE: Final = "prove"
 NONCE_BYTES: Final = 32
 KEYS_MAX: Final = 8  # of one token at a time
-_REPLICA: Final = b"raftcoord client port: replica"
-_CLIENT: Final = b"raftcoord client port: client"
+_REPLICA_LABEL: Final = b"raftcoord client port: replica"
+_CLIENT_LABEL: Final = b"raftcoord client port: client"
 # What a client heeds of somebody who has proved nothing: not that its session is lost, or who leads.
-_BEFORE_PROOF: Final = frozenset(
+_PRE_AUTH_CODES: Final = frozenset(
     {Code.UNAUTHENTICATED, Code.BUSY, Code.SHUTTING_DOWN, Code.UNSUPPORTED_VERSION, Code.OTHER_CLUSTER}
 )
 
 
-class NotProven(Exception):
+class ReplicaNotAuthenticated(Exception):
     """The other side does not prove that it knows the token.
 
     `code` is the status with which to fail; None if that was no answer of a replica.
@@ -45,15 +45,15 @@ class NotProven(Exception):
         self.code = code
 
 
-def proof(key: bytes, label: bytes, parts: Iterable[bytes]) -> bytes:
+def compute_proof(key: bytes, label: bytes, parts: Iterable[bytes]) -> bytes:
     """Return the HMAC of a label and these parts under a key."""
     text = b"".join(len(part).to_bytes(4, "big") + part for part in (label, *parts))
     return hmac.digest(key, text, "sha256")
 
 
-def is_one_of(proofs: Iterable[Any], expected: bytes) -> bool:
+def contains_proof(proofs: Iterable[Any], expected: bytes) -> bool:
     """Whether one of these proofs is the expected one; takes as long whatever differs."""
-    return any(type(each) is bytes and hmac.compare_digest(each, expected) for each in proofs)
+    return any(type(candidate) is bytes and hmac.compare_digest(candidate, expected) for candidate in proofs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class Credential:
 
 
 @dataclass(frozen=True, slots=True)
-class ClientSide:
+class ClientAuthExchange:
     """The client's part.
 
     Args:
@@ -84,43 +84,45 @@ class ClientSide:
     cluster: str = ""
 
     @property
-    def question(self) -> list[Any]:
+    def challenge(self) -> list[Any]:
         """What to send first."""
         options = {"token": self.credential.name, "nonce": self.nonce}
         if self.cluster:
             options["cluster"] = self.cluster
         return [MAGIC, PROTOCOL_VERSION, PROVE, options]
 
-    def answer(self, message: Any) -> bytes:
+    def respond(self, message: Any) -> bytes:
         """Check what the replica says, and return the client's own proof.
 
         Raises:
             NotProven: the client must not go on.
         """
         name = self.credential.name
-        shown = "the `secret`" if name == SECRET_BEARER else f"the token {name!r}"
-        said = message[3] if type(message) is list and len(message) == 4 and message[0] == MAGIC else None
-        if said is not None and message[2] != Code.OK:
-            code = message[2] if type(message[2]) is int and message[2] in _BEFORE_PROOF else None
-            raise NotProven(code, f"{said!s:.300}")
-        proofs, nonce = (said.get("proofs"), said.get("nonce")) if type(said) is dict else (None, None)
+        subject = "the `secret`" if name == SECRET_PRINCIPAL else f"the token {name!r}"
+        body = message[3] if type(message) is list and len(message) == 4 and message[0] == MAGIC else None
+        if body is not None and message[2] != Code.OK:
+            code = message[2] if type(message[2]) is int and message[2] in _PRE_AUTH_CODES else None
+            raise ReplicaNotAuthenticated(code, f"{body!s:.300}")
+        proofs, nonce = (body.get("proofs"), body.get("nonce")) if type(body) is dict else (None, None)
         if type(proofs) is not list or len(proofs) > KEYS_MAX or type(nonce) is not bytes:
-            raise NotProven(None, "its answer is no proof that it knows the token")
+            raise ReplicaNotAuthenticated(None, "its answer is no proof that it knows the token")
         parts = (name.encode(), self.nonce, nonce, self.certificate)
-        if is_one_of(proofs, proof(self.credential.key, _REPLICA, parts)):
-            return proof(self.credential.key, _CLIENT, parts)
-        assert type(said) is dict
-        if said.get("certificate") != self.certificate:
-            raise NotProven(None, "somebody in between has shown a certificate of their own")
-        if said.get("leads"):
-            raise NotProven(
-                Code.UNAUTHENTICATED, f"{shown} is another one there: it was changed, so copy it again"
+        if contains_proof(proofs, compute_proof(self.credential.key, _REPLICA_LABEL, parts)):
+            return compute_proof(self.credential.key, _CLIENT_LABEL, parts)
+        assert type(body) is dict
+        if body.get("certificate") != self.certificate:
+            raise ReplicaNotAuthenticated(None, "somebody in between has shown a certificate of their own")
+        if body.get("leads"):
+            raise ReplicaNotAuthenticated(
+                Code.UNAUTHENTICATED, f"{subject} is another one there: it was changed, so copy it again"
             )
-        raise NotProven(Code.BUSY, f"this replica knows another version of {shown}, and may lag behind")
+        raise ReplicaNotAuthenticated(
+            Code.BUSY, f"this replica knows another version of {subject}, and may lag behind"
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaSide:
+class ReplicaAuthExchange:
     """The replica's part.
 
     Args:
@@ -139,15 +141,18 @@ class ReplicaSide:
     def _parts(self) -> tuple[bytes, ...]:
         return self.name.encode(), self.client_nonce, self.nonce, self.certificate
 
-    def answer(self, *, leads: bool) -> dict[str, Any]:
+    def respond(self, *, leads: bool) -> dict[str, Any]:
         """Return what to say to the question. `leads` is whether this replica knows the newest tokens."""
         return {
             "nonce": self.nonce,
-            "proofs": [proof(key, _REPLICA, self._parts) for key in self.keys],
+            "proofs": [compute_proof(key, _REPLICA_LABEL, self._parts) for key in self.keys],
             "certificate": self.certificate,
             "leads": leads,
         }
 
-    def is_proven(self, given: Any) -> bool:
+    def verify_proof(self, client_proof: Any) -> bool:
         """Whether this is the client's proof."""
-        return any(is_one_of([given], proof(key, _CLIENT, self._parts)) for key in self.keys)
+        return any(
+            contains_proof([client_proof], compute_proof(key, _CLIENT_LABEL, self._parts))
+            for key in self.keys
+        )

@@ -11,11 +11,11 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 from msgspec import Meta
 
 from raftcoord.protocol.operation import Duration, LeaderOperation
-from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN, Nonce
 from raftcoord.protocol.tokens import NAME_LENGTH_MAX, SEAL_BYTES
 
-FACT: Final = "access"  # its name among the facts of the cluster
+ACCESS_KEY: Final = "access"  # its name among the facts of the cluster
 SECRETS_MAX: Final = 2  # of the replicas, while it changes
 KEYS_MAX: Final = 8  # of one token, while it is rotated
 
@@ -54,7 +54,7 @@ class AddToken(LeaderOperation[None], tag=193):
     label: ClassVar[str] = "authorization_add_token"
     since: ClassVar[int] = 2
     name: TokenName
-    rights: Rights
+    rights: Permissions
     seals: Seals
 
 
@@ -64,7 +64,7 @@ class GrantRights(LeaderOperation[None], tag=194):
     label: ClassVar[str] = "authorization_grant_rights"
     since: ClassVar[int] = 2
     name: TokenName
-    rights: Rights
+    rights: Permissions
 
 
 class RevokeRights(LeaderOperation[bool], tag=195):
@@ -73,7 +73,7 @@ class RevokeRights(LeaderOperation[bool], tag=195):
     label: ClassVar[str] = "authorization_revoke_rights"
     since: ClassVar[int] = 2
     name: TokenName
-    rights: Rights
+    rights: Permissions
 
 
 class RotateToken(LeaderOperation[None], tag=196):

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 _FIELDS_TEXT: Final = "it has five fields, as in '0 6 * * mon-fri', or is one of"
-_NICKNAMES: Final = {
+_MACROS: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -40,8 +40,8 @@ _LAST, _LAST_WORKDAY = -1, -2
 _YEARS_MAX: Final = 41  # 29 February falls on a certain weekday once in 40 years at the least
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _DAY: Final = datetime.timedelta(days=1)
-_NEAR_A_CHANGE: Final = datetime.timedelta(hours=26)  # no zone has skipped more than a day
-_DAYS_KEPT: Final = 4
+_DST_MARGIN: Final = datetime.timedelta(hours=26)  # no zone has skipped more than a day
+_CACHED_DAYS_MAX: Final = 4
 _COUNTED_MAX: Final = 100
 _WINDOW_MS: Final = 120_000
 
@@ -97,18 +97,18 @@ class Cron:
     """
 
     def __init__(self, text: str, zone: str) -> None:
-        fields = _NICKNAMES.get(text.strip().lower(), text).split()
+        fields = _MACROS.get(text.strip().lower(), text).split()
         if len(fields) != 5:
-            raise ValueError(f"{text!r:.80} is no cron expression: {_FIELDS_TEXT} {', '.join(_NICKNAMES)}")
-        self._text, self._zone = text, zone_of(zone)
+            raise ValueError(f"{text!r:.80} is no cron expression: {_FIELDS_TEXT} {', '.join(_MACROS)}")
+        self._text, self._zone = text, load_zone(zone)
         minute, hour, day, month, weekday = fields
-        self._minutes, self._hours = sorted(_numbers(minute, _MINUTE)), sorted(_numbers(hour, _HOUR))
-        self._days, self._months = _days_of_month(day), _numbers(month, _MONTH)
-        self._weekdays, self._weekdays_of_month = _weekdays(weekday)
+        self._minutes, self._hours = sorted(_parse_field(minute, _MINUTE)), sorted(_parse_field(hour, _HOUR))
+        self._days, self._months = _parse_days_of_month(day), _parse_field(month, _MONTH)
+        self._weekdays, self._weekdays_of_month = _parse_weekdays(weekday)
         # As in other crons: if both are given, a day needs to match only one.
-        self._any_of_both = not day.startswith("*") and not weekday.startswith("*")
-        self._is_steady = "/" in minute or len(self._minutes) == 60 or len(self._hours) == 24
-        self._near_changes: dict[datetime.date, list[int]] = {}  # the times of such days
+        self._matches_either_day = not day.startswith("*") and not weekday.startswith("*")
+        self._repeats_in_dst_fold = "/" in minute or len(self._minutes) == 60 or len(self._hours) == 24
+        self._dst_day_times: dict[datetime.date, list[int]] = {}  # the times of such days
         self._month: tuple[int, int, list[int]] = 0, 0, []  # the days that were computed last
         self.next_ms(0)
 
@@ -121,15 +121,15 @@ class Cron:
             after = (_EPOCH + datetime.timedelta(milliseconds=after_ms)).astimezone(self._zone)
             today = after.date()
             # A time that was skipped yesterday may come today.
-            begin = today if self._offset_around(today) is not None else today - _DAY
-            for day in self._matching_days(begin):
+            start = today if self._offset_around(today) is not None else today - _DAY
+            for day in self._matching_days(start):
                 offset = self._offset_around(day)
                 if offset is None:
-                    if (found_ms := self._first_near_a_change(day, after_ms)) is not None:
+                    if (found_ms := self._first_time_near_dst(day, after_ms)) is not None:
                         return found_ms
                 elif (
                     day >= today
-                    and (found := self._first_of(day, after if day == today else None)) is not None
+                    and (found := self._first_time_on(day, after if day == today else None)) is not None
                 ):
                     return (found - _EPOCH - offset) // datetime.timedelta(milliseconds=1)
         except OverflowError:  # beyond the year 9999
@@ -152,17 +152,17 @@ class Cron:
                 due_ms = max(due_ms, found_ms)
         return due_ms, next_ms, count
 
-    def _matching_days(self, begin: datetime.date) -> Iterator[datetime.date]:
+    def _matching_days(self, start: datetime.date) -> Iterator[datetime.date]:
         """Yield the days that match, from this one on."""
-        for number in range(begin.year * 12 + begin.month - 1, (begin.year + _YEARS_MAX) * 12):
+        for number in range(start.year * 12 + start.month - 1, (start.year + _YEARS_MAX) * 12):
             year, month = number // 12, number % 12 + 1
             if year > datetime.MAXYEAR:
                 return
-            for day in self._days_of(year, month) if month in self._months else ():
-                if (date := datetime.date(year, month, day)) >= begin:
+            for day in self._days_in_month(year, month) if month in self._months else ():
+                if (date := datetime.date(year, month, day)) >= start:
                     yield date
 
-    def _days_of(self, year: int, month: int) -> list[int]:
+    def _days_in_month(self, year: int, month: int) -> list[int]:
         """Return the days of a month that match."""
         if self._month[:2] != (year, month):
             first, last = calendar.monthrange(year, month)  # where Monday is 0
@@ -179,9 +179,9 @@ class Cron:
         if self._weekdays_of_month and not is_weekday:
             places = {(weekday, (day + 6) // 7), (weekday, _LAST if day + 7 > last else 0)}
             is_weekday = not places.isdisjoint(self._weekdays_of_month)
-        return is_day or is_weekday if self._any_of_both else is_day and is_weekday
+        return is_day or is_weekday if self._matches_either_day else is_day and is_weekday
 
-    def _first_of(self, day: datetime.date, after: datetime.datetime | None) -> datetime.datetime | None:
+    def _first_time_on(self, day: datetime.date, after: datetime.datetime | None) -> datetime.datetime | None:
         """Return the first time of a day after another one of that day, as if it were in UTC."""
         hour, minute = self._hours[0], self._minutes[0]
         if after is not None:
@@ -200,38 +200,40 @@ class Cron:
         """Return by how much clocks are ahead of UTC on a day; None if they change then, or close to it."""
         if self._zone is datetime.UTC:
             return datetime.timedelta()
-        begin = datetime.datetime(day.year, day.month, day.day, tzinfo=self._zone)
-        before = (begin - _NEAR_A_CHANGE).utcoffset()
-        return before if before == (begin + _DAY + _NEAR_A_CHANGE).utcoffset() else None
+        start = datetime.datetime(day.year, day.month, day.day, tzinfo=self._zone)
+        before = (start - _DST_MARGIN).utcoffset()
+        return before if before == (start + _DAY + _DST_MARGIN).utcoffset() else None
 
-    def _first_near_a_change(self, day: datetime.date, after_ms: int) -> int | None:
+    def _first_time_near_dst(self, day: datetime.date, after_ms: int) -> int | None:
         """Return the first time of a day near a change of the clocks; one of the next day may come sooner."""
         found = []
-        for each in self._matching_days(day):
-            if each > day + _DAY:
+        for candidate_day in self._matching_days(day):
+            if candidate_day > day + _DAY:
                 break
-            times_ms = self._near_changes.get(each)
+            times_ms = self._dst_day_times.get(candidate_day)
             if times_ms is None:
-                while len(self._near_changes) >= _DAYS_KEPT:
-                    del self._near_changes[next(iter(self._near_changes))]
-                times_ms = self._near_changes[each] = self._times_of(each)
+                while len(self._dst_day_times) >= _CACHED_DAYS_MAX:
+                    del self._dst_day_times[next(iter(self._dst_day_times))]
+                times_ms = self._dst_day_times[candidate_day] = self._times_on(candidate_day)
             found += times_ms[bisect_right(times_ms, after_ms) :][:1]
         return min(found, default=None)
 
-    def _times_of(self, day: datetime.date) -> list[int]:
+    def _times_on(self, day: datetime.date) -> list[int]:
         """Return all times of a day, in milliseconds since 1970."""
         found: set[int] = set()
         for hour in self._hours:
             for minute in self._minutes:
                 time = datetime.datetime(day.year, day.month, day.day, hour, minute, tzinfo=self._zone)
-                first_ms, second_ms = _ms_of(time), _ms_of(time.replace(fold=1))
+                first_ms, second_ms = _epoch_ms(time), _epoch_ms(time.replace(fold=1))
                 # Of a time that was skipped, the second is the earlier one.
-                found.update((first_ms, max(first_ms, second_ms)) if self._is_steady else (first_ms,))
+                found.update(
+                    (first_ms, max(first_ms, second_ms)) if self._repeats_in_dst_fold else (first_ms,)
+                )
         return sorted(found)
 
 
 @functools.lru_cache(maxsize=4096)
-def read(text: str) -> Every | Cron:
+def parse_schedule(text: str) -> Every | Cron:
     """Return the times that a definition names: "every 5000" (ms), or "cron Europe/Zurich 0 6 * * *".
 
     Raises:
@@ -246,7 +248,7 @@ def read(text: str) -> Every | Cron:
     return Cron(expression, zone)
 
 
-def zone_of(name: str) -> datetime.tzinfo:
+def load_zone(name: str) -> datetime.tzinfo:
     """Return a time zone. Raises ValueError if this machine does not know it."""
     if name.upper() == "UTC":
         return datetime.UTC  # needs no files
@@ -257,53 +259,53 @@ def zone_of(name: str) -> datetime.tzinfo:
         raise ValueError(f"this machine does not know the time zone {name!r:.80}{hint}") from None
 
 
-def _ms_of(time: datetime.datetime) -> int:
+def _epoch_ms(time: datetime.datetime) -> int:
     return round(time.timestamp() * 1000)
 
 
-def _numbers(text: str, field: Field) -> set[int]:
+def _parse_field(text: str, field: Field) -> set[int]:
     """Return what a field stands for. Raises ValueError."""
     numbers: set[int] = set()
     for item in text.split(","):
-        numbers.update(_range_of(item, field))
+        numbers.update(_parse_range(item, field))
     return numbers
 
 
-def _range_of(item: str, field: Field) -> range:
+def _parse_range(item: str, field: Field) -> range:
     """Return what an item such as "*/5", "8-17" or "mon" stands for. Raises ValueError."""
     found = _ITEM.fullmatch(item.lower())
     if found is None:
-        raise _error(item, field)
+        raise _field_error(item, field)
     whole, first, last, step = found.groups()
     if whole == "*":
-        begin, end = field.low, field.high if field is not _WEEKDAY else 6
+        start, end = field.low, field.high if field is not _WEEKDAY else 6
     else:
-        begin_or_none, end_or_none = field.number(first), field.number(last or first)
-        if begin_or_none is None or end_or_none is None:
-            raise _error(item, field)
-        begin, end = begin_or_none, end_or_none
+        start_or_none, end_or_none = field.number(first), field.number(last or first)
+        if start_or_none is None or end_or_none is None:
+            raise _field_error(item, field)
+        start, end = start_or_none, end_or_none
         if field is _WEEKDAY and end == 0:
-            end = 7 if begin else 0  # "mon-sun" ends with Sunday
+            end = 7 if start else 0  # "mon-sun" ends with Sunday
         if step and not last:
             end = field.high
-    if begin > end:
+    if start > end:
         raise ValueError(
             f"{item!r:.40} is no {field.name} of a cron expression: a range begins with the lower one"
         )
     if step is not None and int(step) == 0:
-        raise _error(item, field)
-    return range(begin, end + 1, int(step or 1))
+        raise _field_error(item, field)
+    return range(start, end + 1, int(step or 1))
 
 
-def _days_of_month(text: str) -> set[int]:
+def _parse_days_of_month(text: str) -> set[int]:
     words = {"l": _LAST, "lw": _LAST_WORKDAY}
     items = text.split(",")
     special = {words[item.lower()] for item in items if item.lower() in words}
     others = [item for item in items if item.lower() not in words]
-    return special | (_numbers(",".join(others), _DAY_OF_MONTH) if others else set())
+    return special | (_parse_field(",".join(others), _DAY_OF_MONTH) if others else set())
 
 
-def _weekdays(text: str) -> tuple[set[int], set[tuple[int, int]]]:
+def _parse_weekdays(text: str) -> tuple[set[int], set[tuple[int, int]]]:
     """Return the days of each week, and those such as the second Friday ("fri#2") or the last ("friL")."""
     days: set[int] = set()
     of_month: set[tuple[int, int]] = set()
@@ -311,13 +313,13 @@ def _weekdays(text: str) -> tuple[set[int], set[tuple[int, int]]]:
         found = _NTH.fullmatch(item.lower())
         day = None if found is None else _WEEKDAY.number(found[1] or found[3])
         if found is None or day is None:
-            days.update(day % 7 for day in _range_of(item, _WEEKDAY))
+            days.update(day % 7 for day in _parse_range(item, _WEEKDAY))
         else:
             of_month.add((day % 7, int(found[2] or _LAST)))
     return days, of_month
 
 
-def _error(item: str, field: Field) -> ValueError:
+def _field_error(item: str, field: Field) -> ValueError:
     words = f", or {field.words[0][:3]} to {field.words[-1][:3]}" if field.words else ""
     return ValueError(
         f"{item!r:.40} is no {field.name} of a cron expression: it is from {field.low} to {field.high}{words}"

@@ -15,7 +15,7 @@ from enum import IntEnum
 from typing import Any, TypeAlias
 
 from raftcoord.protocol.public import public
-from raftcoord.protocol.sanitize import text_of_error
+from raftcoord.protocol.sanitize import sanitize_error
 
 
 class Code(IntEnum):
@@ -65,7 +65,7 @@ class RaftcoordError(Exception):
     """Root of every exception that raftcoord raises on purpose."""
 
     def __str__(self) -> str:
-        return text_of_error(super().__str__())
+        return sanitize_error(super().__str__())
 
 
 @public("raftcoord")
@@ -312,7 +312,7 @@ class UnsupportedVersion(Rejected):
 
 
 # A replica that answers a hello so may lead soon: a connection that stands by there stays open.
-STANDS_BY: frozenset[Code] = frozenset({Code.NOT_LEADER, Code.BUSY})
+STANDBY_CODES: frozenset[Code] = frozenset({Code.NOT_LEADER, Code.BUSY})
 
 EXCEPTION_BY_CODE: dict[Code, type[RaftcoordError]] = {
     Code.NOT_LEADER: NotConnected,

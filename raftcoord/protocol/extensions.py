@@ -53,19 +53,19 @@ class UnknownZone(Exception):
     """This machine does not know the time zone of a value; the text is its name."""
 
 
-def _refuse_zone(value: datetime.datetime | datetime.time, why: str) -> NoReturn:
+def _reject_zone(value: datetime.datetime | datetime.time, reason: str) -> NoReturn:
     kind = type(value).__name__
-    cure = "use .astimezone(datetime.UTC)" if kind == "datetime" else "store its name next to the time"
-    raise TypeError(f"cannot store a {kind} with {why}: {cure}")
+    hint = "use .astimezone(datetime.UTC)" if kind == "datetime" else "store its name next to the time"
+    raise TypeError(f"cannot store a {kind} with {reason}: {hint}")
 
 
 def _time_parts(value: datetime.datetime | datetime.time) -> list[Any]:
     if value.tzinfo is not None:
         if type(value.tzinfo) is not datetime.timezone:  # another class would come back as a fixed offset
-            _refuse_zone(value, f"a tzinfo of type {type(value.tzinfo).__qualname__}")
+            _reject_zone(value, f"a tzinfo of type {type(value.tzinfo).__qualname__}")
         offset = value.utcoffset()
         if offset and abs(offset) < _SECOND:  # Python reads its text as UTC
-            _refuse_zone(value, "an offset of less than a second")
+            _reject_zone(value, "an offset of less than a second")
     return [value.isoformat(), value.fold]
 
 
@@ -74,17 +74,17 @@ def _zoned_parts(value: datetime.datetime | datetime.time) -> list[Any]:
     zone = value.tzinfo
     assert isinstance(zone, zoneinfo.ZoneInfo)
     if zone.key is None:
-        _refuse_zone(value, "a ZoneInfo that has no key")
+        _reject_zone(value, "a ZoneInfo that has no key")
     try:
-        known = _zone_of(zone.key)
+        known = _load_zone(zone.key)
     except (UnknownZone, ValueError):
-        _refuse_zone(value, f"the time zone {zone.key!r:.100}, which is not in this machine's database")
+        _reject_zone(value, f"the time zone {zone.key!r:.100}, which is not in this machine's database")
     if known is not zone and value.replace(tzinfo=known).utcoffset() != value.utcoffset():
-        _refuse_zone(value, f"a ZoneInfo that differs from ZoneInfo({zone.key!r:.100})")
+        _reject_zone(value, f"a ZoneInfo that differs from ZoneInfo({zone.key!r:.100})")
     return [value.replace(tzinfo=None).isoformat(), value.fold, zone.key]
 
 
-def _zone_of(key: str) -> zoneinfo.ZoneInfo:
+def _load_zone(key: str) -> zoneinfo.ZoneInfo:
     """Return a time zone. Raises UnknownZone; TypeError or ValueError if no zone can have this name."""
     try:
         return zoneinfo.ZoneInfo(key)
@@ -127,14 +127,14 @@ ZONED: Final[dict[type, Extension]] = {  # the same types with a `ZoneInfo`
         10,
         _zoned_parts,
         lambda text, fold, key: datetime.datetime.fromisoformat(text).replace(
-            fold=fold, tzinfo=_zone_of(key)
+            fold=fold, tzinfo=_load_zone(key)
         ),
         since=2,
     ),
     datetime.time: Extension(
         11,
         _zoned_parts,
-        lambda text, fold, key: datetime.time.fromisoformat(text).replace(fold=fold, tzinfo=_zone_of(key)),
+        lambda text, fold, key: datetime.time.fromisoformat(text).replace(fold=fold, tzinfo=_load_zone(key)),
         since=2,
     ),
 }
@@ -148,7 +148,7 @@ def extension_for(value: Any) -> Extension | None:
     return EXTENSIONS.get(kind)
 
 
-def extension_of_code(code: int) -> Extension | None:
+def extension_for_code(code: int) -> Extension | None:
     """Return how the values with this code are packed; None if this release does not know it."""
     known: Iterator[Extension] = chain(EXTENSIONS.values(), ZONED.values())
     return next((extension for extension in known if extension.code == code), None)

@@ -13,40 +13,40 @@ _PAIR: Final = 0x92
 _NO_NAMESPACE: Final = b"\xc1"  # no packed name begins so
 
 
-def folder_key(namespace: bytes | None, prefix: str) -> bytes:
+def prefix_key(namespace: bytes | None, prefix: str) -> bytes:
     """Return the key of a folder; the namespace is packed."""
     return (namespace or _NO_NAMESPACE) + b"\0" + prefix.encode()
 
 
-def folders_of(name: bytes) -> Iterator[bytes]:
+def prefix_keys_of(name: bytes) -> Iterator[bytes]:
     """Yield the keys of the folders that a packed name is in; none if it is no text."""
-    namespace, text = _parts_of(name)
+    namespace, text = _split_name(name)
     end = text.find(b"/") + 1
     while end:
         yield (namespace or _NO_NAMESPACE) + b"\0" + text[:end]
         end = text.find(b"/", end) + 1
 
 
-def _parts_of(name: bytes) -> tuple[bytes, bytes]:
+def _split_name(name: bytes) -> tuple[bytes, bytes]:
     """Return the packed namespace and the text of a name; the text is empty if it has none."""
     if name[0] in (0xC7, 0xC8) or 0xD4 <= name[0] <= 0xD8:
         skipped = {0xC7: 3, 0xC8: 4}.get(name[0], 2)
         if len(name) < skipped + 2 or name[skipped - 1] != _TUPLE or name[skipped] != _PAIR:
             return b"", b""
-        begin = skipped + 1
-        end = begin + _head_bytes(name, begin) + _text_bytes(name, begin)
-        return name[begin:end], name[end + _head_bytes(name, end) :] if _text_bytes(name, end) else b""
-    return b"", name[_head_bytes(name, 0) :] if _text_bytes(name, 0) else b""
+        start = skipped + 1
+        end = start + _header_bytes(name, start) + _text_bytes(name, start)
+        return name[start:end], name[end + _header_bytes(name, end) :] if _text_bytes(name, end) else b""
+    return b"", name[_header_bytes(name, 0) :] if _text_bytes(name, 0) else b""
 
 
-def _head_bytes(name: bytes, at: int) -> int:
+def _header_bytes(name: bytes, offset: int) -> int:
     """Return how many bytes precede the text that begins here."""
-    return {0xD9: 2, 0xDA: 3}.get(name[at], 1) if at < len(name) else 0
+    return {0xD9: 2, 0xDA: 3}.get(name[offset], 1) if offset < len(name) else 0
 
 
-def _text_bytes(name: bytes, at: int) -> int:
+def _text_bytes(name: bytes, offset: int) -> int:
     """Return the length of the text that begins here; 0 if it is none."""
-    head = name[at : at + 3]
+    head = name[offset : offset + 3]
     if not head:
         return 0
     if 0xA0 <= head[0] <= 0xBF:

@@ -18,7 +18,7 @@ def cluster_id(founders: Mapping[str, str]) -> str:
     return f"{zlib.crc32(identities.encode()):08x}"
 
 
-def cluster_text(founders: Mapping[str, str]) -> str:
+def describe_cluster(founders: Mapping[str, str]) -> str:
     """Return a cluster's id, and the names with which it began."""
     names = f" (began with {', '.join(sorted(founders))})" if founders else ""
     return cluster_id(founders) + names

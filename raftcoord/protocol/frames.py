@@ -39,7 +39,7 @@ def encode_frame(message: Any) -> bytes:
     return len(payload).to_bytes(HEADER_BYTES, "big") + payload
 
 
-def _refuse_extension(code: int, data: bytes) -> Any:
+def _reject_extension(code: int, data: bytes) -> Any:
     raise ValueError(f"extension type {code} of {len(data)} bytes")
 
 
@@ -55,18 +55,18 @@ class PartCounter:
             its items.
     """
 
-    __slots__ = ("left",)
+    __slots__ = ("remaining",)
 
     def __init__(self, parts_max: int) -> None:
-        self.left = parts_max
+        self.remaining = parts_max
 
     def __repr__(self) -> str:
-        return f"<PartCounter left={self.left}>"
+        return f"<PartCounter left={self.remaining}>"
 
     def count(self, container: _Container) -> _Container:
         """Count a list or dict, and return it. Raises `TooManyParts`."""
-        self.left -= 2 + len(container)
-        if self.left < 0:
+        self.remaining -= 2 + len(container)
+        if self.remaining < 0:
             raise TooManyParts
         return container
 
@@ -91,7 +91,7 @@ def decode_payload(payload: bytes | memoryview, parts_max: int | None = None) ->
             use_list=True,
             strict_map_key=False,
             timestamp=1,  # a float: the one extension that the decoder interprets without asking the hook
-            ext_hook=_refuse_extension,
+            ext_hook=_reject_extension,
             max_array_len=items_max,
             max_map_len=items_max,
             list_hook=hook,

@@ -14,19 +14,19 @@ from msgspec import Meta
 
 from raftcoord.protocol.operation import Counter, LeaderOperation, Stores
 
-FACT: Final = "full"  # its name among the facts of the cluster
-LIMIT_FACT: Final = "store limit"
-DETECTED_FACT: Final = "detected limits"
+QUOTA_STATE_KEY: Final = "full"  # its name among the facts of the cluster
+STORE_LIMIT_KEY: Final = "store limit"
+DETECTED_LIMITS_KEY: Final = "detected limits"
 
 
-class Fullness(IntEnum):
+class QuotaState(IntEnum):
     """How full the store is."""
 
     HAS_ROOM = 0
     FULL = 1  # it refuses data
     OVERFULL = 2  # it refuses new locks, waits and the like as well
 
-    def refuses(self, stores: Stores) -> bool:
+    def rejects(self, stores: Stores) -> bool:
         """Whether the store refuses an operation that stores this."""
         return stores + self > Stores.DATA
 

@@ -26,16 +26,16 @@ from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX
 
 SEQUENCE_MAX: Final = 2**62
 BATCH_ITEMS_MAX: Final = 10_000  # values, or numbers, in one operation
-ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024  # an answer of "all there is" ends with the value that passes this
+RESULT_BYTES_MAX: Final = 4 * 1024 * 1024  # an answer of "all there is" ends with the value that passes this
 HOLDERS_MAX: Final = 100_000  # of one object at a time
 TTL_MS_MAX: Final = 10 * 365 * 24 * 3_600_000
 
-Answer = TypeVar("Answer")
+ResultT = TypeVar("ResultT")
 
 Counter: TypeAlias = Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)]
-OF_AN_OBJECT: Final = "of an object"
+OBJECT_NAME_MARKER: Final = "of an object"
 # Tokens are judged by all fields of this type (`permissions.py`).
-Name: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX), OF_AN_OBJECT]
+Name: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX), OBJECT_NAME_MARKER]
 Key: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX)]  # names no object
 Blob: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=VALUE_BYTES_MAX)]
 Blobs: TypeAlias = Annotated[list[Blob], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
@@ -63,8 +63,8 @@ class Needs(IntEnum):
     ADMIN = 3
 
 
-class Operation(Struct, Generic[Answer], array_like=True, forbid_unknown_fields=True, gc=False):
-    """A request to the store, which is answered with an `Answer`. The subclasses say whether it is logged.
+class Operation(Struct, Generic[ResultT], array_like=True, forbid_unknown_fields=True, gc=False):
+    """A request to the store, which is answered with an `ResultT`. The subclasses say whether it is logged.
 
     Attributes:
         label: the name in metrics, the audit log and errors, as KIND_ACTION. It is public and never changes.
@@ -100,10 +100,10 @@ class Operation(Struct, Generic[Answer], array_like=True, forbid_unknown_fields=
             raise TypeError(f"{cls.__name__} does not state what it `needs`: choose one of `Needs`")
 
     @property
-    def area(self) -> str | None:
+    def name_prefix(self) -> str | None:
         """All objects whose names begin so, if it is about them without naming each.
 
-        `grants.area_of(namespace, prefix)` returns it. The namespace is a `Key`: it is the name of no object.
+        `grants.prefix_path(namespace, prefix)` returns it. The namespace is a `Key`: it is the name of no object.
         """
         return None
 
@@ -112,11 +112,11 @@ class Operation(Struct, Generic[Answer], array_like=True, forbid_unknown_fields=
         """How many bytes of values each replica must look into to apply it."""
         return 0
 
-    def undo(self, sequence: int, answer: Answer) -> Operation[Any]:
+    def undo(self, sequence: int, result: ResultT) -> Operation[Any]:
         """Return the operation that releases the grant of this one."""
         raise NotImplementedError(f"{type(self).__name__} grants nothing")
 
-    def give_up(self, sequence: int) -> Operation[Any] | None:
+    def abandon(self, sequence: int) -> Operation[Any] | None:
         """Return what tells the others that the caller of this one has gone, and ends it as a `Cancel` does.
 
         None if nobody needs to know: a plain `Cancel` ends it, if it was sent at all.
@@ -127,19 +127,19 @@ class Operation(Struct, Generic[Answer], array_like=True, forbid_unknown_fields=
         return None
 
 
-class ReadOperation(Operation[Answer]):
+class ReadOperation(Operation[ResultT]):
     """Never logged."""
 
     is_read: ClassVar[bool] = True
 
 
-class WriteOperation(Operation[Answer]):
+class WriteOperation(Operation[ResultT]):
     """Always logged."""
 
     is_logged: ClassVar[bool] = True
 
 
-class WaitOperation(Operation[Answer], kw_only=True):
+class WaitOperation(Operation[ResultT], kw_only=True):
     """Always logged; its answer may come much later."""
 
     is_logged: ClassVar[bool] = True
@@ -151,21 +151,21 @@ class WaitOperation(Operation[Answer], kw_only=True):
         return self.wait
 
 
-class ReadOrWaitOperation(WaitOperation[Answer], kw_only=True):
+class ReadOrWaitOperation(WaitOperation[ResultT], kw_only=True):
     """Answered from the state if possible, else logged as a wait."""
 
     is_read: ClassVar[bool] = True
     is_logged: ClassVar[bool] = False
 
 
-class LeaderOperation(Operation[Answer]):
+class LeaderOperation(Operation[ResultT]):
     """Only the leader itself may log it."""
 
     needs: ClassVar[Needs] = Needs.ADMIN
     is_logged: ClassVar[bool] = True
 
 
-def without_waiting(operation: Operation[Answer]) -> Operation[Answer]:
+def without_waiting(operation: Operation[ResultT]) -> Operation[ResultT]:
     """Return the same operation, but one that fails at once instead of waiting."""
     return msgspec.structs.replace(operation, wait=False) if operation.waits else operation
 

@@ -23,19 +23,19 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftcoord.protocol.errors import BadRequest
-from raftcoord.protocol.operation import OF_AN_OBJECT, Needs, Operation
-from raftcoord.protocol.tokens import NO_BEARER
+from raftcoord.protocol.operation import OBJECT_NAME_MARKER, Needs, Operation
+from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name, unpack_for_replica
 
-EVERYTHING: Final = "*"
-GRANTS_MAX: Final = 1000  # of one token, of each sort
-_SHOWN_MAX: Final = 120
-_NAMES_KNOWN_MAX: Final = 10_000
+WILDCARD: Final = "*"
+PATTERNS_MAX: Final = 1000  # of one token, of each sort
+_DISPLAY_LENGTH_MAX: Final = 120
+_PATH_CACHE_SIZE: Final = 10_000
 
-Grant: TypeAlias = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
-Grants: TypeAlias = Annotated[tuple[Grant, ...], Meta(max_length=GRANTS_MAX)]
+Pattern: TypeAlias = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
+Patterns: TypeAlias = Annotated[tuple[Pattern, ...], Meta(max_length=PATTERNS_MAX)]
 
-_FIRST_TOKEN: Final = (
+_FIRST_TOKEN_HINT: Final = (
     ". `raftcoord token add NAME --admin --config FILE` makes the first one, with the settings of a replica"
 )
 
@@ -48,77 +48,77 @@ class MissingPermission(NamedTuple):
     """
 
     needs: Needs
-    grant: str = ""
+    pattern: str = ""
 
     @property
     def option(self) -> str:
         """The option of `raftcoord token grant` that permits it."""
         if self.needs is Needs.ADMIN:
             return "--admin"
-        return f"--{self.needs.name.lower()} {shlex.quote(self.grant)}"
+        return f"--{self.needs.name.lower()} {shlex.quote(self.pattern)}"
 
-    def text(self, bearer: str) -> str:
+    def message(self, principal: str) -> str:
         """Return why the bearer of this token is refused, and the command that permits it."""
         what = "administer the cluster"
         if self.needs is not Needs.ADMIN:
-            shown = "all objects" if self.grant == EVERYTHING else repr(self.grant)
-            what = f"{self.needs.name.lower()} {shown}"
-        if bearer == NO_BEARER:
-            first = _FIRST_TOKEN if self.needs is Needs.ADMIN else ""
-            return f"a token is needed to {what:.{_SHOWN_MAX}}: set RAFTCOORD_TOKEN, or pass token={first}"
-        if len(self.option) > _SHOWN_MAX:  # a command that was cut off would permit something else
-            return f"the token {bearer!r} may not {what:.{_SHOWN_MAX}}…"
+            target = "all objects" if self.pattern == WILDCARD else repr(self.pattern)
+            what = f"{self.needs.name.lower()} {target}"
+        if principal == ANONYMOUS:
+            first = _FIRST_TOKEN_HINT if self.needs is Needs.ADMIN else ""
+            return f"a token is needed to {what:.{_DISPLAY_LENGTH_MAX}}: set RAFTCOORD_TOKEN, or pass token={first}"
+        if len(self.option) > _DISPLAY_LENGTH_MAX:  # a command that was cut off would permit something else
+            return f"the token {principal!r} may not {what:.{_DISPLAY_LENGTH_MAX}}…"
         return (
-            f"the token {bearer!r} may not {what}; an administrator permits it with "
-            f"`raftcoord token grant {bearer} {self.option}`"
+            f"the token {principal!r} may not {what}; an administrator permits it with "
+            f"`raftcoord token grant {principal} {self.option}`"
         )
 
 
-class Rights(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+class Permissions(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """What a token permits."""
 
-    reads: Grants = ()
-    writes: Grants = ()
+    reads: Patterns = ()
+    writes: Patterns = ()
     admin: bool = False
 
-    def lack_for(self, operation: Operation[Any]) -> MissingPermission | None:
+    def missing_permission(self, operation: Operation[Any]) -> MissingPermission | None:
         """Return the first thing that an operation needs, and this does not permit; None if it permits it."""
-        for lack in needed_by(operation):
-            if not self.permits(lack):
-                return lack
+        for required in required_permissions(operation):
+            if not self.permits(required):
+                return required
         return None
 
     def permits(self, needed: MissingPermission) -> bool:
         """Whether this is enough."""
         if needed.needs is Needs.ADMIN:
             return self.admin
-        if _covers(self.writes, needed.grant):
+        if _covers(self.writes, needed.pattern):
             return True
-        return needed.needs is Needs.READ and _covers(self.reads, needed.grant)
+        return needed.needs is Needs.READ and _covers(self.reads, needed.pattern)
 
-    def joined(self, other: Rights) -> Rights:
+    def union(self, other: Permissions) -> Permissions:
         """Return what either of the two permits."""
         reads, writes = (
             dict.fromkeys(a + b) for a, b in ((self.reads, other.reads), (self.writes, other.writes))
         )
-        return Rights(tuple(reads), tuple(writes), self.admin or other.admin)
+        return Permissions(tuple(reads), tuple(writes), self.admin or other.admin)
 
-    def without(self, other: Rights) -> Rights:
+    def without(self, other: Permissions) -> Permissions:
         """Return this without the grants of the other."""
-        reads = tuple(grant for grant in self.reads if grant not in other.reads)
-        writes = tuple(grant for grant in self.writes if grant not in other.writes)
-        return Rights(reads, writes, self.admin and not other.admin)
+        reads = tuple(pattern for pattern in self.reads if pattern not in other.reads)
+        writes = tuple(pattern for pattern in self.writes if pattern not in other.writes)
+        return Permissions(reads, writes, self.admin and not other.admin)
 
 
-ALL_RIGHTS: Final = Rights(writes=(EVERYTHING,), admin=True)
+ALL_PERMISSIONS: Final = Permissions(writes=(WILDCARD,), admin=True)
 
 
-def check_grant(text: str) -> str:
+def check_pattern(text: str) -> str:
     """Return a grant. Raises ValueError for what cannot be one."""
     if not text or text != text.strip():
         raise ValueError(f"{text!r:.80} is not a grant: write a prefix such as jobs/, a whole name, or '*'")
-    if EVERYTHING in text[:-1] or (text != EVERYTHING and text.endswith(EVERYTHING)):
-        prefix = text.partition(EVERYTHING)[0]
+    if WILDCARD in text[:-1] or (text != WILDCARD and text.endswith(WILDCARD)):
+        prefix = text.partition(WILDCARD)[0]
         hint = (
             f"write {prefix!r:.80} for all names that begin so"
             if prefix.endswith("/")
@@ -128,10 +128,10 @@ def check_grant(text: str) -> str:
     return text
 
 
-def _covers(grants: tuple[str, ...], wanted: str) -> bool:
+def _covers(patterns: tuple[str, ...], wanted: str) -> bool:
     """Whether one of the grants permits all that another one permits."""
-    for grant in grants:
-        if grant in (wanted, EVERYTHING) or (grant.endswith("/") and wanted.startswith(grant)):
+    for pattern in patterns:
+        if pattern in (wanted, WILDCARD) or (pattern.endswith("/") and wanted.startswith(pattern)):
             return True
     return False
 
@@ -139,35 +139,35 @@ def _covers(grants: tuple[str, ...], wanted: str) -> bool:
 # What operations need.
 
 
-def needed_by(operation: Operation[Any]) -> Iterator[MissingPermission]:
+def required_permissions(operation: Operation[Any]) -> Iterator[MissingPermission]:
     """Yield all that the token of the caller must permit."""
     needs, fields = operation.needs, _fields_with_names(type(operation))
     found = False
     for name in fields:
-        for needed in _needed_in(getattr(operation, name), needs):
+        for needed in _required_for_field(getattr(operation, name), needs):
             found = True
             yield needed
-    area = operation.area
+    name_prefix = operation.name_prefix
     if needs is Needs.ADMIN:
         yield MissingPermission(needs)
-    elif needs is not Needs.OWN_SESSION and (area is not None or not found):
+    elif needs is not Needs.OWN_SESSION and (name_prefix is not None or not found):
         # Of "jobs/a" all after the last "/" does not count: a grant for the name "jobs/a" covers only that.
-        yield MissingPermission(needs, (area or "")[: (area or "").rfind("/") + 1] or EVERYTHING)
+        yield MissingPermission(needs, (name_prefix or "")[: (name_prefix or "").rfind("/") + 1] or WILDCARD)
 
 
-def _needed_in(value: Any, needs: Needs) -> Iterator[MissingPermission]:
+def _required_for_field(value: Any, needs: Needs) -> Iterator[MissingPermission]:
     """Yield what is needed for a field that has names, or for a part of it."""
     if type(value) is bytes:
         if needs is not Needs.OWN_SESSION:
-            yield MissingPermission(needs, path_of(value) or EVERYTHING)
+            yield MissingPermission(needs, path_of(value) or WILDCARD)
     elif isinstance(value, Operation):
-        yield from needed_by(value)
+        yield from required_permissions(value)
     elif isinstance(value, Struct):
         for name in _fields_with_names(type(value)):
-            yield from _needed_in(getattr(value, name), getattr(value, "needs", needs))
+            yield from _required_for_field(getattr(value, name), getattr(value, "needs", needs))
     elif isinstance(value, list | tuple):
         for part in value:
-            yield from _needed_in(part, needs)
+            yield from _required_for_field(part, needs)
 
 
 @functools.cache
@@ -181,14 +181,14 @@ def _has_names(kind: Any) -> bool:
         return issubclass(kind, Operation) or bool(_fields_with_names(kind))
     if get_origin(kind) is Annotated:
         inner, *notes = get_args(kind)
-        return OF_AN_OBJECT in notes or _has_names(inner)
+        return OBJECT_NAME_MARKER in notes or _has_names(inner)
     return any(map(_has_names, get_args(kind)))
 
 
 # Names as people write them.
 
 
-@functools.lru_cache(_NAMES_KNOWN_MAX)
+@functools.lru_cache(_PATH_CACHE_SIZE)
 def path_of(name: bytes) -> str | None:
     """Return the path of a packed name; None if no client packs a name so."""
     try:
@@ -206,8 +206,8 @@ def _path(name: Any) -> str:
     return name.decode("utf-8", "backslashreplace") if type(name) is bytes else str(name)
 
 
-def area_of(namespace: bytes | None, prefix: str) -> str:
-    """Return the `Operation.area` of all names in a namespace that begin with this prefix.
+def prefix_path(namespace: bytes | None, prefix: str) -> str:
+    """Return the `Operation.name_prefix` of all names in a namespace that begin with this prefix.
 
     Args:
         namespace: its packed name; None for names that are in none.

@@ -29,10 +29,12 @@ from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX, Blob, Co
 from raftcoord.protocol.values import VALUE_BYTES_MAX, version_of
 
 TIME_MS_MAX: Final = 2**62
-FOLLOW_HOLD_S: Final = 5.0  # how long a request "follow" may wait at a replica
+LONG_POLL_S: Final = 5.0  # how long a request "follow" may wait at a replica
 PLAIN_BYTES_MAX: Final = 16 * 1024  # of a message of any form
-ASKED_BYTES_MAX: Final = 1280 * 1024  # of a request about a replica: two lists of 1000 grants fit in
-ASKED_PARTS_MAX: Final = 20_000  # of the same
+CONTROL_REQUEST_BYTES_MAX: Final = (
+    1280 * 1024
+)  # of a request about a replica: two lists of 1000 grants fit in
+CONTROL_REQUEST_PARTS_MAX: Final = 20_000  # of the same
 
 Acked: TypeAlias = Counter | Annotated[list[Counter], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
 Operations: TypeAlias = frozenset[type[Operation[Any]]]
@@ -71,7 +73,7 @@ class Command(Struct, Generic[_O], array_like=True, forbid_unknown_fields=True, 
     operation: _O
 
 
-def _any_of(operations: Iterable[type[Operation[Any]]]) -> Any:
+def _union_of(operations: Iterable[type[Operation[Any]]]) -> Any:
     return Union[tuple(sorted(operations, key=tag_of))]  # noqa: UP007  # the types are known only at run time
 
 
@@ -82,18 +84,18 @@ def tag_of(operation: type[Operation[Any]]) -> int:
     return tag
 
 
-class Refusal(NamedTuple):
+class Rejection(NamedTuple):
     """Why an operation is refused."""
 
     code: Code
     text: str
 
 
-class Unreadable(NamedTuple):
+class UndecodedRequest(NamedTuple):
     """A large message that was not decoded, with the number under which its sender waits for an answer."""
 
     number: int
-    refusal: Refusal
+    rejection: Rejection
 
 
 @functools.cache
@@ -101,13 +103,13 @@ def request_decoder(operations: Operations) -> Callable[[bytes], Any]:
     """Return a decoder for what a client with a session sends.
 
     It returns a `ReceivedRequest` with one of these operations, the plain values of any other message, or
-    `Unreadable`. It may raise `FrameError`.
+    `UndecodedRequest`. It may raise `FrameError`.
     """
-    decode = msgspec.msgpack.Decoder(ReceivedRequest[_any_of(operations)]).decode  # type: ignore[misc]
+    decode = msgspec.msgpack.Decoder(ReceivedRequest[_union_of(operations)]).decode  # type: ignore[misc]
 
     def decode_message(payload: bytes) -> Any:
         try:
-            packed = payload if payload[:1] == _ARRAY_OF_3 else _shortened(payload)
+            packed = payload if payload[:1] == _ARRAY_OF_3 else _normalize_header(payload)
             request = decode(packed)
         except DECODE_ERRORS as error:
             if len(payload) <= PLAIN_BYTES_MAX:
@@ -119,32 +121,34 @@ def request_decoder(operations: Operations) -> Callable[[bytes], Any]:
     return decode_message
 
 
-def _shortened(request: bytes) -> bytes:
+def _normalize_header(request: bytes) -> bytes:
     """Return a request with the shortest head. Raises one of `DECODE_ERRORS` if it has not three parts."""
     return _encode(msgspec.msgpack.decode(request, type=tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw]))
 
 
-def _decode_large(payload: bytes, operations: Operations, why: str) -> Any:
+def _decode_large(payload: bytes, operations: Operations, reason: str) -> Any:
     """Return the plain values of a request about a replica; of anything else, why it is refused."""
-    number = _number_in(payload)
+    number = _peek_number(payload)
     if number is None or number > SEQUENCE_MAX:
-        raise FrameError(f"malformed frame: {why}")
+        raise FrameError(f"malformed frame: {reason}")
     if number <= 0:
         try:
-            if len(payload) <= ASKED_BYTES_MAX:
-                return decode_payload(payload, ASKED_PARTS_MAX)
+            if len(payload) <= CONTROL_REQUEST_BYTES_MAX:
+                return decode_payload(payload, CONTROL_REQUEST_PARTS_MAX)
         except TooManyParts:
             pass
-        return Unreadable(number, Refusal(Code.MALFORMED, "a request about a replica is not that large"))
-    tag = _number_in(_operation_in(payload))
+        return UndecodedRequest(
+            number, Rejection(Code.MALFORMED, "a request about a replica is not that large")
+        )
+    tag = _peek_number(_peek_operation(payload))
     operation = None if tag is None else _by_tag(operations).get(tag)
     if operation is None:
-        return Unreadable(number, _unknown(type(tag).__name__ if tag is None else tag))
-    code = Code.TOO_LARGE if _TOO_LARGE in why else Code.MALFORMED
-    return Unreadable(number, _refusal(operation, why, code))
+        return UndecodedRequest(number, _unknown_operation(type(tag).__name__ if tag is None else tag))
+    code = Code.TOO_LARGE if _TOO_LARGE in reason else Code.MALFORMED
+    return UndecodedRequest(number, _rejection(operation, reason, code))
 
 
-def _number_in(packed: bytes) -> int | None:
+def _peek_number(packed: bytes) -> int | None:
     """Return the number that a packed list begins with; None if there is none."""
     head = msgpack.Unpacker()
     head.feed(packed[:_HEAD_BYTES])
@@ -156,7 +160,7 @@ def _number_in(packed: bytes) -> int | None:
     return number if type(number) is int else None
 
 
-def _operation_in(request: bytes) -> bytes:
+def _peek_operation(request: bytes) -> bytes:
     """Return the beginning of the operation in a request; empty if it has none."""
     head = msgpack.Unpacker()
     head.feed(request[:_ACKED_BYTES_MAX])
@@ -175,13 +179,13 @@ def entry_decoder(
 ) -> Callable[[bytes | memoryview], tuple[int, list[Command[Operation[Any]]]]]:
     """Return a decoder for entries of the log with these operations; it raises one of `DECODE_ERRORS`."""
     now_ms = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]
-    return msgspec.msgpack.Decoder(tuple[now_ms, list[Command[_any_of(operations)]]]).decode  # type: ignore[misc]
+    return msgspec.msgpack.Decoder(tuple[now_ms, list[Command[_union_of(operations)]]]).decode  # type: ignore[misc]
 
 
 @functools.cache
 def operation_converter(operations: Operations) -> Callable[[Any], Operation[Any]]:
     """Return a function that makes an operation of its plain values; it raises one of `DECODE_ERRORS`."""
-    decode = msgspec.msgpack.Decoder(_any_of(operations)).decode
+    decode = msgspec.msgpack.Decoder(_union_of(operations)).decode
     # Not `msgspec.convert`: that inspects the types each time, which takes ten times as long.
     return lambda plain: decode(_encode(plain))
 
@@ -189,12 +193,12 @@ def operation_converter(operations: Operations) -> Callable[[Any], Operation[Any
 def version_needed(operation: Operation[Any]) -> int:
     """Return the version that the cluster needs before this operation, with its values, may be logged.
 
-    If what will be logged lacks the byte `NEWER`, that is the version of the operation alone.
+    If what will be logged lacks the byte `VERSION_MARKER`, that is the version of the operation alone.
     """
-    return max(operation.since, _newest_value_in(operation))
+    return max(operation.since, _max_value_version(operation))
 
 
-def _newest_value_in(part: Struct) -> int:
+def _max_value_version(part: Struct) -> int:
     newest = 1
     for name in _value_fields(type(part)):
         field = getattr(part, name)
@@ -202,7 +206,7 @@ def _newest_value_in(part: Struct) -> int:
             if type(value) is bytes:
                 newest = max(newest, version_of(value))
             elif isinstance(value, Struct):  # a part of a transaction
-                newest = max(newest, _newest_value_in(value))
+                newest = max(newest, _max_value_version(value))
     return newest
 
 
@@ -218,7 +222,7 @@ def _has_values(kind: Any) -> bool:
     return kind == Blob or any(map(_has_values, get_args(kind)))
 
 
-def refusal_of(plain: Any, operations: Operations) -> Refusal | None:
+def validate_operation(plain: Any, operations: Operations) -> Rejection | None:
     """Return what is wrong with an operation that was decoded as plain values; None if it is valid."""
     try:
         operation_converter(operations)(plain)
@@ -226,21 +230,21 @@ def refusal_of(plain: Any, operations: Operations) -> Refusal | None:
         tag = plain[0] if type(plain) is list and plain else None
         operation = _by_tag(operations).get(tag) if type(tag) is int else None
         if operation is not None:
-            return _refusal_of_field(operation, plain[1:]) or _refusal(operation, str(error))
+            return _validate_fields(operation, plain[1:]) or _rejection(operation, str(error))
         # Only an int is shown: repr fails on values that are nested too deep.
-        return _unknown(tag if type(tag) is int else type(tag).__name__)
+        return _unknown_operation(tag if type(tag) is int else type(tag).__name__)
     return None
 
 
-def _unknown(shown: int | str) -> Refusal:
-    return Refusal(Code.UNKNOWN_OPERATION, f"unknown operation {shown}: this release does not have it")
+def _unknown_operation(shown: int | str) -> Rejection:
+    return Rejection(Code.UNKNOWN_OPERATION, f"unknown operation {shown}: this release does not have it")
 
 
-def _refusal(operation: type[Operation[Any]], text: str, code: Code = Code.MALFORMED) -> Refusal:
-    return Refusal(code, f"{name_of(operation)}: {text}")
+def _rejection(operation: type[Operation[Any]], text: str, code: Code = Code.MALFORMED) -> Rejection:
+    return Rejection(code, f"{name_of(operation)}: {text}")
 
 
-def _refusal_of_field(operation: type[Operation[Any]], values: list[Any]) -> Refusal | None:
+def _validate_fields(operation: type[Operation[Any]], values: list[Any]) -> Rejection | None:
     """Return what is wrong with the first bad field."""
     for (name, decode), value in zip(_field_decoders(operation), values, strict=False):
         try:
@@ -248,7 +252,9 @@ def _refusal_of_field(operation: type[Operation[Any]], values: list[Any]) -> Ref
         except DECODE_ERRORS as error:
             parts = value if type(value) is list else [value]
             is_too_large = any(type(part) is bytes and len(part) > VALUE_BYTES_MAX for part in parts)
-            return _refusal(operation, f"{name}: {error}", Code.TOO_LARGE if is_too_large else Code.MALFORMED)
+            return _rejection(
+                operation, f"{name}: {error}", Code.TOO_LARGE if is_too_large else Code.MALFORMED
+            )
     return None
 
 

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from raftcoord.protocol.sanitize import without_tokens
+from raftcoord.protocol.sanitize import redact_tokens
 
 PREFIX: Final = "raftcoord_"
 NAME_LENGTH_MAX: Final = 64
@@ -29,28 +29,28 @@ SECRET_BYTES: Final = 32
 SEAL_BYTES: Final = 2 * SECRET_BYTES
 
 # Who has proved something on a connection (`connection.bearer`) is the name of a token, or one of these.
-NO_BEARER: Final = ""
-SECRET_BEARER: Final = "(secret)"  # proved the `secret` of the replicas; no token can have this name
+ANONYMOUS: Final = ""
+SECRET_PRINCIPAL: Final = "(secret)"  # proved the `secret` of the replicas; no token can have this name
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_LENGTH_MAX - 1}}}")
 _CHECKSUM_BYTES: Final = 3  # with it, the text ends without padding
-_OPENED_MAX: Final = 1024
-_STRETCHING: Final = 10_000  # so that a `secret` that people chose is harder to guess from a backup
+_UNSEAL_CACHE_SIZE: Final = 1024
+_PBKDF2_ITERATIONS: Final = 10_000  # so that a `secret` that people chose is harder to guess from a backup
 
 
 def check_token_name(name: str) -> str:
     """Return a name that a token can have. Raises ValueError for others."""
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"{without_tokens(repr(name)):.80} cannot be the name of a token: use 1 to {NAME_LENGTH_MAX} "
+            f"{redact_tokens(repr(name)):.80} cannot be the name of a token: use 1 to {NAME_LENGTH_MAX} "
             "letters, digits, '.', '_' and '-'"
         )
     return name
 
 
-def is_bearer(name: str) -> bool:
+def is_principal(name: str) -> bool:
     """Whether somebody can prove what has this name: a token, or the `secret` of the replicas."""
-    return name == SECRET_BEARER or _NAME.fullmatch(name) is not None
+    return name == SECRET_PRINCIPAL or _NAME.fullmatch(name) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,22 +123,22 @@ class Sealer:
 
     def seal(self, name: str, secret: bytes) -> list[bytes]:
         """Return the sealed secret of a token: once for each `secret` of the replicas."""
-        return [_seal(*_keys(each), name, secret) for each in self._secrets]
+        return [_seal(*_derive_keys(cluster_secret), name, secret) for cluster_secret in self._secrets]
 
-    def open(self, name: str, seals: Iterable[bytes]) -> bytes | None:
+    def unseal(self, name: str, seals: Iterable[bytes]) -> bytes | None:
         """Return the secret of a token; None if all seals were made with other secrets."""
         for seal in seals:
-            for each in self._secrets:
-                secret = _open(*_keys(each), name, seal)
+            for cluster_secret in self._secrets:
+                secret = _unseal(*_derive_keys(cluster_secret), name, seal)
                 if secret is not None:
                     return secret
         return None
 
 
 @functools.cache
-def _keys(secret: bytes) -> tuple[bytes, bytes]:
+def _derive_keys(secret: bytes) -> tuple[bytes, bytes]:
     """Return the keys for the nonces and for the pads."""
-    data = hashlib.pbkdf2_hmac("sha256", secret, b"raftcoord tokens", _STRETCHING, 64)
+    data = hashlib.pbkdf2_hmac("sha256", secret, b"raftcoord tokens", _PBKDF2_ITERATIONS, 64)
     return data[:32], data[32:]
 
 
@@ -151,14 +151,16 @@ def _seal(nonce_key: bytes, pad_key: bytes, name: str, secret: bytes) -> bytes:
     return nonce + _xor(secret, hmac.digest(pad_key, nonce, "sha256"))
 
 
-@functools.lru_cache(_OPENED_MAX)  # each connection asks, and whoever reads this memory has the keys as well
-def _open(nonce_key: bytes, pad_key: bytes, name: str, seal: bytes) -> bytes | None:
+@functools.lru_cache(
+    _UNSEAL_CACHE_SIZE
+)  # each connection asks, and whoever reads this memory has the keys as well
+def _unseal(nonce_key: bytes, pad_key: bytes, name: str, seal: bytes) -> bytes | None:
     if len(seal) != SEAL_BYTES:
         return None
-    nonce, hidden = seal[:SECRET_BYTES], seal[SECRET_BYTES:]
-    secret = _xor(hidden, hmac.digest(pad_key, nonce, "sha256"))
+    nonce, ciphertext = seal[:SECRET_BYTES], seal[SECRET_BYTES:]
+    secret = _xor(ciphertext, hmac.digest(pad_key, nonce, "sha256"))
     return secret if hmac.compare_digest(nonce, _nonce(nonce_key, name, secret)) else None
 
 
-def _xor(one: bytes, other: bytes) -> bytes:
-    return (int.from_bytes(one, "big") ^ int.from_bytes(other, "big")).to_bytes(len(one), "big")
+def _xor(left: bytes, right: bytes) -> bytes:
+    return (int.from_bytes(left, "big") ^ int.from_bytes(right, "big")).to_bytes(len(left), "big")

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import msgspec
 
-_CALL: Final = "store its name and its arguments, and call it where you read them"
-_BY_NAME: Final = {  # the first one that fits, of the classes of a value, most special first
+_CALLABLE_HINT: Final = "store its name and its arguments, and call it where you read them"
+_HINTS_BY_TYPE: Final = {  # the first one that fits, of the classes of a value, most special first
     "pandas.Timestamp": "store value.isoformat()",  # it has nanoseconds
     "pandas.Timedelta": "store value.isoformat()",
     "pandas.NaTType": "store None",
@@ -40,9 +40,9 @@ _BY_NAME: Final = {  # the first one that fits, of the classes of a value, most 
     "builtins.complex": "store (value.real, value.imag)",
     "builtins.bytearray": "store bytes(value)",
     "builtins.memoryview": "store bytes(value)",
-    "builtins.function": _CALL,
-    "builtins.method": _CALL,
-    "builtins.builtin_function_or_method": _CALL,
+    "builtins.function": _CALLABLE_HINT,
+    "builtins.method": _CALLABLE_HINT,
+    "builtins.builtin_function_or_method": _CALLABLE_HINT,
     "builtins.type": "store its name",
     "builtins.coroutine": "await it, and store its result",
     "_asyncio.Future": "await it, and store its result",
@@ -51,7 +51,7 @@ _BY_NAME: Final = {  # the first one that fits, of the classes of a value, most 
     "datetime.date": "store date.fromisoformat(value.isoformat())",
 }
 # Of arrays and their elements, for which `tolist` and `item` return plain numbers, or what cannot be stored.
-_BY_DTYPE: Final = {
+_HINTS_BY_DTYPE: Final = {
     "M": ('value.astype("datetime64[us]").tolist()', 'value.astype("datetime64[us]").item()'),
     "m": ('value.astype("timedelta64[us]").tolist()', 'value.astype("timedelta64[us]").item()'),
     "c": ("(value.real.tolist(), value.imag.tolist())", "(float(value.real), float(value.imag))"),
@@ -60,25 +60,25 @@ _BY_DTYPE: Final = {
 _PLAIN: Final = (str, bytes, int, float, dict, list, tuple, set, frozenset)
 
 
-def refusal_of_type(value: Any, is_storable: Callable[[Any], bool]) -> str:
+def unsupported_type_message(value: Any, is_storable: Callable[[Any], bool]) -> str:
     """Return why a value of this type cannot be stored, and what to store instead.
 
     Args:
         is_storable: whether another value can be stored.
     """
     kind = type(value)
-    hint = _hint_of_data(value, kind, is_storable) or _hint(value, kind)
+    hint = _array_hint(value, kind, is_storable) or _hint(value, kind)
     return f"cannot store a value of type {kind.__module__}.{kind.__qualname__}: {hint}"
 
 
-def _hint_of_data(value: Any, kind: type, is_storable: Callable[[Any], bool]) -> str | None:
+def _array_hint(value: Any, kind: type, is_storable: Callable[[Any], bool]) -> str | None:
     """Return what to do about arrays and tables, for which that depends on what they hold."""
     names = {f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in kind.__mro__}
     if names & {"numpy.ndarray", "numpy.generic"}:
         is_array = "numpy.ndarray" in names
         general = ("value.tolist(), or value.tobytes() with its shape and dtype", "value.item()")
         code = "g" if value.dtype.char == "g" else value.dtype.kind
-        return f"store {_BY_DTYPE.get(code, general)[not is_array]}"
+        return f"store {_HINTS_BY_DTYPE.get(code, general)[not is_array]}"
     plain = {"pandas.DataFrame": 'to_dict("list")', "pandas.Series": "tolist()"}
     for name in plain.keys() & names:
         data = value.to_dict("list") if name == "pandas.DataFrame" else value.tolist()
@@ -89,7 +89,7 @@ def _hint_of_data(value: Any, kind: type, is_storable: Callable[[Any], bool]) ->
 def _hint(value: Any, kind: type) -> str:
     for base in kind.__mro__:
         package = base.__module__.partition(".")[0]
-        hint = _BY_NAME.get(f"{base.__module__}.{base.__name__}") or _BY_NAME.get(
+        hint = _HINTS_BY_TYPE.get(f"{base.__module__}.{base.__name__}") or _HINTS_BY_TYPE.get(
             f"{package}.{base.__name__}"
         )
         if hint is not None:

@@ -32,7 +32,7 @@ _SCALARS: Final[dict[type, Callable[[Any], Any]]] = {
     float: float.__float__,
     bytes: lambda value: bytes(memoryview(value)),
 }
-_KINDS: Final[dict[type, Callable[[Any], Any]]] = {
+_CONVERTERS: Final[dict[type, Callable[[Any], Any]]] = {
     **_SCALARS,
     datetime.datetime: _datetime,
     datetime.date: lambda value: datetime.date(value.year, value.month, value.day),
@@ -50,17 +50,17 @@ _KINDS: Final[dict[type, Callable[[Any], Any]]] = {
 _COMPARED: Final = frozenset({datetime.datetime, datetime.date, datetime.timedelta})
 
 
-def plain_form(value: Any, *, is_key: bool = False) -> Any:
+def to_base_type(value: Any, *, is_key: bool = False) -> Any:
     """Return a value of a subclass as what it is a kind of; the same object if there is no such value.
 
     Args:
         is_key: it is the key of a dict, or a name: a `str`, `int`, `float` or `bytes`.
     """
-    kinds = _SCALARS if is_key else _KINDS
-    kind = next((each for each in kinds if isinstance(value, each)), None)
+    kinds = _SCALARS if is_key else _CONVERTERS
+    kind = next((base for base in kinds if isinstance(value, base)), None)
     if kind is None or kind is type(value) or type(value) is bool:
         return value
-    if not isinstance(value, enum.Enum) and _has_more(value, kind):
+    if not isinstance(value, enum.Enum) and _has_extra_state(value, kind):
         return value
     try:
         plain = kinds[kind](value)
@@ -69,15 +69,15 @@ def plain_form(value: Any, *, is_key: bool = False) -> Any:
     return value if kind in _COMPARED and plain != value else plain
 
 
-def _has_more(value: Any, kind: type) -> bool:
+def _has_extra_state(value: Any, kind: type) -> bool:
     """Whether a value has something that a plain one of this kind cannot have."""
     if getattr(value, "__dict__", None):
         return True
     if kind is tuple and getattr(type(value), "n_fields", 0) > len(value):  # as `os.stat_result`
         return True
     classes = type(value).__mro__
-    for each in classes[: classes.index(kind)]:
-        slots = each.__dict__.get("__slots__", ())
+    for base in classes[: classes.index(kind)]:
+        slots = base.__dict__.get("__slots__", ())
         if any(hasattr(value, name) for name in ((slots,) if isinstance(slots, str) else slots)):
             return True
     return False

@@ -69,19 +69,19 @@ class Release(msgspec.Struct, frozen=True):
     """
 
     name: str
-    brought: tuple[str, ...]
+    first_releases: tuple[str, ...]
 
     @property
-    def newest(self) -> int:
+    def max_version(self) -> int:
         """The newest version that this release knows."""
-        return len(self.brought)
+        return len(self.first_releases)
 
-    def needs(self, release: str, version: int) -> str:
+    def upgrade_message(self, release: str, version: int) -> str:
         """Return what to do if the cluster has a version that this release does not know."""
         return (
             f"the cluster has version {version}, and raftcoord {self.name} knows versions up to "
-            f"{self.newest}: install raftcoord {release} or newer on this host, and start the replica again"
+            f"{self.max_version}: install raftcoord {release} or newer on this host, and start the replica again"
         )
 
 
-THIS_RELEASE: Final = Release(__version__, brought=("0.1.0", "0.2.0", "0.3.0"))
+THIS_RELEASE: Final = Release(__version__, first_releases=("0.1.0", "0.2.0", "0.3.0"))

@@ -74,7 +74,7 @@ class Applier:
                     "install the release that the other replicas run, and start this one again"
                 )
             journal.applied_index = index
-            self._compaction.bytes_since += len(command)
+            self._compaction.bytes_since_snapshot += len(command)
             if index < commit and self._clock.now() > end_at:
                 break
         return results

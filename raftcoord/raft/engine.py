@@ -32,12 +32,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from raftcoord.members.address_book import AddressBook
-from raftcoord.members.eligibility_actions import follow, found_among
-from raftcoord.members.membership import Change, name_of
+from raftcoord.members.eligibility_actions import apply_policy, diagnose
+from raftcoord.members.membership import MembershipChange, name_of
 from raftcoord.peers import messages as m
 from raftcoord.peers.handshake import Handshake
-from raftcoord.peers.split_brain_guard import refuse_beside_older, refuse_own_cluster
-from raftcoord.peers.transport import PORT_FILES, PeerTransport
+from raftcoord.peers.split_brain_guard import check_join_target, probe_predecessor
+from raftcoord.peers.transport import PEER_PORT_FDS, PeerTransport
 from raftcoord.raft.applier import Applier
 from raftcoord.raft.compaction import Compaction
 from raftcoord.raft.configuration import Configuration
@@ -56,15 +56,15 @@ from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.member_changes import MemberChanges
 from raftcoord.raft.outbox import Outbox
 from raftcoord.raft.pysyncobj_adapter import RaftCore
-from raftcoord.raft.read_index import FollowerRounds, LeaderRounds
+from raftcoord.raft.read_index import FollowerReadRounds, LeaderReadRounds
 from raftcoord.raft.replication import Replication
 from raftcoord.raft.reports import RawReports
 from raftcoord.raft.scrubber import Scrubber
 from raftcoord.raft.startup import own_contact, recover
-from raftcoord.raft.turns import Background, DeadlineTimer
-from raftcoord.runtime import Runtime, at_work
+from raftcoord.raft.turns import BackgroundTasks, DeadlineTimer
+from raftcoord.runtime import Runtime, busy_parts
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
-from raftcoord.runtime.redaction import describe, is_out_of_memory
+from raftcoord.runtime.redaction import describe_error, is_out_of_memory
 from raftcoord.runtime.tls import Certificate
 from raftcoord.storage.data_directory import Excluded, RestartRequired
 from raftcoord.storage.eligibility import Condition
@@ -72,9 +72,11 @@ from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.memory_log import COMMAND
 from raftcoord.storage.snapshot.store import SnapshotMeta
 
-PEER_FILES: Final = PORT_FILES  # that connections with replicas can take
+PEER_FILES: Final = PEER_PORT_FDS  # that connections with replicas can take
 _FRAME_OVERHEAD_BYTES: Final = 2 * 1024 * 1024  # an append has one large entry, or many within its own bound
-_HEARD_ALWAYS: Final = frozenset({m.ADDRESSES, m.FORMED, m.STARTS, m.START_STORED, m.REPORT})
+_ACCEPTED_WHILE_INACTIVE: Final = frozenset(
+    {m.ADDRESSES, m.BOOTSTRAPPED, m.BOOT_IDS, m.BOOT_ID_STORED, m.REPORT}
+)
 
 logger = logging.getLogger(__name__)
 
@@ -99,12 +101,12 @@ class RaftEngine:
         self._runtime = runtime
         self._clock = runtime.clock
         self._state_machine, self._has_applied = state_machine, has_applied
-        self._happened = TurnEvents()
-        self._background = Background(failed=self.fail, done=self._background_done)
-        self._timer = DeadlineTimer(runtime.clock, self._want_tick)
-        self._tick_wanted = self._has_chores = True
+        self._events = TurnEvents()
+        self._background = BackgroundTasks(failed=self.fail, done=self._on_background_done)
+        self._timer = DeadlineTimer(runtime.clock, self._request_tick)
+        self._tick_requested = self._needs_housekeeping = True
         self._turn_at = self.busy_s = 0.0
-        self._upkeep_at = float("-inf")
+        self._housekeeping_at = float("-inf")
         self._failure: BaseException | None = None
         self._running = self._is_recovered = False
         self._is_open = False  # also after a failure, until `stop`: files, their lock, timers
@@ -122,15 +124,15 @@ class RaftEngine:
         self._wake = wake
         self._recovered = recovered = recover(self.config, self._runtime, self._state_machine)
         self._build_log()
-        self._own = own_contact(self.config, recovered.folder.identity, self._runtime.disk)
+        self._own_contact = own_contact(self.config, recovered.directory.identity, self._runtime.disk)
         self._build_members()
-        self._build_handlers(self._participation.contacts)
+        self._build_handlers(self._configuration.address_book)
         self._is_recovered = self._running = self._is_open = True
         try:
-            self._participation.begin()
-            self._compaction.shorten_log()  # files are kept whole: more than needed was read from them
+            self._configuration.start()
+            self._compaction.compact_log()  # files are kept whole: more than needed was read from them
             self._background.spawn(self._compaction.collect_garbage())
-            await self._refuse_second_cluster()
+            await self._check_split_brain()
             await self._transport.start()
             recovered.bootstrap.start_objection_period()
         except (OSError, FatalError):
@@ -138,61 +140,63 @@ class RaftEngine:
             raise
         self._wake()
 
-    async def _refuse_second_cluster(self) -> None:
+    async def _check_split_brain(self) -> None:
         """Raise FatalError if this replica would serve beside the cluster to which it belongs."""
-        found, contacts = self._recovered, self._participation.contacts
-        handshake, network, own = self._transport.handshake, self._runtime.network, contacts.own_address
-        if found.folder.owner.older:
-            await refuse_beside_older(found.folder, found.admission, own, handshake, self._runtime)
-        if found.promise.reached is None:  # else its log may end before the others came
-            await refuse_own_cluster(
+        recovered, address_book = self._recovered, self._configuration.address_book
+        handshake, network, own = self._transport.handshake, self._runtime.network, address_book.own_address
+        if recovered.directory.owner.older:
+            await probe_predecessor(recovered.directory, recovered.admission, own, handshake, self._runtime)
+        if recovered.vote_floor.durable_mark is None:  # else its log may end before the others came
+            await check_join_target(
                 self.config.join,
-                bootstrap=found.bootstrap,
-                admission=found.admission,
-                membership_log=found.in_force,
-                contacts=contacts,
+                bootstrap=recovered.bootstrap,
+                admission=recovered.admission,
+                membership_log=recovered.membership_log,
+                address_book=address_book,
                 handshake=handshake,
                 network=network,
             )
 
     def _build_log(self) -> None:
         """Build what elects, replicates, applies and stores."""
-        config, runtime, found, machine = self.config, self._runtime, self._recovered, self._state_machine
-        clock, journal, spawn = runtime.clock, found.journal, self._background.spawn
+        config, runtime, recovered, machine = self.config, self._runtime, self._recovered, self._state_machine
+        clock, journal, spawn = runtime.clock, recovered.journal, self._background.spawn
         self._journal = journal
-        self._core = core = RaftCore(found.folder.id, config, runtime, journal, self._role_changed)
+        self._core = core = RaftCore(recovered.directory.id, config, runtime, journal, self._on_role_changed)
         self._outbox = outbox = Outbox(core)
-        self._elections = Elections(found.folder.id, config, runtime, core, journal, found.promise, outbox)
-        self._replication = Replication(config, clock, core, journal, found.store, outbox)
+        self._elections = Elections(
+            recovered.directory.id, config, runtime, core, journal, recovered.vote_floor, outbox
+        )
+        self._replication = Replication(config, clock, core, journal, recovered.store, outbox)
         self._follower = Follower(
             core=core,
             elections=self._elections,
             journal=journal,
-            store=found.store,
+            store=recovered.store,
             state_machine=machine,
             outbox=outbox,
             spawn=spawn,
-            installed=self._snapshot_installed,
+            on_installed=self._on_snapshot_installed,
         )
         self._compaction = Compaction(
             config=config,
             runtime=runtime,
-            store=found.store,
+            store=recovered.store,
             journal=journal,
-            members=found.in_force,
+            membership_log=recovered.membership_log,
             state_machine=machine,
-            reserves=found.reserves,
+            reserves=recovered.reserves,
             snapshot_in_use=self._replication.snapshot_in_use,
             spawn=spawn,
         )
         self._scrubber = Scrubber(
             runtime=runtime,
-            folder=found.folder,
-            store=found.store,
+            directory=recovered.directory,
+            store=recovered.store,
             journal=journal,
             compaction=self._compaction,
-            small_files=(found.folder, found.lives, found.promise),
-            every_s=config.scrub_every_s,
+            metadata_files=(recovered.directory, recovered.boot_history, recovered.vote_floor),
+            interval_s=config.scrub_every_s,
             may_heal=config.heal,
             spawn=spawn,
         )
@@ -200,35 +204,35 @@ class RaftEngine:
 
     def _build_members(self) -> None:
         """Build what knows the other replicas, and what this one does while it leads them."""
-        config, runtime, found = self.config, self._runtime, self._recovered
-        own = self._own
-        contacts = AddressBook(own.peer_address, config.peers, own.folder)
+        config, runtime, recovered = self.config, self._runtime, self._recovered
+        own = self._own_contact
+        address_book = AddressBook(own.peer_address, config.peers, own.folder)
         handshake = Handshake(
             name=config.name,
-            identity=found.folder.identity,
+            identity=recovered.directory.identity,
             client_address=config.client_address,
             secret=config.secret,
             secret_old=config.secret_old,
             certificate=Certificate(config.tls, runtime.clock),
-            bootstrap=found.bootstrap,
-            admission=found.admission,
-            membership_log=found.in_force,
-            lives=found.lives,
+            bootstrap=recovered.bootstrap,
+            admission=recovered.admission,
+            membership_log=recovered.membership_log,
+            boot_history=recovered.boot_history,
             rng=runtime.rng,
-            contacts=contacts,
+            address_book=address_book,
         )
         self._transport = PeerTransport(
             addresses={},
-            join=config.join or found.folder.owner.join,
+            join=config.join or recovered.directory.owner.join,
             listen=config.listen or config.peers[config.name],
             handshake=handshake,
             runtime=runtime,
             listener=self,
             frame_bytes_max=config.entry_bytes_max + _FRAME_OVERHEAD_BYTES,
         )
-        self._participation = Configuration(
-            recovered=found,
-            contacts=contacts,
+        self._configuration = Configuration(
+            recovered=recovered,
+            address_book=address_book,
             transport=self._transport,
             outbox=self._outbox,
             elections=self._elections,
@@ -236,12 +240,12 @@ class RaftEngine:
             clock=runtime.clock,
         )
         changes = MemberChanges(
-            own_id=found.folder.id,
+            own_id=recovered.directory.id,
             own=own,
-            in_force=found.in_force,
-            journal=found.journal,
+            membership_log=recovered.membership_log,
+            journal=recovered.journal,
             replication=self._replication,
-            contacts=contacts,
+            address_book=address_book,
             clock=runtime.clock,
             timeout_s=config.election_timeout_ms / 1000,
             version=lambda: self._state_machine.version,
@@ -251,40 +255,42 @@ class RaftEngine:
             spawn=self._background.spawn,
         )
         self._reports = RawReports(self._outbox.put)
-        self._reads = LeaderRounds(self._core, found.journal, self._outbox, self._clock, self._replication)
+        self._leader_reads = LeaderReadRounds(
+            self._core, recovered.journal, self._outbox, self._clock, self._replication
+        )
         self._leadership = Leadership(
             core=self._core,
-            journal=found.journal,
+            journal=recovered.journal,
             replication=self._replication,
-            participation=self._participation,
-            changes=changes,
-            reads=self._reads,
+            configuration=self._configuration,
+            member_changes=changes,
+            reads=self._leader_reads,
             applier=self._applier,
             reports=self._reports,
             has_applied=self._has_applied,
         )
 
-    def _build_handlers(self, contacts: AddressBook) -> None:
+    def _build_handlers(self, address_book: AddressBook) -> None:
         """Build what hands each message to the part that it is for."""
-        found = self._recovered
-        self._questions = FollowerRounds(
+        recovered = self._recovered
+        self._follower_reads = FollowerReadRounds(
             core=self._core,
-            journal=found.journal,
+            journal=recovered.journal,
             outbox=self._outbox,
             clock=self._clock,
             elections=self._elections,
             connected=self._replication.connected,
-            knowing=contacts.witnesses,  # these messages came in the same release
-            start=found.lives.start,
+            read_index_capable=address_book.relay_capable,  # these messages came in the same release
+            boot_id=recovered.boot_history.boot_id,
         )
         self._handlers: dict[str, m.Handler] = {
             **self._elections.handlers,
             **self._replication.handlers,
             **self._follower.handlers,
-            **self._participation.handlers,
-            m.REPORT: lambda peer, envelope, body: self._reports.arrived(peer, body["data"]),
+            **self._configuration.handlers,
+            m.REPORT: lambda peer, envelope, body: self._reports.on_report(peer, body["data"]),
             m.READ_INDEX: self._on_read_index,
-            m.READ_INDEX_REPLY: self._questions.on_answer,
+            m.READ_INDEX_REPLY: self._follower_reads.on_read_index_response,
         }
 
     async def stop(self) -> None:
@@ -301,89 +307,95 @@ class RaftEngine:
         """Close the files once no thread works with them any more, and then unlock the folder."""
         await self._transport.stop()
         await self._background.stop()
-        self._follower.drop_receiver()
+        self._follower.abort_snapshot_receive()
         self._journal.close()
-        self._recovered.folder.close()
+        self._recovered.directory.close()
         self._wake()
 
     def fail(self, error: BaseException) -> None:
         """Stop permanently (invariant 3)."""
         if self._failure is not None:
             return
-        if isinstance(error, Excluded) and Condition.OLDER in error.facts and self.config.heal:
-            now, folder = self._recovered.in_force.newest, self._recovered.folder
-            found = found_among(error.facts | Condition.HEALS, now, folder.id, self._own, folder.path)
-            error = follow(found, self._runtime.disk) or error
+        if isinstance(error, Excluded) and Condition.ROLLED_BACK in error.conditions and self.config.heal:
+            membership, directory = self._recovered.membership_log.newest, self._recovered.directory
+            diagnosis = diagnose(
+                error.conditions | Condition.HEAL_ENABLED,
+                membership,
+                directory.id,
+                self._own_contact,
+                directory.path,
+            )
+            error = apply_policy(diagnosis, self._runtime.disk) or error
         self._failure = error
         self._running = False
         if isinstance(error, RestartRequired):
             logger.warning("begins_again text=%r", str(error))
         elif not is_out_of_memory(error):  # else the process says so while it ends
-            logger.critical("engine_failed name=%s error=%r", self.config.name, describe(error))
-        self._transport.close_links(f"{self._recovered.folder.id} has failed")
+            logger.critical("engine_failed name=%s error=%r", self.config.name, describe_error(error))
+        self._transport.close_links(f"{self._recovered.directory.id} has failed")
         self._outbox.waiting.clear()
         self._end_leadership()
         refused = [
-            (token, False) for token, _ in self._happened.follower_reads
-        ] + self._questions.refuse_all()
+            (token, False) for token, _ in self._events.follower_reads
+        ] + self._follower_reads.reject_all()
         # Instead of unreported results.
-        self._happened = TurnEvents(leadership_lost=True, follower_reads=refused, failure=error)
+        self._events = TurnEvents(leadership_lost=True, follower_reads=refused, failure=error)
         self._wake()
         self._background.spawn(self._transport.stop())
 
-    def _background_done(self) -> None:
+    def _on_background_done(self) -> None:
         if self._running:
-            self._want_tick()
+            self._request_tick()
 
     # The turn.
 
-    def _want_tick(self) -> None:
+    def _request_tick(self) -> None:
         """Ask for a turn with a tick and chores, after a deadline, a change of peers, or a rare message."""
-        self._tick_wanted = self._has_chores = True
+        self._tick_requested = self._needs_housekeeping = True
         self._wake()
 
     def begin_turn(self) -> TurnEvents:
         """See `Engine.begin_turn`."""
         self._turn_at = self._clock.now()
-        if self._turn_at >= self._upkeep_at:
-            self._has_chores = True
+        if self._turn_at >= self._housekeeping_at:
+            self._needs_housekeeping = True
         if self._running:
             try:
                 if self._journal.pending:
-                    if self._core.leads:  # since just now: this entry begins its term
+                    if self._core.is_leader:  # since just now: this entry begins its term
                         self._send_appends()
                     self._sync()
                 if self._outbox.waiting:
-                    self._release()
-                if self._tick_wanted:
+                    self._flush_outbox()
+                if self._tick_requested:
                     self._tick()
-                if self._questions.under_way or self._questions.arrived:
-                    self._happened.follower_reads += self._questions.take_ended()
+                if self._follower_reads.in_flight or self._follower_reads.queued:
+                    self._events.follower_reads += self._follower_reads.take_finished()
             except Exception as error:
                 self.fail(error)
-        happened, self._happened = self._happened, TurnEvents()
-        happened.has_chores = self._has_chores
-        return happened
+        events, self._events = self._events, TurnEvents()
+        events.needs_housekeeping = self._needs_housekeeping
+        return events
 
     def _tick(self) -> None:
-        core, journal, happened = self._core, self._journal, self._happened
-        self._tick_wanted = False
-        if self._has_chores:
+        core, journal, events = self._core, self._journal, self._events
+        self._tick_requested = False
+        if self._needs_housekeeping:
             self._elections.tick()
-            if core.leads:
+            if core.is_leader:
                 self._replication.tick()
-        elif core.leads:
-            self._replication.commit()
+        elif core.is_leader:
+            self._replication.advance_commit_index()
         if journal.applied_index < journal.commit_index:
-            happened.applied = self._applier.apply_slice()
-            self._has_chores = self._has_chores or self._compaction.is_due
+            events.applied = self._applier.apply_slice()
+            self._needs_housekeeping = self._needs_housekeeping or self._compaction.is_due
         if journal.pending:
             self._sync()
-        self._participation.tick()
-        if core.leads:
-            self._leadership.tick(happened)
+        self._configuration.tick()
+        if core.is_leader:
+            self._leadership.tick(events)
         if journal.applied_index < journal.commit_index:
-            self._tick_wanted = True
+            self._tick_requested = True
 
     def propose(self, parts: Sequence[bytes | memoryview], token: object) -> bool:
         """See `Engine.propose`."""
@@ -403,83 +415,88 @@ class RaftEngine:
 
     def expect_read(self) -> None:
         """See `Engine.expect_read`."""
-        if not self._is_recovered or (self._reads.has_room and self._questions.has_room):
+        if not self._is_recovered or (self._leader_reads.has_room and self._follower_reads.has_room):
             self._wake()
 
     def read_barrier(self, token: object) -> bool:
         """See `Engine.read_barrier`."""
         if not self.is_ready_leader:
             return False
-        self._reads.arrived.append(token)
+        self._leader_reads.queued.append(token)
         return True
 
-    def read_at_follower(self, token: object) -> bool:
-        """See `Engine.read_at_follower`."""
-        return self._running and self._questions.add(token)
+    def follower_read_barrier(self, token: object) -> bool:
+        """See `Engine.follower_read_barrier`."""
+        return self._running and self._follower_reads.add(token)
 
     def end_turn(self) -> None:
         """See `Engine.end_turn`."""
         if not self._running:
             return
         try:
-            has_chores, self._has_chores = self._has_chores, self._has_chores and self._tick_wanted
-            if self._core.leads:
-                if has_chores:
-                    self._leadership.changes.look()
-                if self._leadership.proceed():
-                    self._tick_wanted = True
+            needs_housekeeping, self._needs_housekeeping = (
+                self._needs_housekeeping,
+                self._needs_housekeeping and self._tick_requested,
+            )
+            if self._core.is_leader:
+                if needs_housekeeping:
+                    self._leadership.member_changes.poll()
+                if self._leadership.replicate():
+                    self._tick_requested = True
             else:
-                if has_chores:
+                if needs_housekeeping:
                     self._reports.send(self._core.leader, self._replication.connected)
-                if self._questions.arrived:
-                    self._questions.begin()
+                if self._follower_reads.queued:
+                    self._follower_reads.start_round()
             if self._outbox.waiting:
-                self._release()
+                self._flush_outbox()
             if self._journal.pending:
                 self._sync()
             now = self._clock.now()
             self.busy_s += now - self._turn_at
-            if has_chores:
-                if now >= self._upkeep_at or self._compaction.is_due:
-                    self._upkeep_at = now + self.config.heartbeat_ms / 1000
+            if needs_housekeeping:
+                if now >= self._housekeeping_at or self._compaction.is_due:
+                    self._housekeeping_at = now + self.config.heartbeat_ms / 1000
                     self._maintain_files()
                 self._arm_timer()  # routine only puts deadlines off
         except Exception as error:
             self.fail(error)
             return
-        if self._tick_wanted:
+        if self._tick_requested:
             self._wake()
 
     def _maintain_files(self) -> None:
         """Begin the work on files that is due; once per heartbeat, and as soon as a snapshot is due."""
         self._recovered.admission.set_cluster_version(self._state_machine.version)
-        if self._recovered.promise.reached is not None:  # the log may reach as far again as before a damage
-            self._recovered.promise.note_synced((self._journal.last_term, self._journal.last_index))
-        self._compaction.begin_what_is_due(may_write=not self._follower.is_installing)
+        if (
+            self._recovered.vote_floor.durable_mark is not None
+        ):  # the log may reach as far again as before a damage
+            self._recovered.vote_floor.clear_if_caught_up((self._journal.last_term, self._journal.last_index))
+        self._compaction.start_due_work(may_write=not self._follower.is_installing)
         if not self._follower.is_installing:
-            self._scrubber.begin_what_is_due(refused_index=self._replication.take_refused())
+            self._scrubber.start_due_work(refused_index=self._replication.take_refused_snapshot_index())
 
     def _send_appends(self) -> None:
         """Send the followers what they lack, before the answers that wait for a sync."""
         waiting, self._outbox.waiting = self._outbox.waiting, []
         self._replication.send()
-        self._release()
+        self._flush_outbox()
         self._outbox.waiting = waiting
 
-    def _release(self) -> None:
+    def _flush_outbox(self) -> None:
         waiting, self._outbox.waiting = self._outbox.waiting, []
         for peer, envelope in waiting:
             self._transport.send(peer, envelope)
 
     def _sync(self) -> None:
-        began = self._clock.now()
+        started_at = self._clock.now()
         self._journal.sync()
-        self._sync_s.observe(self._clock.now() - began)
+        self._sync_s.observe(self._clock.now() - started_at)
 
     def _arm_timer(self) -> None:
-        if self._core.leads:
+        if self._core.is_leader:
             due = self._replication.heartbeat_at
-        elif self._elections.takes_part:
+        elif self._elections.is_active:
             due = self._elections.next_event_at()
         else:
             due = self._clock.now() + self.config.heartbeat_ms / 1000
@@ -497,37 +514,37 @@ class RaftEngine:
         if not self._running:
             return None
         leader = self._core.leader
-        if leader == self._recovered.folder.id:
-            return self.config.client_address if self._core.leads else None
+        if leader == self._recovered.directory.id:
+            return self.config.client_address if self._core.is_leader else None
         if leader is None or leader not in self._replication.connected:
             return None
-        return self._participation.contacts.client_address_of(leader)
+        return self._configuration.address_book.client_address_of(leader)
 
     @property
     def expects_leader(self) -> bool:
         """See `Engine.expects_leader`."""
         if not self._running or self.is_ready_leader:
             return False
-        return self._core.role is not Role.FOLLOWER or self._clock.now() < self._core.hurries_until
+        return self._core.role is not Role.FOLLOWER or self._clock.now() < self._core.fast_election_until
 
     def client_addresses(self) -> tuple[str, ...]:
         """See `Engine.client_addresses`."""
-        return self._participation.client_addresses(self.config.client_address) if self._is_recovered else ()
+        return self._configuration.client_addresses(self.config.client_address) if self._is_recovered else ()
 
     @property
-    def is_in_touch(self) -> bool:
-        """See `Engine.is_in_touch`."""
+    def has_leader_contact(self) -> bool:
+        """See `Engine.has_leader_contact`."""
         return self._running and self._elections.leader_is_alive()
 
     @property
     def is_behind(self) -> bool:
         """See `Engine.is_behind`."""
-        return self._running and not self._core.leads and self._elections.behind > 0
+        return self._running and not self._core.is_leader and self._elections.lag_entries > 0
 
     @property
-    def age_s(self) -> float | None:
-        """See `Engine.age_s`."""
-        return self._elections.age_s if self._running else None
+    def staleness_s(self) -> float | None:
+        """See `Engine.staleness_s`."""
+        return self._elections.staleness_s if self._running else None
 
     @property
     def has_room(self) -> bool:
@@ -537,16 +554,16 @@ class RaftEngine:
     def report(self, data: bytes) -> None:
         """See `Engine.report`."""
         if self._is_recovered:  # else there was no room to start, and nobody is connected
-            self._reports.own, self._has_chores = data, True
+            self._reports.own, self._needs_housekeeping = data, True
             self._wake()
 
     def reports(self) -> Mapping[str, bytes]:
         """See `Engine.reports`."""
-        return self._reports.all_of(self._recovered.folder.id)
+        return self._reports.all_reports(self._recovered.directory.id)
 
     async def transfer_leadership(self, target: str | None = None) -> bool:
         """See `Engine.transfer_leadership`."""
-        if not self._running or not self._core.leads:
+        if not self._running or not self._core.is_leader:
             raise NotLeaderError("this replica does not lead")
         self._wake()
         try:
@@ -558,17 +575,17 @@ class RaftEngine:
         """See `Engine.snapshot`."""
         if not self._running:
             raise FatalError("the engine is not running")
-        await asyncio.wait([self._compaction.begin()])  # does not cancel the task with the caller
+        await asyncio.wait([self._compaction.start_snapshot()])  # does not cancel the task with the caller
         if not self._running:
             raise FatalError(f"no snapshot was written: {self._failure or 'the engine has stopped'}")
         return self._compaction.written_index()
 
-    async def change_members(self, change: Change) -> None:
+    async def change_members(self, change: MembershipChange) -> None:
         """See `Engine.change_members`."""
         if not self.is_ready_leader:
             raise NotLeaderError("this replica does not lead")
         self._wake()
-        await self._leadership.changes.request(change)
+        await self._leadership.member_changes.request(change)
 
     def open_snapshot(self) -> OpenSnapshot:
         """See `Engine.open_snapshot`."""
@@ -578,35 +595,37 @@ class RaftEngine:
         """See `Engine.status`."""
         if not self._is_recovered:
             return EngineStatus(name=self.config.name)
-        core, journal, found, elections = self._core, self._journal, self._recovered, self._elections
-        bootstrap, own_id = found.bootstrap, found.folder.id
-        own = found.in_force.latest.find(own_id)
+        core, journal, recovered, elections = self._core, self._journal, self._recovered, self._elections
+        bootstrap, own_id = recovered.bootstrap, recovered.directory.id
+        own = recovered.membership_log.latest.find(own_id)
         leader = core.leader if elections.leader_is_alive() else None
         return EngineStatus(
             name=self.config.name,
             id=own_id,
-            identity=found.folder.identity,
-            address=self._participation.contacts.own_address,
+            identity=recovered.directory.identity,
+            address=self._configuration.address_book.own_address,
             standing=None if own is None else own.standing,
             role=core.role,
             term=core.term,
             leader=None if leader is None else name_of(leader),
             leader_client_address=None if leader is None else self.leader_hint(),
             ready=self.is_ready_leader,
-            formed=bootstrap.is_formed,
+            formed=bootstrap.is_bootstrapped,
             first_index=journal.first_index,
             last_index=journal.last_index,
             commit_index=journal.commit_index,
             applied_index=journal.applied_index,
             snapshot_index=self._compaction.snapshot_index,
             log_bytes=journal.log_bytes,
-            behind=elections.behind,
-            peers=self._participation.peers(leads=core.leads),
-            expected=tuple((each.name, each.peer_address) for each in found.in_force.latest.expected),
-            missing=tuple(self._participation.missing(has_leader=leader is not None)),
-            founded=tuple(sorted(bootstrap.recorded)) if bootstrap.has_founded else (),
-            founders=dict(bootstrap.recorded),
-            disk_checked_ago_s=self._scrubber.ended_ago_s,
+            behind=elections.lag_entries,
+            peers=self._configuration.peer_statuses(is_leader=core.is_leader),
+            expected=tuple(
+                (each.name, each.peer_address) for each in recovered.membership_log.latest.expected
+            ),
+            missing=tuple(self._configuration.waiting_for(has_leader=leader is not None)),
+            founded=tuple(sorted(bootstrap.stored_identities)) if bootstrap.has_bootstrapped else (),
+            founders=dict(bootstrap.stored_identities),
+            disk_checked_ago_s=self._scrubber.last_scrub_age_s,
             counters=self._counters(),
             sync_s=self._sync_s,
         )
@@ -615,13 +634,13 @@ class RaftEngine:
         return {
             "syncs": self._sync_s.count,
             "sync_seconds": self._sync_s.total,
-            "read_rounds": self._reads.begun,
+            "read_rounds": self._leader_reads.started_count,
             "pre_votes_started": self._elections.pre_votes_started,
             "peers_refused": self._transport.refused_count,
             "disk_checks": self._scrubber.rounds,
-            "disk_damages": self._scrubber.damages,
-            "snapshots_written": self._compaction.written,
-            "snapshot_seconds": self._compaction.seconds,
+            "disk_damages": self._scrubber.corruptions,
+            "snapshots_written": self._compaction.snapshots_written,
+            "snapshot_seconds": self._compaction.snapshot_total_s,
         }
 
     def at_work(self) -> list[object]:
@@ -630,12 +649,12 @@ class RaftEngine:
         return [
             *self._background.tasks,
             *([] if transfer is None else [transfer]),
-            *at_work(
-                self._reads,
-                self._questions,
+            *busy_parts(
+                self._leader_reads,
+                self._follower_reads,
                 self._applier,
                 self._compaction,
-                self._leadership.changes,
+                self._leadership.member_changes,
                 self._outbox,
                 self._replication,
                 self._follower,
@@ -647,27 +666,27 @@ class RaftEngine:
 
     # Called by the transport.
 
-    def peer_up(self, peer: str, start: str) -> None:
+    def peer_up(self, peer: str, boot_id: str) -> None:
         """A connection to a peer is up (`PeerListener`)."""
-        self._replication.peer_up(peer, start)
-        self._leadership.changes.peer_came()
-        self._participation.greet(peer)
-        self._want_tick()
+        self._replication.peer_up(peer, boot_id)
+        self._leadership.member_changes.on_peer_up()
+        self._configuration.on_peer_up(peer)
+        self._request_tick()
 
     def peer_down(self, peer: str) -> None:
         """The connection to a peer has ended (`PeerListener`)."""
-        self._recovered.bootstrap.disconnected(peer)
+        self._recovered.bootstrap.on_peer_down(peer)
         self._replication.peer_down(peer)
-        self._reports.disconnected(peer)
-        self._reads.forget_distance()
+        self._reports.on_peer_down(peer)
+        self._leader_reads.reset_rtt()
         if self._core.leader == peer:
-            self._happened.follower_reads += self._questions.refuse_all()
+            self._events.follower_reads += self._follower_reads.reject_all()
         transfer = self._leadership.transfer
         if transfer is not None and transfer.target == peer:
             transfer.end(succeeded=False)
         if self._running and self._core.leader == peer and self._core.role is Role.FOLLOWER:
-            self._elections.leader_connection_lost(peer)
-            self._want_tick()
+            self._elections.on_leader_disconnected(peer)
+            self._request_tick()
 
     def peer_message(self, peer: str, envelope: m.Envelope) -> None:
         """A well-formed message of a peer (`PeerListener`)."""
@@ -677,16 +696,16 @@ class RaftEngine:
         try:
             self._receive(peer, envelope)
             if kind == m.APPEND:  # others do not change the log
-                self._participation.follow_log()
+                self._configuration.on_log_changed()
         except Exception as error:
             self.fail(error)
             return
-        if kind == m.APPEND_REPLY and self._core.leads:
-            if self._changes_nothing(peer):
+        if kind == m.APPEND_REPLY and self._core.is_leader:
+            if self._is_redundant_ack(peer):
                 return
         elif kind != m.APPEND or not self._elections.was_routine:
-            self._has_chores = True
-        self._tick_wanted = True
+            self._needs_housekeeping = True
+        self._tick_requested = True
         self._wake()
 
     def _receive(self, peer: str, envelope: m.Envelope) -> None:
@@ -698,44 +717,46 @@ class RaftEngine:
         """
         body = envelope["body"]
         handle = self._handlers.get(body["type"])
-        if handle is not None and (self._elections.takes_part or body["type"] in _HEARD_ALWAYS):
+        if handle is not None and (self._elections.is_active or body["type"] in _ACCEPTED_WHILE_INACTIVE):
             handle(peer, envelope, body)
 
     def _on_read_index(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         """A follower asks up to where it must apply the log, before it answers reads."""
-        self._reads.on_question(peer, envelope["term"], body["number"], is_ready=self.is_ready_leader)
+        self._leader_reads.on_read_index_request(
+            peer, envelope["term"], body["number"], is_ready=self.is_ready_leader
+        )
 
-    def _changes_nothing(self, peer: str) -> bool:
+    def _is_redundant_ack(self, peer: str) -> bool:
         """Whether nothing follows from this follower's answer, such as the second one to the same append."""
         return (
-            self._replication.is_served(peer)
-            and not (self._reads.under_way or self._outbox.waiting)
+            self._replication.is_up_to_date(peer)
+            and not (self._leader_reads.in_flight or self._outbox.waiting)
             and self._leadership.transfer is None
-            and self._leadership.changes.is_idle
+            and self._leadership.member_changes.is_idle
         )
 
     # Called by the parts.
 
-    def _role_changed(self, old: Role, new: Role) -> None:
+    def _on_role_changed(self, old: Role, new: Role) -> None:
         """The core's role changes, in the middle of a tick or of a message."""
         logger.info("role_changed from=%s to=%s %r", old.value, new.value, self._core)
-        self._has_chores = True
+        self._needs_housekeeping = True
         self._replication.reset()
         if new is Role.LEADER:
-            self._follower.drop_receiver()
+            self._follower.abort_snapshot_receive()
         if old is Role.LEADER:
             self._end_leadership()
 
     def _end_leadership(self) -> None:
         """Leadership is lost: so are all open proposals and reads."""
         if self._leadership.end():
-            self._happened.leadership_lost = True
+            self._events.leadership_lost = True
 
-    def _snapshot_installed(self, meta: SnapshotMeta) -> None:
+    def _on_snapshot_installed(self, meta: SnapshotMeta) -> None:
         """A snapshot from the leader has replaced state machine and log."""
-        self._compaction.note_installed(meta.index)
-        self._participation.snapshot_installed(meta)
-        self._happened.restored = True
+        self._compaction.on_snapshot_installed(meta.index)
+        self._configuration.on_snapshot_installed(meta)
+        self._events.restored = True
         self._sync()  # from now on the old files of the log are not needed
         self._background.spawn(self._compaction.collect_garbage())
-        self._want_tick()
+        self._request_tick()

@@ -51,11 +51,11 @@ class Follower:
         outbox: Outbox,
         *,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
-        installed: Callable[[SnapshotMeta], None],
+        on_installed: Callable[[SnapshotMeta], None],
     ) -> None:
         self._core, self._elections, self._journal, self._store = core, elections, journal, store
         self._state_machine, self._outbox = state_machine, outbox
-        self._spawn, self._installed = spawn, installed
+        self._spawn, self._on_installed = spawn, on_installed
         self._receiver: SnapshotReceiver | None = None
         self._sender_name: str  # of the snapshot that is coming in
         self.is_installing = False
@@ -78,9 +78,9 @@ class Follower:
         if self.is_installing:
             reply = append_reply(self._journal.last_index + 1, success=False)
         else:
-            reply = take_append(self._journal, peer, body)
+            reply = append_entries(self._journal, peer, body)
             if self._receiver is not None and reply["success"]:
-                self.drop_receiver()  # of an earlier leader, whose log was shorter
+                self.abort_snapshot_receive()  # of an earlier leader, whose log was shorter
         self._outbox.put(peer, reply, [body["term"], envelope["number"]])
 
     # Snapshots.
@@ -89,18 +89,18 @@ class Follower:
         # The next append says how far the leader has committed really.
         if not self._elections.accept_leader(peer, body["term"], committed=body["index"] + 1):
             return
-        reply = self._take_chunk(peer, body)
+        reply = self._receive_chunk(peer, body)
         if reply is not None:
             self._outbox.put(peer, {"type": m.SNAPSHOT_REPLY, **reply}, [body["term"], envelope["number"]])
 
-    def _take_chunk(self, peer: str, body: m.Body) -> m.Body | None:
+    def _receive_chunk(self, peer: str, body: m.Body) -> m.Body | None:
         """Handle one chunk; return the answer, or None if that comes after the install."""
         if self.is_installing:
             return None
         index, term = body["index"], body["index_term"]
-        next_index = self._next_index_when_needless(index, term)
+        next_index = self._next_index_if_redundant(index, term)
         if next_index:
-            self.drop_receiver()
+            self.abort_snapshot_receive()
             return {"index": index, "offset": 0, "next_index": next_index}
         receiver = self._receiver_for(peer, body)
         if receiver is None:
@@ -112,7 +112,7 @@ class Follower:
         self._spawn(self._install(peer, receiver))
         return None
 
-    def _next_index_when_needless(self, index: int, term: int) -> int:
+    def _next_index_if_redundant(self, index: int, term: int) -> int:
         journal = self._journal
         if index <= journal.commit_index:
             return journal.commit_index + 1
@@ -125,7 +125,7 @@ class Follower:
     def _receiver_for(self, peer: str, body: m.Body) -> SnapshotReceiver | None:
         receiver = self._receiver
         if body["offset"] == 0:
-            self.drop_receiver()
+            self.abort_snapshot_receive()
             self._sender_name = peer
             self._receiver = receiver = self._store.receive(
                 index=body["index"], term=body["index_term"], size_bytes=body["size_bytes"]
@@ -136,7 +136,7 @@ class Follower:
         same = (receiver.index, receiver.term) == (body["index"], body["index_term"])
         return receiver if same else None
 
-    def drop_receiver(self) -> None:
+    def abort_snapshot_receive(self) -> None:
         """Give up the snapshot that is coming in, if there is one."""
         if self._receiver is not None:
             self._receiver.discard()
@@ -162,10 +162,10 @@ class Follower:
             self.is_installing = False
         self._journal.reset_to(meta.index, meta.term)
         logger.info("snapshot_installed peer=%s index=%d", peer, meta.index)
-        self._installed(meta)
+        self._on_installed(meta)
 
 
-def take_append(journal: Journal, leader: str, body: m.Body) -> m.Body:
+def append_entries(journal: Journal, leader: str, body: m.Body) -> m.Body:
     """Add the entries that the log lacks, commit what the leader has committed, and return the answer.
 
     Raises:
@@ -178,12 +178,12 @@ def take_append(journal: Journal, leader: str, body: m.Body) -> m.Body:
         return append_reply(last + 1, success=False)
     if previous > commit and log[previous - first][2] != body["prevLogTerm"]:
         return append_reply(commit + 1, success=False)  # all entries up to the commit index match
-    match, held = previous, 0
+    match, matched_count = previous, 0
     for _, index, term in entries:
         if index > commit and (index > last or log[index - first][2] != term):
             break
-        match, held = index, held + 1
-    if held < len(entries):  # else the log has all of them, and perhaps later ones, which stay
+        match, matched_count = index, matched_count + 1
+    if matched_count < len(entries):  # else the log has all of them, and perhaps later ones, which stay
         if match < commit:
             raise FatalError(
                 f"leader {leader} asks to replace the committed entry {match + 1} (commit index {commit}): "
@@ -191,7 +191,7 @@ def take_append(journal: Journal, leader: str, body: m.Body) -> m.Body:
             )
         if match < last:
             journal.truncate(match + 1 - first)
-        for entry in entries[held:]:
+        for entry in entries[matched_count:]:
             journal.add(*entry)
         match = entries[-1][1]
     journal.commit_index = max(commit, min(body["commit_index"], match))

@@ -4,7 +4,7 @@ The user of an engine drives it, turn by turn (`turns.py` does that for a replic
 
     happened = engine.begin_turn()     results, reads, leadership: handle them, and answer clients
     engine.propose(parts, token)       add an entry to the log; `read_barrier(token)` requests a read, and
-                                       `read_at_follower(token)` one of a replica that does not lead
+                                       `follower_read_barrier(token)` one of a replica that does not lead
     engine.end_turn()                  send and sync the new entries
 
 Invariants:
@@ -25,7 +25,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from raftcoord.members.membership import Change, Standing
+from raftcoord.members.membership import MembershipChange, Suffrage
 from raftcoord.runtime.histogram import LATENCY_S_BOUNDS, Histogram
 from raftcoord.runtime.tls import NO_FILES, TlsFiles
 from raftcoord.storage.errors import ConsensusError
@@ -90,7 +90,7 @@ class TurnEvents(msgspec.Struct):
     follower_reads: list[tuple[Any, bool]] = []
     ready_term: int = 0
     failure: BaseException | None = None
-    has_chores: bool = False
+    needs_housekeeping: bool = False
 
 
 class EngineConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,7 +138,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     match_index: int | None = None
     problem: str | None = None
     id: str = ""
-    standing: Standing = "voter"
+    standing: Suffrage = "voter"
     client_address: str = ""
 
 
@@ -172,7 +172,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
     peers: tuple[PeerStatus, ...] = ()
     id: str = ""
     address: str = ""
-    standing: Standing | None = "voter"
+    standing: Suffrage | None = "voter"
     expected: tuple[tuple[str, str], ...] = ()
     missing: tuple[str, ...] = ()
     founded: tuple[str, ...] = ()
@@ -187,12 +187,12 @@ class EngineStatus(msgspec.Struct, frozen=True):
         While a member is replaced, two have the same name. Then their ids take its place: operators must see
         which of them is meant.
         """
-        found = [(self.id, self.name, self.standing)]
-        found += [(peer.id, peer.name, peer.standing) for peer in self.peers]
-        names = [name for _, name, _ in found]
+        replicas = [(self.id, self.name, self.standing)]
+        replicas += [(peer.id, peer.name, peer.standing) for peer in self.peers]
+        names = [name for _, name, _ in replicas]
         return {
-            one or name: name if names.count(name) == 1 else one
-            for one, name, standing in found
+            member_id or name: name if names.count(name) == 1 else member_id
+            for member_id, name, standing in replicas
             if standing == "voter" or not voters
         }
 
@@ -277,7 +277,7 @@ class Engine(Protocol):
         Returns False if this replica is not a ready leader.
         """
 
-    def read_at_follower(self, token: object) -> bool:
+    def follower_read_barrier(self, token: object) -> bool:
         """Between the two halves of a turn: `token` comes back when a read of this follower is linearizable.
 
         If that takes too long, or the leader is lost, it comes back as refused (`TurnEvents.follower_reads`).
@@ -303,7 +303,7 @@ class Engine(Protocol):
         """Return the client addresses of all members, as far as they are known."""
 
     @property
-    def is_in_touch(self) -> bool:
+    def has_leader_contact(self) -> bool:
         """Whether this replica leads, or heard its leader within the election timeout."""
 
     @property
@@ -311,7 +311,7 @@ class Engine(Protocol):
         """Whether this replica has not applied what its leader had committed a second ago."""
 
     @property
-    def age_s(self) -> float | None:
+    def staleness_s(self) -> float | None:
         """How old the state of this replica is at most, about; None if it lacks an unknown part."""
 
     @property
@@ -332,7 +332,7 @@ class Engine(Protocol):
             ValueError: `target` is not another member.
         """
 
-    async def change_members(self, change: Change) -> None:
+    async def change_members(self, change: MembershipChange) -> None:
         """As leader, change the members: return when that is committed. What follows from it needs no more
         calls.
 

@@ -23,7 +23,7 @@ from raftcoord.raft.configuration import Configuration
 from raftcoord.raft.interface import TurnEvents
 from raftcoord.raft.member_changes import MemberChanges
 from raftcoord.raft.pysyncobj_adapter import RaftCore
-from raftcoord.raft.read_index import LeaderRounds
+from raftcoord.raft.read_index import LeaderReadRounds
 from raftcoord.raft.replication import Replication
 from raftcoord.raft.reports import RawReports
 from raftcoord.storage.journal.journal import Journal
@@ -31,8 +31,8 @@ from raftcoord.storage.journal.journal import Journal
 logger = logging.getLogger(__name__)
 
 TRANSFER_TIMEOUT_S: Final = 2.0
-PATIENCE_S: Final = 5.0  # with followers that apply their log
-_LOOK_EVERY_S: Final = 0.05
+TRANSFEREE_WAIT_S: Final = 5.0  # with followers that apply their log
+_POLL_INTERVAL_S: Final = 0.05
 
 
 class LeadershipTransfer:
@@ -44,11 +44,11 @@ class LeadershipTransfer:
 
     def __init__(self, target: str) -> None:
         self.target = target
-        self._asked = False
+        self._timeout_now_sent = False
         self._done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     def __repr__(self) -> str:
-        return f"<LeadershipTransfer target={self.target} asked={self._asked}>"
+        return f"<LeadershipTransfer target={self.target} asked={self._timeout_now_sent}>"
 
     async def wait(self) -> bool:
         """Return whether this replica has lost leadership in time."""
@@ -60,11 +60,11 @@ class LeadershipTransfer:
             logger.warning("transfer_failed target=%s", self.target)
             return False
 
-    def proceed(self, replication: Replication, journal: Journal) -> None:
+    def maybe_send_timeout_now(self, replication: Replication, journal: Journal) -> None:
         """Ask the target to take over as soon as it has the whole log."""
-        if not self._asked and replication.match_index(self.target) == journal.last_index:
-            self._asked = True
-            replication.hand_over(self.target)
+        if not self._timeout_now_sent and replication.match_index(self.target) == journal.last_index:
+            self._timeout_now_sent = True
+            replication.send_timeout_now(self.target)
 
     def end(self, *, succeeded: bool) -> None:
         """Leadership is lost, which is a success, or the target has disconnected."""
@@ -90,18 +90,18 @@ class Leadership:
         core: RaftCore,
         journal: Journal,
         replication: Replication,
-        participation: Configuration,
-        changes: MemberChanges,
-        reads: LeaderRounds,
+        configuration: Configuration,
+        member_changes: MemberChanges,
+        reads: LeaderReadRounds,
         applier: Applier,
         reports: RawReports,
         has_applied: Callable[[bytes], bool],
     ) -> None:
         self._core, self._journal, self._replication = core, journal, replication
-        self._participation, self.changes, self._applier = participation, changes, applier
+        self._configuration, self.member_changes, self._applier = configuration, member_changes, applier
         self._reports, self._has_applied = reports, has_applied
         self.ready_term = 0
-        self._ended = 0  # how many leaderships have
+        self._ended_count = 0  # how many leaderships have
         self.reads = reads
         self.transfer: LeadershipTransfer | None = None
 
@@ -112,29 +112,36 @@ class Leadership:
         """Whether this leader has applied the entry with which its term began."""
         return self._journal.term_at(self._journal.applied_index) == self._core.term
 
-    def tick(self, happened: TurnEvents) -> None:
+    def tick(self, events: TurnEvents) -> None:
         """As leader, report that it may serve (invariant 2), and the reads that may be answered now."""
         if not self.ready_term and self.has_applied_own_term():
-            self.ready_term = happened.ready_term = self._core.term
+            self.ready_term = events.ready_term = self._core.term
             logger.info("leader_ready term=%d", self._core.term)
-        if self.reads.under_way:
-            happened.reads = self.reads.take_passed()
+        if self.reads.in_flight:
+            events.reads = self.reads.take_passed()
 
-    def proceed(self) -> bool:
+    def replicate(self) -> bool:
         """As leader, send entries to the followers, and begin a round of reads.
 
         Return whether the next tick should come at once.
         """
-        journal, reads, changes, replication = self._journal, self.reads, self.changes, self._replication
+        journal, reads, member_changes, replication = (
+            self._journal,
+            self.reads,
+            self.member_changes,
+            self._replication,
+        )
         if self.transfer is not None:
-            self.transfer.proceed(replication, journal)
-        elif self.ready_term and not changes.is_idle and changes.proceed():
-            self._participation.follow_log()
-        if reads.arrived:
-            reads.begin()
+            self.transfer.maybe_send_timeout_now(replication, journal)
+        elif self.ready_term and not member_changes.is_idle and member_changes.propose_next_change():
+            self._configuration.on_log_changed()
+        if reads.queued:
+            reads.start_round()
         replication.send()
         # Without a follower to wait for, the next tick commits.
-        return replication.is_alone and (bool(reads.under_way) or journal.commit_index < journal.last_index)
+        return replication.is_sole_voter and (
+            bool(reads.in_flight) or journal.commit_index < journal.last_index
+        )
 
     async def transfer_to(self, name: str | None) -> bool:
         """Let a voter take over, or the most up-to-date one; return whether that succeeded in time.
@@ -142,13 +149,13 @@ class Leadership:
         Raises:
             ValueError: there is no other voter with this name.
         """
-        wanted = self._participation.other_voters(name)
-        if not wanted:
+        candidates = self._configuration.other_voters(name)
+        if not candidates:
             return False
-        ended = self._ended
-        target = await self._successor(wanted)
+        ended = self._ended_count
+        target = await self._choose_transferee(candidates)
         if target is None:
-            return self._ended != ended
+            return self._ended_count != ended
         transfer = self.transfer = self.transfer or LeadershipTransfer(target)
         try:
             return await transfer.wait()
@@ -157,19 +164,19 @@ class Leadership:
             if self.transfer is transfer:
                 self.transfer = None
 
-    async def _successor(self, wanted: Collection[str]) -> str | None:
+    async def _choose_transferee(self, candidates: Collection[str]) -> str | None:
         """Return who of these can take over at once, as soon as there is one (invariant 3).
 
         None: that takes too long, or this replica does not lead any more.
         """
-        ended, reports = self._ended, self._reports.received
-        for _ in range(round(PATIENCE_S / _LOOK_EVERY_S)):
-            if self._ended != ended:
+        ended, reports = self._ended_count, self._reports.received
+        for _ in range(round(TRANSFEREE_WAIT_S / _POLL_INTERVAL_S)):
+            if self._ended_count != ended:
                 return None
-            able = [each for each in wanted if self._has_applied(reports.get(each, b""))]
-            if (chosen := self._replication.most_advanced(able)) is not None:
+            eligible = [each for each in candidates if self._has_applied(reports.get(each, b""))]
+            if (chosen := self._replication.most_up_to_date(eligible)) is not None:
                 return chosen
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         logger.warning("transfer_failed reason=%s", "no follower has applied its log")
         return None
 
@@ -177,9 +184,9 @@ class Leadership:
         """Leadership is lost: so are all open proposals and reads. Return whether clients were served."""
         self._applier.proposed.clear()
         self.reads.take_all()
-        self.changes.end_leadership()
+        self.member_changes.end_leadership()
         if self.transfer is not None:
             self.transfer.end(succeeded=True)
-        self._ended += 1
+        self._ended_count += 1
         was_ready, self.ready_term = self.ready_term != 0, 0
         return was_ready

@@ -64,7 +64,7 @@ socket.inet_ntop, socket.inet_pton = _socket.inet_ntop, _socket.inet_pton
 
 TESTED_VERSION: Final = "0.3.17"
 TESTED_DIGEST: Final = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
-_HURRIED_TIMEOUT_S: Final = (0.06, 0.12)
+_FAST_ELECTION_TIMEOUT_S: Final = (0.06, 0.12)
 Messages: TypeAlias = "list[tuple[str, dict[str, Any]]]"  # with their receivers
 _ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
 
@@ -127,7 +127,7 @@ class PeerNode(Node):  # type: ignore[misc]
         return self is other or (isinstance(other, Node) and self._id == other.id)
 
 
-class _Log:
+class _JournalAdapter:
     """The log, with the names that the library has for it. It is not told what is committed."""
 
     def __init__(self, journal: Journal) -> None:
@@ -149,7 +149,7 @@ class _Log:
         return self._journal.vote
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
-        self._journal.set_term(term, vote)
+        self._journal.set_hard_state(term, vote)
 
     def getRaftCommitIndex(self) -> int:
         return self._journal.commit_index
@@ -163,7 +163,7 @@ class _Log:
 @contextmanager
 def _log_for_construction(journal: Journal) -> Iterator[None]:
     """Make a core that is constructed inside the block use this log instead of the library's own."""
-    syncobj.createJournal = lambda _file: _Log(journal)
+    syncobj.createJournal = lambda _file: _JournalAdapter(journal)
     try:
         yield
     finally:
@@ -177,7 +177,7 @@ class _NullPoller:
         """Do nothing."""
 
 
-class _Votes(Transport):  # type: ignore[misc]
+class _VoteTransport(Transport):  # type: ignore[misc]
     """Collects the messages of the library. All that are left are votes, and requests for them."""
 
     def __init__(self) -> None:
@@ -208,8 +208,8 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     role: Role = Role.FOLLOWER
     _SyncObj__raftElectionDeadline: float
-    leads = False
-    hurries_until = float("-inf")
+    is_leader = False
+    fast_election_until = float("-inf")
     # Read often, so without a function in between.
     term: int = property(attrgetter("_SyncObj__raftCurrentTerm"))  # type: ignore[assignment]
 
@@ -221,13 +221,13 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         journal: Journal,
         role_changed: Callable[[Role, Role], None],
     ) -> None:
-        self._journal, self._role_changed = journal, role_changed
+        self._journal, self._on_role_changed = journal, role_changed
         self._clock, self._rng, self._timeout_s = (
             runtime.clock,
             runtime.rng,
             config.election_timeout_ms / 1000,
         )
-        self._votes = _Votes()
+        self._votes = _VoteTransport()
         conf = SyncObjConf(
             autoTick=False,
             dynamicMembershipChange=False,
@@ -250,8 +250,8 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     def _state_changed(self, _old: int, new: int) -> None:
         old, self.role = self.role, _ROLES[new]
-        self.leads = self.role is Role.LEADER
-        self._role_changed(old, self.role)
+        self.is_leader = self.role is Role.LEADER
+        self._on_role_changed(old, self.role)
 
     @property
     def leader(self) -> str | None:
@@ -264,7 +264,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         requested: bool = self._SyncObj__transferInProgress
         return requested
 
-    def forget_transfer(self) -> None:
+    def clear_transfer(self) -> None:
         """Whoever has asked this replica to take over does not lead any more."""
         self._SyncObj__transferInProgress = False
 
@@ -285,7 +285,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             # Its votes were counted against other voters: it has to ask again.
             self._SyncObj__setState(_ROLES.index(Role.FOLLOWER))
 
-    def learn_term(self, term: int) -> None:
+    def observe_term(self, term: int) -> None:
         """Another replica is in this term: if it is newer, follow nobody, and vote anew."""
         if term > self.term:
             self._SyncObj__setCurrentTerm(term, None)
@@ -297,7 +297,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self.doTick(0.0)
         return self._votes.take()
 
-    def vote(self, candidate: str, request: dict[str, Any]) -> Messages:
+    def handle_vote_request(self, candidate: str, request: dict[str, Any]) -> Messages:
         """Answer a candidate that asks for a vote, if it gets that."""
         return self._handle(candidate, request)
 
@@ -305,7 +305,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         """A voter has given this candidate its vote; tell it once."""
         self._handle(voter, vote)
 
-    def time_out(self, leader: str, request: dict[str, Any]) -> None:
+    def on_timeout_now(self, leader: str, request: dict[str, Any]) -> None:
         """The leader asks this replica to take over: if it still leads, the deadline has passed now."""
         self._handle(leader, request)
 
@@ -315,7 +315,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._votes._onMessageReceived(PeerNode(peer), message)
         return self._votes.take()
 
-    def follow(self, leader: str, term: int) -> None:
+    def become_follower(self, leader: str, term: int) -> None:
         """Accept the leader of a term. The log stays as it is, because this message names no place in it."""
         if self.role is Role.FOLLOWER and self.term == term and self.leader == leader:
             if not self._SyncObj__transferInProgress:  # all that the library would do
@@ -323,7 +323,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             return
         self._handle(leader, {"type": "append_entries", "term": term, "commit_index": 0})
 
-    def put_off_election(self, by_s: float) -> None:
+    def postpone_election(self, by_s: float) -> None:
         """The leader was heard again after so long: the same timeout begins anew."""
         self._SyncObj__raftElectionDeadline += by_s
 
@@ -338,8 +338,10 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return True  # `elections.py` has decided that already
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        is_hurried = self._clock.now() < self.hurries_until
-        shortest_s, longest_s = _HURRIED_TIMEOUT_S if is_hurried else (self._timeout_s, 2 * self._timeout_s)
+        is_fast = self._clock.now() < self.fast_election_until
+        shortest_s, longest_s = (
+            _FAST_ELECTION_TIMEOUT_S if is_fast else (self._timeout_s, 2 * self._timeout_s)
+        )
         return draw_timeout_s(self._rng, shortest_s, longest_s)
 
     def _leave_to_engine(self) -> None:

@@ -21,7 +21,7 @@ Invariants:
   4. No two questions of a replica have the same number, also across its starts: an answer may be that late.
   5. At most `ROUNDS_MAX` rounds are under way, and fewer the nearer or busier the replicas are. Reads that
      arrive meanwhile share the next one. Only this depends on a clock.
-  6. Every read at a follower ends: if the answer can no longer come, or takes longer than `ANSWER_LIMIT_S`,
+  6. Every read at a follower ends: if the answer can no longer come, or takes longer than `RESPONSE_TIMEOUT_S`,
      it is refused.
 """
 
@@ -42,13 +42,13 @@ from raftcoord.raft.replication import Replication
 from raftcoord.runtime import Clock
 from raftcoord.storage.journal.journal import Journal
 
-ANSWER_LIMIT_S: Final = 0.5
+RESPONSE_TIMEOUT_S: Final = 0.5
 ROUNDS_MAX: Final = 16
 # A round costs the replicas about so much work. If it takes hardly longer, a second one only slows the first.
 ROUND_WORK_S: Final = 0.00025
-_WEIGHT: Final = 1 / 16  # of the newest round
+_EWMA_WEIGHT: Final = 1 / 16  # of the newest round
 
-Ended = tuple[Any, bool]  # the token of a read, and whether the state may be read for it now
+ReadOutcome = tuple[Any, bool]  # the token of a read, and whether the state may be read for it now
 
 
 class ReadIndexRequest(Struct, frozen=True):
@@ -59,16 +59,16 @@ class ReadIndexRequest(Struct, frozen=True):
     index: int  # up to where the log was committed when the question came; 0 if this replica does not lead
 
 
-class Round(Struct):
+class ReadRound(Struct):
     """Reads that are confirmed together."""
 
     tokens: list[Any]
     number: int  # of the first append that counts, or of the question
     index: int | None  # up to where the log must be applied; None until the leader has answered
-    began_at: float
+    started_at: float
 
 
-class Rounds:
+class ReadRounds:
     """The reads that wait, by their tokens.
 
     Attributes:
@@ -79,64 +79,66 @@ class Rounds:
 
     def __init__(self, core: RaftCore, journal: Journal, outbox: Outbox, clock: Clock) -> None:
         self._core, self._journal, self._outbox, self._clock = core, journal, outbox, clock
-        self.arrived: list[Any] = []
-        self.under_way: deque[Round] = deque()
-        self.begun = 0
-        self._width = 1
-        self._fastest_s = float("inf")  # the distance: slower rounds have waited for a processor or a disk
-        self._late_s = 0.0  # how long they did lately
+        self.queued: list[Any] = []
+        self.in_flight: deque[ReadRound] = deque()
+        self.started_count = 0
+        self._window = 1
+        self._rtt_min_s = float("inf")  # the distance: slower rounds have waited for a processor or a disk
+        self._queueing_delay_s = 0.0  # how long they did lately
 
     def __repr__(self) -> str:
-        rounds = f"{len(self.under_way)}/{self._width}"
-        return f"<{type(self).__name__} arrived={len(self.arrived)} under_way={rounds}>"
+        rounds = f"{len(self.in_flight)}/{self._window}"
+        return f"<{type(self).__name__} arrived={len(self.queued)} under_way={rounds}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether no read waits."""
-        return not (self.arrived or self.under_way)
+        return not (self.queued or self.in_flight)
 
     @property
     def has_room(self) -> bool:
         """Whether another round may begin before one has ended (invariant 5)."""
-        return len(self.under_way) < self._width
+        return len(self.in_flight) < self._window
 
-    def forget_distance(self) -> None:
+    def reset_rtt(self) -> None:
         """Other replicas answer from now on, which may be farther away."""
-        self._fastest_s, self._late_s = float("inf"), 0.0
+        self._rtt_min_s, self._queueing_delay_s = float("inf"), 0.0
 
-    def _begin(self, number: int, index: int | None) -> None:
-        self.under_way.append(Round(self.arrived, number, index, self._clock.now()))
-        self.arrived = []
-        self.begun += 1
+    def _open_round(self, number: int, index: int | None) -> None:
+        self.in_flight.append(ReadRound(self.queued, number, index, self._clock.now()))
+        self.queued = []
+        self.started_count += 1
 
-    def _is_confirmed(self, oldest: Round) -> bool:
+    def _is_confirmed(self, oldest: ReadRound) -> bool:
         """Whether the others have confirmed a round, and its index is applied (invariant 1)."""
         return bool(oldest.index and oldest.index <= self._journal.applied_index)
 
     def _take_confirmed(self) -> list[Any]:
-        confirmed, under_way = [], self.under_way
-        while under_way and self._is_confirmed(under_way[0]):
-            ended = under_way.popleft()
+        confirmed, in_flight = [], self.in_flight
+        while in_flight and self._is_confirmed(in_flight[0]):
+            ended = in_flight.popleft()
             confirmed += ended.tokens
-            self._note(self._clock.now() - ended.began_at)
+            self._record_rtt(self._clock.now() - ended.started_at)
         return confirmed
 
-    def _note(self, took_s: float) -> None:
+    def _record_rtt(self, took_s: float) -> None:
         """A round took so long. Late rounds mean busy replicas, where fewer large ones serve more."""
-        fastest_s = self._fastest_s = min(self._fastest_s, took_s)
-        self._late_s += _WEIGHT * (min(took_s - fastest_s, fastest_s) - self._late_s)  # a stall counts little
-        self._width = max(1, min(ROUNDS_MAX, int(fastest_s / max(ROUND_WORK_S, self._late_s / 2))))
+        fastest_s = self._rtt_min_s = min(self._rtt_min_s, took_s)
+        self._queueing_delay_s += _EWMA_WEIGHT * (
+            min(took_s - fastest_s, fastest_s) - self._queueing_delay_s
+        )  # a stall counts little
+        self._window = max(1, min(ROUNDS_MAX, int(fastest_s / max(ROUND_WORK_S, self._queueing_delay_s / 2))))
 
     def take_all(self) -> list[Any]:
         """No round can end any more: return all reads that wait."""
-        waiting = [token for each in self.under_way for token in each.tokens] + self.arrived
-        self.under_way.clear()
-        self.arrived = []
-        self.forget_distance()
+        waiting = [token for each in self.in_flight for token in each.tokens] + self.queued
+        self.in_flight.clear()
+        self.queued = []
+        self.reset_rtt()
         return waiting
 
 
-class LeaderRounds(Rounds):
+class LeaderReadRounds(ReadRounds):
     """The reads of a leader, and the questions of its followers."""
 
     def __init__(
@@ -145,41 +147,41 @@ class LeaderRounds(Rounds):
         super().__init__(core, journal, outbox, clock)
         self._replication = replication
 
-    def begin(self) -> None:
+    def start_round(self) -> None:
         """Begin a round for the reads that have arrived, if there is room (invariant 2)."""
         if self.has_room:
-            self._begin(self._replication.want_heartbeat() + 1, self._journal.commit_index)
+            self._open_round(self._replication.request_heartbeat() + 1, self._journal.commit_index)
 
-    def _is_confirmed(self, oldest: Round) -> bool:
-        return self._replication.quorum_answered(oldest.number) and super()._is_confirmed(oldest)
+    def _is_confirmed(self, oldest: ReadRound) -> bool:
+        return self._replication.quorum_acked(oldest.number) and super()._is_confirmed(oldest)
 
     def take_passed(self) -> list[Any]:
         """Answer the questions whose round has ended; return the other reads of such rounds."""
         passed = []
         for token in self._take_confirmed():
             if type(token) is ReadIndexRequest:
-                self._answer(token)
+                self._respond(token)
             else:
                 passed.append(token)
         return passed
 
-    def on_question(self, peer: str, term: int, number: int, *, is_ready: bool) -> None:
+    def on_read_index_request(self, peer: str, term: int, number: int, *, is_ready: bool) -> None:
         """A follower in a term asks up to where it must apply the log (invariant 3)."""
-        question = ReadIndexRequest(peer, number, self._journal.commit_index if is_ready else 0)
+        request = ReadIndexRequest(peer, number, self._journal.commit_index if is_ready else 0)
         if not is_ready:
-            self._answer(question)
-        elif term == self._core.term and self._replication.is_majority_with(peer):
-            self._replication.tell_commit(peer)  # else it would learn that with the next heartbeat
-            self._answer(question)
+            self._respond(request)
+        elif term == self._core.term and self._replication.forms_quorum_with(peer):
+            self._replication.send_commit_index(peer)  # else it would learn that with the next heartbeat
+            self._respond(request)
         else:
-            self.arrived.append(question)
+            self.queued.append(request)
 
-    def _answer(self, question: ReadIndexRequest) -> None:
-        body = {"type": m.READ_INDEX_REPLY, "number": question.number, "index": question.index}
-        self._outbox.put(question.peer, body)
+    def _respond(self, request: ReadIndexRequest) -> None:
+        body = {"type": m.READ_INDEX_REPLY, "number": request.number, "index": request.index}
+        self._outbox.put(request.peer, body)
 
 
-class FollowerRounds(Rounds):
+class FollowerReadRounds(ReadRounds):
     """The reads of a follower, and its questions.
 
     Args:
@@ -197,58 +199,58 @@ class FollowerRounds(Rounds):
         elections: Elections,
         *,
         connected: Collection[str],
-        knowing: Collection[str],
-        start: str,
+        read_index_capable: Collection[str],
+        boot_id: str,
     ) -> None:
         super().__init__(core, journal, outbox, clock)
-        self._elections, self._connected, self._knowing = elections, connected, knowing
-        self._first_number = int(start, 16) % (m.INDEX_MAX // 2)  # invariant 4
-        self._asked_whom: tuple[str | None, int] = None, 0  # and in which term
+        self._elections, self._connected, self._read_index_capable = elections, connected, read_index_capable
+        self._first_number = int(boot_id, 16) % (m.INDEX_MAX // 2)  # invariant 4
+        self._leader_and_term: tuple[str | None, int] = None, 0  # and in which term
 
     def add(self, token: Any) -> bool:
         """Confirm a read later; return False if this replica knows that it cannot."""
-        if self._may_ask():
-            self.arrived.append(token)
+        if self._can_request_read_index():
+            self.queued.append(token)
             return True
         return False
 
-    def _may_ask(self) -> bool:
+    def _can_request_read_index(self) -> bool:
         leader = self._core.leader
         return (
             self._core.role is Role.FOLLOWER
             and leader in self._connected
-            and leader in self._knowing
+            and leader in self._read_index_capable
             and self._elections.leader_is_alive()
-            and not self._elections.behind
+            and not self._elections.lag_entries
         )
 
-    def begin(self) -> None:
+    def start_round(self) -> None:
         """Ask the leader for the reads that have arrived, if there is room."""
         leader = self._core.leader
         if self.has_room and leader is not None:
-            if self._asked_whom != (leader, self._core.term):
-                self._asked_whom = leader, self._core.term
-                self.forget_distance()
-            number = self._first_number + self.begun
-            self._begin(number, None)
+            if self._leader_and_term != (leader, self._core.term):
+                self._leader_and_term = leader, self._core.term
+                self.reset_rtt()
+            number = self._first_number + self.started_count
+            self._open_round(number, None)
             self._outbox.put(leader, {"type": m.READ_INDEX, "number": number})
 
-    def on_answer(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
+    def on_read_index_response(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         """Handle an answer; one to a question that was given up comes too late."""
-        for each in self.under_way:
+        for each in self.in_flight:
             if each.number == body["number"]:
                 each.index = body["index"]
 
-    def take_ended(self) -> list[Ended]:
+    def take_finished(self) -> list[ReadOutcome]:
         """Return the reads that have ended (invariants 1 and 6)."""
         ended = [(token, True) for token in self._take_confirmed()]
-        is_lost = self.under_way and (
-            self.under_way[0].index == 0
-            or self._asked_whom != (self._core.leader, self._core.term)
-            or self._clock.now() - self.under_way[0].began_at > ANSWER_LIMIT_S
+        is_lost = self.in_flight and (
+            self.in_flight[0].index == 0
+            or self._leader_and_term != (self._core.leader, self._core.term)
+            or self._clock.now() - self.in_flight[0].started_at > RESPONSE_TIMEOUT_S
         )
-        return ended + self.refuse_all() if is_lost or not self._may_ask() else ended
+        return ended + self.reject_all() if is_lost or not self._can_request_read_index() else ended
 
-    def refuse_all(self) -> list[Ended]:
+    def reject_all(self) -> list[ReadOutcome]:
         """No answer can come any more: return all reads that wait."""
         return [(token, False) for token in self.take_all()]

@@ -37,15 +37,15 @@ class RawReports:
             self._sent = (leader, self.own)
             self._queue(leader, {"type": m.REPORT, "data": self.own})
 
-    def arrived(self, peer: str, data: bytes) -> None:
+    def on_report(self, peer: str, data: bytes) -> None:
         """Store the report of another replica."""
         self.received[peer] = data
 
-    def all_of(self, name: str) -> dict[str, bytes]:
+    def all_reports(self, name: str) -> dict[str, bytes]:
         """Return all reports by name; that of this replica under `name`."""
         return {**self.received, name: self.own}
 
-    def disconnected(self, peer: str) -> None:
+    def on_peer_down(self, peer: str) -> None:
         """The connection has ended, and a report may be lost with it."""
         self.received.pop(peer, None)
         if self._sent is not None and self._sent[0] == peer:

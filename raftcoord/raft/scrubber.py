@@ -21,19 +21,19 @@ from typing import Any, Final, TypeVar
 from raftcoord.raft.compaction import Compaction
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.disk import run_to_end
-from raftcoord.storage.bad_sectors import ReadableFile, WhatIsLeft
+from raftcoord.storage.bad_sectors import BadSectorReader, ReadableFile
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import check_segment, segment_name
-from raftcoord.storage.metadata_file import SmallFile, fields_in
+from raftcoord.storage.metadata_file import MetadataFile, parse_fields
 from raftcoord.storage.snapshot.file_format import read_chunks
 from raftcoord.storage.snapshot.store import SnapshotStore
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
 PIECE_BYTES: Final = 128 * 1024
-READ_TIMES: Final = 3
-RENEW_AGAIN_S: Final = 60.0  # after a follower has refused a snapshot
-SOON_S: Final = 3600.0  # until the first round, and after one whose damage is still there
+READ_ATTEMPTS: Final = 3
+REWRITE_RETRY_S: Final = 60.0  # after a follower has refused a snapshot
+EARLY_SCRUB_S: Final = 3600.0  # until the first round, and after one whose damage is still there
 _REFUSED: Final = "a follower takes the snapshot for damaged; with heal = on, it would be written anew"
 _T = TypeVar("_T")
 
@@ -58,39 +58,39 @@ class Scrubber:
         self,
         *,
         runtime: Runtime,
-        folder: DataDirectory,
+        directory: DataDirectory,
         store: SnapshotStore,
         journal: Journal,
         compaction: Compaction,
-        small_files: Collection[SmallFile],
-        every_s: float,
+        metadata_files: Collection[MetadataFile],
+        interval_s: float,
         may_heal: bool,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self._disk, self._clock = runtime.disk, runtime.clock
-        self._folder, self._store, self._journal = folder, store, journal
+        self._directory, self._store, self._journal = directory, store, journal
         self._compaction, self._spawn = compaction, spawn
-        self._small_files = {each.file_path: each for each in small_files}
-        self._every_s, self._may_heal = every_s, may_heal
-        self._next_at = self._clock.now() + min(every_s, SOON_S)
-        self._renew_at = 0.0
+        self._metadata_files = {each.file_path: each for each in metadata_files}
+        self._interval_s, self._may_heal = interval_s, may_heal
+        self._next_at = self._clock.now() + min(interval_s, EARLY_SCRUB_S)
+        self._rewrite_at = 0.0
         self._refused_index = 0  # of a snapshot that is still to be written anew
-        self._is_looking = self._is_renewing = False
-        self.rounds = self.damages = 0
+        self._is_scrubbing = self._is_rewriting = False
+        self.rounds = self.corruptions = 0
         self._ended_at: float | None = None
 
     def __repr__(self) -> str:
         return (
-            f"<Scrubber rounds={self.rounds} damages={self.damages} looking={self._is_looking} "
-            f"renewing={self._is_renewing}>"
+            f"<Scrubber rounds={self.rounds} damages={self.corruptions} looking={self._is_scrubbing} "
+            f"renewing={self._is_rewriting}>"
         )
 
     @property
-    def ended_ago_s(self) -> float | None:
+    def last_scrub_age_s(self) -> float | None:
         """How long ago the last round ended; None before the first."""
         return None if self._ended_at is None else self._clock.now() - self._ended_at
 
-    def begin_what_is_due(self, *, refused_index: int) -> None:
+    def start_due_work(self, *, refused_index: int) -> None:
         """Begin a round if it is time; called once per heartbeat if a snapshot may be written.
 
         Args:
@@ -99,68 +99,68 @@ class Scrubber:
         now, latest = self._clock.now(), self._store.latest
         self._refused_index = max(self._refused_index, refused_index)
         is_refused = latest is not None and self._refused_index >= latest.index
-        if is_refused and not self._is_renewing and now >= self._renew_at:
-            self._renew_at = now + RENEW_AGAIN_S
+        if is_refused and not self._is_rewriting and now >= self._rewrite_at:
+            self._rewrite_at = now + REWRITE_RETRY_S
             if self._may_heal:
-                self._is_renewing = True
-                self._spawn(self._renew_refused())
+                self._is_rewriting = True
+                self._spawn(self._rewrite_refused_snapshot())
             else:
                 logger.error("snapshot_refused index=%d text=%r", self._refused_index, _REFUSED)
                 self._refused_index = 0
-        if self._every_s and not self._is_looking and now >= self._next_at:
-            self._is_looking = True
-            self._spawn(self._look())
+        if self._interval_s and not self._is_scrubbing and now >= self._next_at:
+            self._is_scrubbing = True
+            self._spawn(self._scrub())
 
-    async def _renew_refused(self) -> None:
-        await self._renew("a follower has refused the snapshot")
+    async def _rewrite_refused_snapshot(self) -> None:
+        await self._rewrite("a follower has refused the snapshot")
 
-    async def _renew(self, why: str) -> bool:
+    async def _rewrite(self, reason: str) -> bool:
         """Write state and log anew; return whether there was room for them."""
-        self._is_renewing = True
-        is_done = await self._compaction.renew()
-        self._is_renewing = False
+        self._is_rewriting = True
+        is_done = await self._compaction.rewrite_from_memory()
+        self._is_rewriting = False
         if is_done:
             self._refused_index = 0
-            logger.warning("files_written_anew folder=%s why=%s", self._folder.path, why)
+            logger.warning("files_written_anew folder=%s why=%s", self._directory.path, reason)
         return is_done
 
-    async def _look(self) -> None:
+    async def _scrub(self) -> None:
         """Read all files once, and write anew what is damaged."""
         problem = None
         for path, read in tuple(self._files()):
-            found = await self._examine(path, read)
-            if found is not None:
-                self.damages += 1
-                logger.error("damage_found path=%s problem=%s", path, found)
-                if path not in self._small_files:
-                    problem = f"{path}: {found}"
+            corruption = await self._check_file(path, read)
+            if corruption is not None:
+                self.corruptions += 1
+                logger.error("damage_found path=%s problem=%s", path, corruption)
+                if path not in self._metadata_files:
+                    problem = f"{path}: {corruption}"
                 elif self._may_heal:
-                    self._small_files[path].write_anew()
+                    self._metadata_files[path].rewrite()
                     logger.warning("file_written_anew path=%s", path)
         self.rounds += 1
         self._ended_at = self._clock.now()
-        pause_s = self._every_s
-        if problem is not None and self._may_heal and not await self._renew(problem):
-            pause_s = min(pause_s, SOON_S)
-        self._is_looking, self._next_at = False, self._clock.now() + pause_s
+        pause_s = self._interval_s
+        if problem is not None and self._may_heal and not await self._rewrite(problem):
+            pause_s = min(pause_s, EARLY_SCRUB_S)
+        self._is_scrubbing, self._next_at = False, self._clock.now() + pause_s
 
     def _files(self) -> Iterator[tuple[str, Callable[[ReadableFile], Coroutine[Any, Any, None]]]]:
         """Yield each file, and what reads it and raises ValueError if it is damaged."""
-        for path in self._small_files:
-            yield path, self._read_small
+        for path in self._metadata_files:
+            yield path, self._read_metadata_file
         latest = self._store.latest
         if latest is not None:
             yield latest.path, self._read_snapshot
-        for number, end in self._journal.places():
-            path = f"{self._folder.journal_directory}/{segment_name(number)}"
+        for number, end in self._journal.segment_ends():
+            path = f"{self._directory.journal_directory}/{segment_name(number)}"
             yield path, partial(self._read_segment, number, end)
 
-    async def _examine(
+    async def _check_file(
         self, path: str, read: Callable[[ReadableFile], Coroutine[Any, Any, None]]
     ) -> str | None:
         """Return what is wrong with a file, if it is still there; None if nothing is."""
-        found = ""
-        for _ in range(READ_TIMES):
+        corruption = ""
+        for _ in range(READ_ATTEMPTS):
             try:
                 with contextlib.ExitStack() as opened:  # closed also if this is cancelled meanwhile
                     await read(await self._in_thread(partial(self._open, path, opened)))
@@ -168,19 +168,19 @@ class Scrubber:
             except FileNotFoundError:
                 return None  # it is not needed any more
             except (OSError, ValueError) as error:
-                found = str(error)
-        return found if self._disk.exists(path) else None
+                corruption = str(error)
+        return corruption if self._disk.exists(path) else None
 
     def _open(self, path: str, opened: contextlib.ExitStack) -> ReadableFile:
-        return opened.enter_context(contextlib.closing(WhatIsLeft(self._disk.open_directly(path))))
+        return opened.enter_context(contextlib.closing(BadSectorReader(self._disk.open_direct(path))))
 
-    async def _read_small(self, file: ReadableFile) -> None:
-        await self._in_thread(partial(fields_in, file))
+    async def _read_metadata_file(self, file: ReadableFile) -> None:
+        await self._in_thread(partial(parse_fields, file))
 
     async def _read_snapshot(self, file: ReadableFile) -> None:
         chunks, size_bytes = read_chunks(file), 1
         while size_bytes:
-            size_bytes = await self._in_thread(partial(_read_some, chunks))
+            size_bytes = await self._in_thread(partial(_read_piece, chunks))
             await asyncio.sleep(size_bytes / BYTES_PER_S)
 
     async def _read_segment(self, number: int, end: int | None, file: ReadableFile) -> None:
@@ -198,7 +198,7 @@ class Scrubber:
         return await run_to_end(self._disk, function)
 
 
-def _read_some(chunks: Iterator[bytes]) -> int:
+def _read_piece(chunks: Iterator[bytes]) -> int:
     """Read about `PIECE_BYTES`; return how many they were, and 0 at the end."""
     size_bytes = 0
     for chunk in chunks:

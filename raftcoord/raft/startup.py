@@ -17,18 +17,18 @@ from msgspec.structs import replace
 
 from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
-from raftcoord.members.eligibility_actions import follow, found_among
+from raftcoord.members.eligibility_actions import apply_policy, diagnose
 from raftcoord.members.membership import Contact
-from raftcoord.members.membership_log import MembershipLog, newest_members
+from raftcoord.members.membership_log import MembershipLog, salvage_membership
 from raftcoord.raft.interface import EngineConfig, StateMachine
 from raftcoord.runtime import Disk, Runtime
 from raftcoord.storage.boot_history import BootHistory
 from raftcoord.storage.data_directory import DataDirectory, RestartRequired, read_owner
 from raftcoord.storage.eligibility import Condition, Diagnosis
-from raftcoord.storage.errors import FatalError, FolderDamaged
+from raftcoord.storage.errors import DataDirectoryDamaged, FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.synced_mark import SyncedMark
-from raftcoord.storage.repair import find_reached
+from raftcoord.storage.repair import find_durable_mark
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.storage.space_reserve import ReservedDisk, Reserves
 from raftcoord.storage.vote_floor import VoteFloor
@@ -39,15 +39,15 @@ logger = logging.getLogger(__name__)
 class RecoveredState(msgspec.Struct, frozen=True):
     """What a replica has on its disk."""
 
-    folder: DataDirectory
+    directory: DataDirectory
     store: SnapshotStore
     journal: Journal
     bootstrap: Bootstrap
     admission: Admission
-    lives: BootHistory
-    in_force: MembershipLog
+    boot_history: BootHistory
+    membership_log: MembershipLog
     reserves: Reserves
-    promise: VoteFloor
+    vote_floor: VoteFloor
 
 
 def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine) -> RecoveredState:
@@ -65,94 +65,114 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
     )
     disk = ReservedDisk(runtime.disk, reserves.journal)
     with ExitStack() as opened:
-        follows: FatalError | None = None
-        folder: DataDirectory | None = None
-        while follows is None:
+        outcome: FatalError | None = None
+        directory: DataDirectory | None = None
+        while outcome is None:
             try:
-                if folder is None:
-                    folder = DataDirectory.open(
+                if directory is None:
+                    directory = DataDirectory.open(
                         disk=disk,
                         rng=runtime.rng,
                         path=config.data_dir,
                         name=config.name,
                         joins=bool(config.join),
                     )
-                    opened.callback(folder.close)
-                recovered = _read(config, runtime, state_machine, folder, reserves)
+                    opened.callback(directory.close)
+                recovered = _load_state(config, runtime, state_machine, directory, reserves)
                 opened.pop_all()
                 return recovered
-            except FolderDamaged as damage:
-                follows = follow(_examine(config, disk, damage), disk)
-                if follows is not None and not isinstance(follows, RestartRequired):
-                    damage.args = (f"{damage}. {follows}",)
-                    damage.__cause__ = follows.__cause__ or damage.__cause__
+            except DataDirectoryDamaged as corruption:
+                outcome = apply_policy(_diagnose_corruption(config, disk, corruption), disk)
+                if outcome is not None and not isinstance(outcome, RestartRequired):
+                    corruption.args = (f"{corruption}. {outcome}",)
+                    corruption.__cause__ = outcome.__cause__ or corruption.__cause__
                     raise
-                logger.warning("damage_found error=%s", damage)
+                logger.warning("damage_found error=%s", corruption)
     return recover(config, runtime, state_machine)  # the folder is empty now
 
 
-def _examine(config: EngineConfig, disk: Disk, damage: FolderDamaged) -> Diagnosis:
+def _diagnose_corruption(config: EngineConfig, disk: Disk, corruption: DataDirectoryDamaged) -> Diagnosis:
     """Return what was found of a damaged folder. What cannot be read stays unknown."""
-    path, left, now, own_id, facts = config.data_dir, damage.left, None, "", Condition.DAMAGED
+    path, intact_prefix, membership, own_id, conditions = (
+        config.data_dir,
+        corruption.intact_prefix,
+        None,
+        "",
+        Condition.CORRUPT,
+    )
     with suppress(OSError, ValueError, FatalError):
-        now = newest_members(disk, path)
+        membership = salvage_membership(disk, path)
         owner = read_owner(disk, path)
-        own_id, facts = owner.id, facts | Condition.HEALS.when(config.heal and owner.members is not None)
-    found = found_among(facts, now, own_id, own_contact(config, "", disk), path)
-    if left is None:
-        return found
-    is_moving, reached = False, None
+        own_id, conditions = (
+            owner.id,
+            conditions | Condition.HEAL_ENABLED.when(config.heal and owner.members is not None),
+        )
+    diagnosis = diagnose(conditions, membership, own_id, own_contact(config, "", disk), path)
+    if intact_prefix is None:
+        return diagnosis
+    is_repairing, durable_mark = False, None
     with suppress(OSError, FatalError):
-        is_moving = VoteFloor(disk, path).is_moving
-        reached = None if is_moving else find_reached(disk, path, left)
-    facts = Condition.IS_MOVING.when(is_moving) | Condition.REACH_KNOWN.when(reached is not None)
-    facts |= Condition.END_LOST.when(left.is_end_lost)
-    return replace(found, facts=found.facts | facts, left=left, reached=reached)
+        is_repairing = VoteFloor(disk, path).is_repairing
+        durable_mark = None if is_repairing else find_durable_mark(disk, path, intact_prefix)
+    conditions = Condition.REPAIR_IN_PROGRESS.when(is_repairing) | Condition.DURABLE_MARK_KNOWN.when(
+        durable_mark is not None
+    )
+    conditions |= Condition.TAIL_LOST.when(intact_prefix.is_tail_lost)
+    return replace(
+        diagnosis,
+        conditions=diagnosis.conditions | conditions,
+        intact_prefix=intact_prefix,
+        durable_mark=durable_mark,
+    )
 
 
 def own_contact(config: EngineConfig, identity: str, disk: Disk) -> Contact:
     """Return what a replica says of itself."""
-    address, folder = config.peers[config.name], disk.place(config.data_dir)
-    return Contact(config.name, identity, address, config.client_address, folder)
+    address, data_dir = config.peers[config.name], disk.place(config.data_dir)
+    return Contact(config.name, identity, address, config.client_address, data_dir)
 
 
-def _read(
+def _load_state(
     config: EngineConfig,
     runtime: Runtime,
     state_machine: StateMachine,
-    folder: DataDirectory,
+    directory: DataDirectory,
     reserves: Reserves,
 ) -> RecoveredState:
     """Read what is in the folder. Raises FatalError; then nothing of it is open, or in the state machine."""
     disk = ReservedDisk(runtime.disk, reserves.journal)
     with ExitStack() as undo:
         undo.callback(state_machine.clear)
-        promise = VoteFloor(disk, folder.path)
+        vote_floor = VoteFloor(disk, directory.path)
         store = SnapshotStore.open(
             disk=ReservedDisk(runtime.disk, reserves.snapshot),
-            directory=folder.snapshot_directory,
+            directory=directory.snapshot_directory,
             restore=state_machine.restore,
         )
         snapshot = store.latest
         journal = Journal.open(
             disk=disk,
-            directory=folder.journal_directory,
+            directory=directory.journal_directory,
             segment_bytes=config.segment_bytes,
             snapshot=None if snapshot is None else (snapshot.index, snapshot.term),
             salt=runtime.rng.token(16),
-            must_exist=folder.members is not None,
-            was_moved=promise.is_moving,
-            synced=SyncedMark(runtime.disk, folder.path).read(),
+            must_exist=directory.members is not None,
+            was_repaired=vote_floor.is_repairing,
+            synced=SyncedMark(runtime.disk, directory.path).read(),
         )
         undo.callback(journal.close)
-        promise.resume(journal)
-        lives = BootHistory(disk, folder, runtime.rng)
+        vote_floor.finish_repair(journal)
+        boot_history = BootHistory(disk, directory, runtime.rng)
         # After the journal: the folder of a single replica forms here, and a formed folder must have one.
         clock = None if config.found else runtime.clock
-        bootstrap = Bootstrap(folder, config.name, list(config.peers), clock)
-        in_force = MembershipLog(
-            journal, bootstrap.founders, None if snapshot is None else (snapshot.index, snapshot.members)
+        bootstrap = Bootstrap(directory, config.name, list(config.peers), clock)
+        membership_log = MembershipLog(
+            journal,
+            bootstrap.initial_members,
+            None if snapshot is None else (snapshot.index, snapshot.members),
         )
         undo.pop_all()
-    admission = Admission(folder, bootstrap, in_force, may_heal=config.heal)
-    return RecoveredState(folder, store, journal, bootstrap, admission, lives, in_force, reserves, promise)
+    admission = Admission(directory, bootstrap, membership_log, may_heal=config.heal)
+    return RecoveredState(
+        directory, store, journal, bootstrap, admission, boot_history, membership_log, reserves, vote_floor
+    )

@@ -27,26 +27,26 @@ class Turns:
 
     def __init__(self, engine: Engine, serve: Callable[[TurnEvents], None]) -> None:
         self._engine, self._serve = engine, serve
-        self._is_asked = False
+        self._is_requested = False
         self._loop: asyncio.AbstractEventLoop | None = None  # to look it up takes a system call
 
     def __repr__(self) -> str:
-        return f"<Turns asked={self._is_asked} {self._engine!r}>"
+        return f"<Turns asked={self._is_requested} {self._engine!r}>"
 
-    def ask(self) -> None:
+    def request_turn(self) -> None:
         """Request a turn in the next iteration of the event loop."""
-        if not self._is_asked:
-            self._is_asked = True
+        if not self._is_requested:
+            self._is_requested = True
             if self._loop is None:
                 self._loop = asyncio.get_running_loop()
             self._loop.call_soon(self._run)
 
     def _run(self) -> None:
-        happened = self._engine.begin_turn()
+        events = self._engine.begin_turn()
         try:
-            self._serve(happened)
+            self._serve(events)
         finally:
-            self._is_asked = False
+            self._is_requested = False
             self._engine.end_turn()
 
 
@@ -85,7 +85,7 @@ class DeadlineTimer:
         self._on_due()
 
 
-class Background:
+class BackgroundTasks:
     """Tasks that the engine has started. If any of it fails, the engine stops.
 
     Args:
@@ -97,25 +97,25 @@ class Background:
     """
 
     def __init__(self, *, failed: Callable[[BaseException], None], done: Callable[[], None]) -> None:
-        self._failed, self._done = failed, done
+        self._on_failure, self._on_done = failed, done
         self.tasks: dict[asyncio.Task[None], None] = {}
 
     def __repr__(self) -> str:
-        return f"<Background tasks={len(self.tasks)}>"
+        return f"<BackgroundTasks tasks={len(self.tasks)}>"
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run work as a task."""
         task = asyncio.get_running_loop().create_task(work)
         self.tasks[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self.tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._failed(error)
+            self._on_failure(error)
         else:
-            self._done()
+            self._on_done()
 
     async def stop(self) -> None:
         """Cancel all tasks, and wait for their ends."""

@@ -7,7 +7,7 @@ through these, so that a whole cluster can run in one process on simulated ones.
 from raftcoord.runtime.clock import Clock, MonotonicClock
 from raftcoord.runtime.disk import Disk, File, ReadOnlyDisk, RealDisk
 from raftcoord.runtime.network import LoopNetwork, Network
-from raftcoord.runtime.quiescence import at_work
+from raftcoord.runtime.quiescence import busy_parts
 from raftcoord.runtime.rng import Rng, SystemRng
 from raftcoord.runtime.runtime import Runtime
 
@@ -23,5 +23,5 @@ __all__ = [
     "Rng",
     "Runtime",
     "SystemRng",
-    "at_work",
+    "busy_parts",
 ]

@@ -18,26 +18,33 @@ if TYPE_CHECKING:
 _PEM: Final = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 
 
-def ends_of(cert: bytes, ca: bytes) -> tuple[float | None, float | None]:
+def expiry_times(cert: bytes, ca: bytes) -> tuple[float | None, float | None]:
     """Return when `tls_cert` and `tls_ca` end, in seconds since 1970; None for what is not there.
 
     Args:
         cert: the own certificate, and those between it and the authority.
         ca: the authorities.
     """
-    shown, trusted = _read(cert), _read(ca)
-    path = shown[:1]
-    while path and (issuer := _last(_issuers(path[-1], [*trusted, *shown], path))) is not None:
-        path.append(issuer)
+    presented, trusted = _parse_certificates(cert), _parse_certificates(ca)
+    chain = presented[:1]
+    while (
+        chain and (issuer := _latest_expiring(_issuers(chain[-1], [*trusted, *presented], chain))) is not None
+    ):
+        chain.append(issuer)
     # If none of them has signed the own one, they are there for the certificates of the others.
-    used = [each for each in path if each in trusted]
-    authority = min(map(_end, used)) if used else max(map(_end, trusted), default=None)
+    used = [candidate for candidate in chain if candidate in trusted]
+    ca_expiry = min(map(_expires_at_s, used)) if used else max(map(_expires_at_s, trusted), default=None)
     return min(
-        (_end(each) for each in path if each not in trusted or each is path[0]), default=None
-    ), authority
+        (
+            _expires_at_s(candidate)
+            for candidate in chain
+            if candidate not in trusted or candidate is chain[0]
+        ),
+        default=None,
+    ), ca_expiry
 
 
-def _read(pem: bytes) -> list[Certificate]:
+def _parse_certificates(pem: bytes) -> list[Certificate]:
     if not pem:
         return []
     from cryptography import x509  # it takes time and memory, which replicas without such files save
@@ -45,33 +52,41 @@ def _read(pem: bytes) -> list[Certificate]:
     found = []
     for text in _PEM.findall(pem):
         try:
-            one = x509.load_pem_x509_certificate(text)
-            _end(one)  # parsed only now
-            found.append(one)
+            certificate = x509.load_pem_x509_certificate(text)
+            _expires_at_s(certificate)  # parsed only now
+            found.append(certificate)
         except ValueError:
             continue
     return found
 
 
-def _issuers(one: Certificate, of: Iterable[Certificate], path: list[Certificate]) -> list[Certificate]:
-    if one.subject == one.issuer:  # the path ends here, also if there is another one with the same key
+def _issuers(
+    certificate: Certificate, candidates: Iterable[Certificate], chain: list[Certificate]
+) -> list[Certificate]:
+    if (
+        certificate.subject == certificate.issuer
+    ):  # the path ends here, also if there is another one with the same key
         return []
-    return [each for each in of if each not in path and _has_signed(each, one)]
+    return [
+        candidate
+        for candidate in candidates
+        if candidate not in chain and _has_signed(candidate, certificate)
+    ]
 
 
-def _has_signed(issuer: Certificate, one: Certificate) -> bool:
+def _has_signed(issuer: Certificate, certificate: Certificate) -> bool:
     from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
     try:
-        one.verify_directly_issued_by(issuer)
+        certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
 
 
-def _last(found: list[Certificate]) -> Certificate | None:
-    return max(found, key=_end, default=None)
+def _latest_expiring(found: list[Certificate]) -> Certificate | None:
+    return max(found, key=_expires_at_s, default=None)
 
 
-def _end(one: Certificate) -> float:
-    return one.not_valid_after_utc.timestamp()
+def _expires_at_s(certificate: Certificate) -> float:
+    return certificate.not_valid_after_utc.timestamp()

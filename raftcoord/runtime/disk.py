@@ -21,7 +21,7 @@ import sys
 from collections.abc import Callable
 from typing import Final, NoReturn, Protocol, TypeVar
 
-from raftcoord.runtime.file_lock import lock_now
+from raftcoord.runtime.file_lock import try_lock
 
 _PAGE_BYTES: Final = 4096  # reads past the cache begin and end at multiples
 _DIRECT_BYTES: Final = 128 * 1024  # read at a time, past the cache
@@ -30,13 +30,13 @@ _BLOCK_BYTES: Final = 512  # the unit of `st_blocks`, whatever the file system h
 _SMALL_BYTES: Final = 64 * 1024  # some file systems store as much beside the name of a file
 _LARGE_WRITE_BYTES: Final = 64 * 1024  # what snapshots and backups are written in is larger
 _FILE_MODE: Final = 0o600  # they have all values; on many machines all users have one group
-_FOLDER_MODE: Final = 0o700
+_DIRECTORY_MODE: Final = 0o700
 _T = TypeVar("_T")
 # Flags that not every system has. Without the first one, Windows would write two characters for a line end.
-_BINARY: Final[int] = getattr(os, "O_BINARY", 0)
-_DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
-_FOLDER: Final[int] = getattr(os, "O_DIRECTORY", 0)
-_NO_LINK: Final[int] = getattr(os, "O_NOFOLLOW", 0)
+_O_BINARY: Final[int] = getattr(os, "O_BINARY", 0)
+_O_DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
+_O_DIRECTORY: Final[int] = getattr(os, "O_DIRECTORY", 0)
+_O_NOFOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)
 _sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)  # macOS has only the latter
 
 if sys.platform == "win32":
@@ -83,7 +83,7 @@ class Disk(Protocol):
     def open(self, path: str, *, create: bool = False) -> File:
         """Open for reading and writing; with `create` make a new empty file or truncate an old one."""
 
-    def open_directly(self, path: str) -> File:
+    def open_direct(self, path: str) -> File:
         """Open for reading what is on the disk itself, past the system's cache where it allows that."""
 
     def exists(self, path: str) -> bool: ...
@@ -134,7 +134,7 @@ class RealFile:
 
     def __init__(self, path: str, flags: int) -> None:
         self._path = path
-        self._descriptor = os.open(path, flags | _BINARY, _FILE_MODE)
+        self._descriptor = os.open(path, flags | _O_BINARY, _FILE_MODE)
 
     def __repr__(self) -> str:
         return f"<RealFile {self._path!r} fd={self._descriptor}>"
@@ -149,9 +149,9 @@ class RealFile:
             while written < len(view):
                 written += _pwrite(self._descriptor, view[written:], offset + written)
         if written >= _LARGE_WRITE_BYTES:
-            self._begin_to_store(offset, written)
+            self._start_writeback(offset, written)
 
-    def _begin_to_store(self, offset: int, length: int) -> None:
+    def _start_writeback(self, offset: int, length: int) -> None:
         """Have the system begin to store these bytes now.
 
         Otherwise all of a snapshot would reach the disk at once when it is synced, and the next sync of the
@@ -186,25 +186,25 @@ class RealFile:
         if size_bytes < old_bytes:
             os.ftruncate(self._descriptor, size_bytes)
             return True
-        begin = old_bytes if self._has_place(old_bytes) else 0
+        start = old_bytes if self._is_allocated(old_bytes) else 0
         try:
-            is_reserved = self._allocate(begin, size_bytes - begin) and self._has_place(size_bytes)
+            is_reserved = self._allocate(start, size_bytes - start) and self._is_allocated(size_bytes)
             if not is_reserved:
-                self._fill(begin, size_bytes)
+                self._fill(start, size_bytes)
         except OSError:
             os.ftruncate(self._descriptor, old_bytes)
             raise
         return is_reserved
 
-    def _has_place(self, size_bytes: int) -> bool:
+    def _is_allocated(self, size_bytes: int) -> bool:
         """Whether so many bytes take their place. ZFS, for one, says that it reserves, and does not."""
         if sys.platform == "win32":
             return True
         return os.fstat(self._descriptor).st_blocks * _BLOCK_BYTES >= size_bytes - _SMALL_BYTES
 
-    def _fill(self, begin: int, end: int) -> None:
+    def _fill(self, start: int, end: int) -> None:
         """Write bytes that no file system can make smaller, or store once for many."""
-        for offset in range(begin, end, _FILL_BYTES):
+        for offset in range(start, end, _FILL_BYTES):
             self.pwrite(os.urandom(min(_FILL_BYTES, end - offset)), offset)
         self.sync()  # some refuse only now
 
@@ -234,7 +234,7 @@ class DirectFile(RealFile):
     __slots__ = ("_buffer",)
 
     def __init__(self, path: str) -> None:
-        super().__init__(path, os.O_RDONLY | _DIRECT)
+        super().__init__(path, os.O_RDONLY | _O_DIRECT)
         self._buffer = mmap.mmap(-1, _DIRECT_BYTES)  # at the beginning of a page, as the system wants it
 
     def pread(self, length: int, offset: int) -> bytes:
@@ -259,10 +259,10 @@ class DirectFile(RealFile):
 class RealDisk:
     """The file system of this machine."""
 
-    __slots__ = ("_order",)
+    __slots__ = ("_fifo_lock",)
 
     def __init__(self) -> None:
-        self._order: asyncio.Lock | None = None
+        self._fifo_lock: asyncio.Lock | None = None
 
     def __repr__(self) -> str:
         return "<RealDisk>"
@@ -270,10 +270,10 @@ class RealDisk:
     def open(self, path: str, *, create: bool = False) -> RealFile:
         if not create:
             return RealFile(path, os.O_RDWR)
-        return _created(path, os.O_RDWR | os.O_TRUNC)
+        return _open_or_create(path, os.O_RDWR | os.O_TRUNC)
 
-    def open_directly(self, path: str) -> RealFile:
-        if _DIRECT:
+    def open_direct(self, path: str) -> RealFile:
+        if _O_DIRECT:
             with contextlib.suppress(OSError):  # not every file system has that
                 return DirectFile(path)
         return RealFile(path, os.O_RDONLY)
@@ -285,12 +285,12 @@ class RealDisk:
         return sorted(os.listdir(path))
 
     def make_directory(self, path: str) -> None:
-        missing = _missing(path) if _is_root() else []
-        os.makedirs(path, mode=_FOLDER_MODE, exist_ok=True)
+        missing = _missing_directories(path) if _is_root() else []
+        os.makedirs(path, mode=_DIRECTORY_MODE, exist_ok=True)
         for name in missing:
-            descriptor = os.open(name, os.O_RDONLY | _FOLDER | _NO_LINK)
+            descriptor = os.open(name, os.O_RDONLY | _O_DIRECTORY | _O_NOFOLLOW)
             try:
-                _give_to_owner_of_folder(descriptor, name)
+                _inherit_directory_owner(descriptor, name)
             finally:
                 os.close(descriptor)
 
@@ -306,25 +306,25 @@ class RealDisk:
     def sync_directory(self, path: str) -> None:
         if sys.platform == "win32":  # which stores names by itself, and opens no folders
             return
-        descriptor = os.open(path, os.O_RDONLY | _FOLDER)
+        descriptor = os.open(path, os.O_RDONLY | _O_DIRECTORY)
         try:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
 
     def place(self, path: str) -> str:
-        whole = mount = os.path.realpath(path)
+        real_path = mount = os.path.realpath(path)
         while not os.path.ismount(mount):
             mount = os.path.dirname(mount)
-        return f"{whole} on {mount}"
+        return f"{real_path} on {mount}"
 
     def lock(self, path: str) -> RealFile:
-        return _locked(_created(path, os.O_RDWR))
+        return _lock_or_close(_open_or_create(path, os.O_RDWR))
 
     async def run(self, function: Callable[[], _T]) -> _T:
-        if self._order is None:
-            self._order = asyncio.Lock()
-        async with self._order:  # asyncio locks are fair, so work keeps its order
+        if self._fifo_lock is None:
+            self._fifo_lock = asyncio.Lock()
+        async with self._fifo_lock:  # asyncio locks are fair, so work keeps its order
             return await asyncio.get_running_loop().run_in_executor(None, function)
 
 
@@ -354,11 +354,11 @@ class ReadOnlyDisk(RealDisk):
     def lock(self, path: str) -> RealFile:
         """See `Disk.lock`. Nothing is written, but NFS locks only files that are open for writing."""
         try:
-            return _locked(RealFile(path, os.O_RDONLY))
+            return _lock_or_close(RealFile(path, os.O_RDONLY))
         except OSError as error:
             if error.errno != errno.EBADF:
                 raise
-        return _locked(RealFile(path, os.O_RDWR))
+        return _lock_or_close(RealFile(path, os.O_RDWR))
 
     def _refuse(self, path: str) -> NoReturn:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
@@ -368,19 +368,19 @@ def _is_root() -> bool:
     return sys.platform != "win32" and os.geteuid() == 0
 
 
-def _missing(path: str) -> list[str]:
+def _missing_directories(path: str) -> list[str]:
     """Return a folder and those above it that are not there, the topmost first."""
     if not path or os.path.lexists(path):
         return []
-    return [*_missing(os.path.dirname(path.rstrip("/"))), path]
+    return [*_missing_directories(os.path.dirname(path.rstrip("/"))), path]
 
 
 def make_file(path: str) -> None:
     """Make an empty file if there is none: for what another library writes (invariant 3)."""
-    _created(path, os.O_WRONLY).close()
+    _open_or_create(path, os.O_WRONLY).close()
 
 
-def _created(path: str, flags: int) -> RealFile:
+def _open_or_create(path: str, flags: int) -> RealFile:
     """Open a file, and make it if there is none (invariant 3)."""
     flags |= os.O_CREAT
     if not _is_root() or os.path.lexists(path):
@@ -390,7 +390,7 @@ def _created(path: str, flags: int) -> RealFile:
     except FileExistsError:
         return RealFile(path, flags)
     try:
-        _give_to_owner_of_folder(file.fileno(), path)
+        _inherit_directory_owner(file.fileno(), path)
     except OSError:
         file.close()
         os.unlink(path)
@@ -398,21 +398,21 @@ def _created(path: str, flags: int) -> RealFile:
     return file
 
 
-def _give_to_owner_of_folder(descriptor: int, path: str) -> None:
+def _inherit_directory_owner(descriptor: int, path: str) -> None:
     """Give what root has just made to the owner of the folder that it is in."""
-    folder, own = os.stat(os.path.dirname(path.rstrip("/")) or "."), os.fstat(descriptor)
-    if sys.platform == "win32" or (own.st_uid, own.st_gid) == (folder.st_uid, folder.st_gid):
+    parent, own = os.stat(os.path.dirname(path.rstrip("/")) or "."), os.fstat(descriptor)
+    if sys.platform == "win32" or (own.st_uid, own.st_gid) == (parent.st_uid, parent.st_gid):
         return
     try:
-        os.fchown(descriptor, folder.st_uid, folder.st_gid)
+        os.fchown(descriptor, parent.st_uid, parent.st_gid)
     except OSError as error:
-        text = f"{path} cannot be given to user {folder.st_uid}, who owns its folder"
+        text = f"{path} cannot be given to user {parent.st_uid}, who owns its folder"
         raise OSError(error.errno, f"{text}: {error.strerror}") from None
 
 
-def _locked(file: RealFile) -> RealFile:
+def _lock_or_close(file: RealFile) -> RealFile:
     try:
-        if not lock_now(file.fileno()):
+        if not try_lock(file.fileno()):
             raise BlockingIOError(errno.EWOULDBLOCK, os.strerror(errno.EWOULDBLOCK))
     except OSError:
         file.close()

@@ -6,7 +6,7 @@ import errno
 import sys
 
 
-def lock_now(descriptor: int, *, shared: bool = False) -> bool:
+def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     """Lock an open file until it is closed; return False if somebody holds a lock that excludes this one.
 
     Raises:

@@ -3,7 +3,7 @@
 Until a connection is made, no protocol knows of it. So this file bounds what strangers can do until then.
 
 Invariants:
-  1. At most `Bounds.waiting_max` connections are not made yet, and none waits longer than `WAIT_S` for its
+  1. At most `ListenerLimits.pending_max` connections are not made yet, and none waits longer than `PENDING_TIMEOUT_S` for its
      client. Further ones wait in the system's queue.
   2. If all places are taken, and some clients keep this side waiting, the address with most of them loses
      the oldest ones. Who has spoken does not keep it waiting, even if this side was too busy to look.
@@ -12,17 +12,17 @@ Invariants:
   4. Once a plain connection is with its protocol, it is not dropped here. uvloop would close it without
      telling the protocol, which would keep it for ever.
   5. A thread computes the handshakes: each takes milliseconds of CPU, or much more with a curve that a
-     stranger chooses, and OpenSSL lets the loop go on meanwhile. At most `HANDSHAKES_OF_TURN` begin in one
+     stranger chooses, and OpenSSL lets the loop go on meanwhile. At most `HANDSHAKES_PER_TURN` begin in one
      turn of the loop, and none while as many wait for the thread to begin. Addresses take turns.
-  6. While `GREETED_LATER_MAX` clients of one address have begun their handshake, and have no answer to their
+  6. While `AWAITING_HELLO_MAX` clients of one address have begun their handshake, and have no answer to their
      hello, others from there wait. If all clients of a busy machine had their handshakes at once, none would
-     say hello in time, and all would come again. After `PATIENCE_S`, or up to twice that, nobody counts any
+     say hello in time, and all would come again. After `GRACE_S`, or up to twice that, nobody counts any
      more. A handshake that failed counts for as long: else a stranger could have one after the other.
-  7. At most `Bounds.accepted_of_turn` connections are accepted in one turn, so that a flood is no more than
-     one of the things that the process does. After so many, none is accepted for `Bounds.rest_s`.
+  7. At most `ListenerLimits.accepts_per_turn` connections are accepted in one turn, so that a flood is no more than
+     one of the things that the process does. After so many, none is accepted for `ListenerLimits.accept_pause_s`.
   8. If the system has no file for a connection, this file waits, and says so once in a while.
-  9. An address *stalls* if `STALLS_MAX` of its handshakes had no greeting in time within the last `WAIT_S`.
-     If all places are taken, it loses `SHED_AT_ONCE` connections every `SHED_EVERY_S`, of those whose
+  9. An address *stalls* if `STALLS_MAX` of its handshakes had no greeting in time within the last `PENDING_TIMEOUT_S`.
+     If all places are taken, it loses `SHED_BATCH_SIZE` connections every `SHED_INTERVAL_S`, of those whose
      handshake has not begun. Else the system's queue would move as slowly as invariant 6 lets that address,
      and clients from everywhere would give up in it.
 """
@@ -43,7 +43,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from raftcoord.runtime.load_shedding import of_busiest_host
+from raftcoord.runtime.load_shedding import from_busiest_host
 from raftcoord.runtime.log_throttle import LogThrottle
 from raftcoord.runtime.tls import Certificate, TlsError
 from raftcoord.runtime.tls_transport import TlsTransport
@@ -51,21 +51,21 @@ from raftcoord.runtime.tls_transport import TlsTransport
 logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
-WAIT_S: Final = 5.0
-PATIENCE_S: Final = 0.5  # a client that has not gone on for so long may lose its place to another one
-HANDSHAKES_OF_TURN: Final = 2
-GREETED_LATER_MAX: Final = 32
-STALLS_MAX: Final = 2 * GREETED_LATER_MAX  # a machine that stands still for a moment has half as many
-SHED_AT_ONCE: Final = 4
-SHED_EVERY_S: Final = 0.008  # so the system's queue of 1,024 passes in two seconds
+PENDING_TIMEOUT_S: Final = 5.0
+GRACE_S: Final = 0.5  # a client that has not gone on for so long may lose its place to another one
+HANDSHAKES_PER_TURN: Final = 2
+AWAITING_HELLO_MAX: Final = 32
+STALLS_MAX: Final = 2 * AWAITING_HELLO_MAX  # a machine that stands still for a moment has half as many
+SHED_BATCH_SIZE: Final = 4
+SHED_INTERVAL_S: Final = 0.008  # so the system's queue of 1,024 passes in two seconds
 _ESTABLISHED: Final = 1  # the state of a connection in Linux
-_FAILED_PAUSE_S: Final = 1.0
+_ACCEPT_RETRY_S: Final = 1.0
 _TLS_RECORD: Final = (
     b"\x16"  # frames begin with 0, as long as they are shorter than 16 MiB, and HTTP with a letter
 )
 
 
-class Bounds(msgspec.Struct, frozen=True, kw_only=True):
+class ListenerLimits(msgspec.Struct, frozen=True, kw_only=True):
     """What a listener does for those of whom it knows nothing.
 
     Attributes:
@@ -74,24 +74,24 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
         rest_s: without it, a flood that replaces what is dropped at once would keep the process busy.
     """
 
-    waiting_max: int = 512
-    accepted_of_turn: int = 4
-    patience_s: float = PATIENCE_S
-    rest_s: float = 0.0
+    pending_max: int = 512
+    accepts_per_turn: int = 4
+    grace_s: float = GRACE_S
+    accept_pause_s: float = 0.0
 
 
-class _Waiting(msgspec.Struct, eq=False):
+class _PendingConnection(msgspec.Struct, eq=False):
     """A connection that is not made yet. `since` is when it last went on."""
 
     socket: socket.socket
     host: str
-    since: float
+    last_progress_at: float
     accepted_at: float
     is_queued: bool = False  # it waits for this side
     task: asyncio.Task[None] | None = None
-    is_handed_on: bool = False  # to a transport
-    is_greeted_later: bool = False  # it counts for that bound
-    is_computed: bool = False  # the thread has got a step of its handshake
+    has_transport: bool = False  # to a transport
+    is_awaiting_hello: bool = False  # it counts for that bound
+    is_handshake_started: bool = False  # the thread has got a step of its handshake
 
 
 class Listener(asyncio.AbstractServer):
@@ -110,29 +110,29 @@ class Listener(asyncio.AbstractServer):
         sockets: Sequence[socket.socket],
         factory: Callable[[], asyncio.BaseProtocol],
         certificate: Certificate | None,
-        bounds: Bounds,
+        bounds: ListenerLimits,
     ) -> None:
         self.bounds = bounds
         self._loop = asyncio.get_running_loop()
         self._sockets = list(sockets)
         self._factory, self._certificate = factory, certificate
-        self._waiting: dict[_Waiting, None] = {}  # in the order in which they went on last
-        self._tasks: dict[asyncio.Task[None], _Waiting] = {}
-        self._queues: dict[str, deque[_Waiting]] = {}  # for their handshakes, by host
+        self._pending: dict[_PendingConnection, None] = {}  # in the order in which they went on last
+        self._tasks: dict[asyncio.Task[None], _PendingConnection] = {}
+        self._queues: dict[str, deque[_PendingConnection]] = {}  # for their handshakes, by host
         self._queue_handle: asyncio.Handle | None = None
-        self._thread = ThreadPoolExecutor(1, "raftcoord-handshakes")  # it starts with the first one
+        self._executor = ThreadPoolExecutor(1, "raftcoord-handshakes")  # it starts with the first one
         self._first_steps = 0  # of handshakes, which it has to do
-        self._greeted_later: Counter[str] = Counter()  # by host
+        self._awaiting_hello: Counter[str] = Counter()  # by host
         self._stalls: Counter[str] = Counter()  # by host
         self._timer: asyncio.TimerHandle | None = None
-        self._room_timer: asyncio.TimerHandle | None = None
-        self._rest_timer: asyncio.TimerHandle | None = None
+        self._shed_timer: asyncio.TimerHandle | None = None
+        self._pause_timer: asyncio.TimerHandle | None = None
         self._is_accepting = False
-        self._seldom = LogThrottle(self._loop.time)
-        self._accept()
+        self._log_throttle = LogThrottle(self._loop.time)
+        self._start_accepting()
 
     def __repr__(self) -> str:
-        return f"<Listener sockets={len(self._sockets)} waiting={len(self._waiting)}>"
+        return f"<Listener sockets={len(self._sockets)} waiting={len(self._pending)}>"
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self._loop
@@ -148,16 +148,16 @@ class Listener(asyncio.AbstractServer):
 
     def close(self) -> None:
         """Listen no more, and close the connections that are not made yet."""
-        self._pause()
+        self._pause_accepting()
         for listening in self._sockets:
             listening.close()
         self._sockets = []
-        for timer in (self._timer, self._room_timer, self._rest_timer):
+        for timer in (self._timer, self._shed_timer, self._pause_timer):
             if timer is not None:
                 timer.cancel()
-        for waiting in list(self._waiting):
-            self._drop(waiting)
-        self._thread.shutdown(wait=False, cancel_futures=True)
+        for pending in list(self._pending):
+            self._drop(pending)
+        self._executor.shutdown(wait=False, cancel_futures=True)
 
     async def wait_closed(self) -> None:
         """Return when the connections that are not made yet have ended."""
@@ -165,252 +165,281 @@ class Listener(asyncio.AbstractServer):
 
     # Accepting
 
-    def _accept(self) -> None:
-        if not self._is_accepting and self._rest_timer is None:
+    def _start_accepting(self) -> None:
+        if not self._is_accepting and self._pause_timer is None:
             self._is_accepting = True
             for listening in self._sockets:
                 self._loop.add_reader(listening.fileno(), self._accept_from, listening)
 
-    def _pause(self) -> None:
+    def _pause_accepting(self) -> None:
         if self._is_accepting:
             self._is_accepting = False
             for listening in self._sockets:
                 self._loop.remove_reader(listening.fileno())
 
     def _accept_from(self, listening: socket.socket) -> None:
-        for _ in range(self.bounds.accepted_of_turn):
+        for _ in range(self.bounds.accepts_per_turn):
             if not self._is_accepting:
                 return
-            if len(self._waiting) >= self.bounds.waiting_max and not self._make_room():
-                self._pause()  # until one of them goes on, or has taken too long
-                if self._room_timer is None:
-                    wait_s = SHED_EVERY_S if self._stalling() else PATIENCE_S
-                    self._room_timer = self._loop.call_later(wait_s, self._shed)
+            if len(self._pending) >= self.bounds.pending_max and not self._evict_idle():
+                self._pause_accepting()  # until one of them goes on, or has taken too long
+                if self._shed_timer is None:
+                    wait_s = SHED_INTERVAL_S if self._stalling_hosts() else GRACE_S
+                    self._shed_timer = self._loop.call_later(wait_s, self._shed)
                 return
             try:
                 accepted, address = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:  # above all, there is no file left
-                if self._seldom.permits(f"{error.strerror}"):
+                if self._log_throttle.should_log(f"{error.strerror}"):
                     logger.error("accept_failed error=%s", error.strerror)
-                self._pause()
-                self._loop.call_later(_FAILED_PAUSE_S, self._accept_again)
+                self._pause_accepting()
+                self._loop.call_later(_ACCEPT_RETRY_S, self._resume_accepting)
                 return
             accepted.setblocking(False)
             with contextlib.suppress(OSError):  # macOS refuses it for a client that has gone already
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             now = self._loop.time()
-            waiting = _Waiting(accepted, str(address[0]), now, now)
-            self._waiting[waiting] = None
-            self._loop.add_reader(accepted.fileno(), self._look, waiting)
+            pending = _PendingConnection(accepted, str(address[0]), now, now)
+            self._pending[pending] = None
+            self._loop.add_reader(accepted.fileno(), self._on_readable, pending)
             if self._timer is None:
-                self._timer = self._loop.call_later(WAIT_S, self._end_late)
-        if self.bounds.rest_s:
-            self._pause()
-            self._rest_timer = self._loop.call_later(self.bounds.rest_s, self._end_rest)
+                self._timer = self._loop.call_later(PENDING_TIMEOUT_S, self._drop_timed_out)
+        if self.bounds.accept_pause_s:
+            self._pause_accepting()
+            self._pause_timer = self._loop.call_later(self.bounds.accept_pause_s, self._end_pause)
 
-    def _end_rest(self) -> None:
-        self._rest_timer = None
+    def _end_pause(self) -> None:
+        self._pause_timer = None
         self._sockets.append(self._sockets.pop(0))  # else a flood at the first would keep the others waiting
-        self._accept_again()
+        self._resume_accepting()
 
-    def _accept_again(self) -> None:
+    def _resume_accepting(self) -> None:
         if self._sockets:
-            self._accept()
+            self._start_accepting()
 
-    def _make_room(self) -> bool:
+    def _evict_idle(self) -> bool:
         """Drop connections whose clients keep this side waiting; return whether there were any."""
-        waiting = [each for each in self._waiting if not each.is_queued]
-        if not waiting:
+        pending = [connection for connection in self._pending if not connection.is_queued]
+        if not pending:
             return False
-        impatient_since = self._loop.time() - self.bounds.patience_s
-        oldest = of_busiest_host(waiting)[: self.bounds.accepted_of_turn]
-        silent = [each for each in oldest if each.since <= impatient_since and not _has_spoken(each)]
-        for each in silent:
-            self._drop(each)
+        grace_cutoff = self._loop.time() - self.bounds.grace_s
+        oldest = from_busiest_host(pending)[: self.bounds.accepts_per_turn]
+        silent = [
+            connection
+            for connection in oldest
+            if connection.last_progress_at <= grace_cutoff and not _has_unread_data(connection)
+        ]
+        for connection in silent:
+            self._drop(connection)
         return bool(silent)
 
-    def _stalling(self) -> set[str]:
+    def _stalling_hosts(self) -> set[str]:
         return {host for host, count in self._stalls.items() if count >= STALLS_MAX}
 
     def _shed(self) -> None:
         """Drop the oldest connections of addresses that stall (invariant 9), and try to accept again."""
-        self._room_timer = None
-        if len(self._waiting) >= self.bounds.waiting_max and (hosts := self._stalling()):
-            theirs = (each for each in self._waiting if each.task is None and each.host in hosts)
-            idle = (each for each in theirs if each.is_queued or not _has_spoken(each))
-            for each in list(islice(idle, SHED_AT_ONCE)):
-                if each.is_queued:
-                    self._queues[each.host].remove(each)
-                    if not self._queues[each.host]:
-                        del self._queues[each.host]
-                self._drop(each)
-        self._accept_again()
+        self._shed_timer = None
+        if len(self._pending) >= self.bounds.pending_max and (hosts := self._stalling_hosts()):
+            candidates = (
+                connection
+                for connection in self._pending
+                if connection.task is None and connection.host in hosts
+            )
+            idle = (
+                connection
+                for connection in candidates
+                if connection.is_queued or not _has_unread_data(connection)
+            )
+            for connection in list(islice(idle, SHED_BATCH_SIZE)):
+                if connection.is_queued:
+                    self._queues[connection.host].remove(connection)
+                    if not self._queues[connection.host]:
+                        del self._queues[connection.host]
+                self._drop(connection)
+        self._resume_accepting()
 
-    def _end_late(self) -> None:
+    def _drop_timed_out(self) -> None:
         """Drop the connections that have taken too long."""
         self._timer = None
         now = self._loop.time()
-        for waiting in [
-            each for each in self._waiting if each.accepted_at + WAIT_S <= now and not each.is_queued
+        for pending in [
+            connection
+            for connection in self._pending
+            if connection.accepted_at + PENDING_TIMEOUT_S <= now and not connection.is_queued
         ]:
-            if not _has_spoken(waiting):
-                self._drop(waiting)
-        if self._waiting:
-            oldest = min(each.accepted_at for each in self._waiting)
-            self._timer = self._loop.call_later(max(PATIENCE_S, oldest + WAIT_S - now), self._end_late)
+            if not _has_unread_data(pending):
+                self._drop(pending)
+        if self._pending:
+            oldest = min(connection.accepted_at for connection in self._pending)
+            self._timer = self._loop.call_later(
+                max(GRACE_S, oldest + PENDING_TIMEOUT_S - now), self._drop_timed_out
+            )
 
-    def _drop(self, waiting: _Waiting) -> None:
-        if waiting.task is not None:
-            waiting.task.cancel()
+    def _drop(self, pending: _PendingConnection) -> None:
+        if pending.task is not None:
+            pending.task.cancel()
         else:
-            self._loop.remove_reader(waiting.socket.fileno())
-            waiting.socket.close()
-        self._leave(waiting)
+            self._loop.remove_reader(pending.socket.fileno())
+            pending.socket.close()
+        self._release_slot(pending)
 
-    def _leave(self, waiting: _Waiting) -> None:
+    def _release_slot(self, pending: _PendingConnection) -> None:
         """It keeps no place any more."""
-        self._waiting.pop(waiting, None)
-        self._accept_again()
+        self._pending.pop(pending, None)
+        self._resume_accepting()
 
     # Making connections
 
-    def _look(self, waiting: _Waiting) -> None:
+    def _on_readable(self, pending: _PendingConnection) -> None:
         """The client has begun to speak."""
-        self._loop.remove_reader(waiting.socket.fileno())
+        self._loop.remove_reader(pending.socket.fileno())
         try:
-            first = waiting.socket.recv(1, socket.MSG_PEEK)
+            first = pending.socket.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
-            self._loop.add_reader(waiting.socket.fileno(), self._look, waiting)
+            self._loop.add_reader(pending.socket.fileno(), self._on_readable, pending)
             return
         except OSError:
             first = b""
         if not first:  # it has gone
-            waiting.socket.close()
-            self._leave(waiting)
+            pending.socket.close()
+            self._release_slot(pending)
         elif first == _TLS_RECORD and self._certificate is not None:
-            waiting.is_queued = True
-            self._queues.setdefault(waiting.host, deque()).append(waiting)
-            self._begin_soon()
+            pending.is_queued = True
+            self._queues.setdefault(pending.host, deque()).append(pending)
+            self._schedule_handshakes()
         else:
-            self._begin(waiting, is_encrypted=False)
+            self._start_connection(pending, is_encrypted=False)
 
-    def _begin_soon(self) -> None:
+    def _schedule_handshakes(self) -> None:
         if self._queues and self._queue_handle is None:
-            self._queue_handle = self._loop.call_soon(self._begin_some)
+            self._queue_handle = self._loop.call_soon(self._start_handshakes)
 
-    def _begin_some(self) -> None:
+    def _start_handshakes(self) -> None:
         self._queue_handle = None
-        if self._first_steps >= HANDSHAKES_OF_TURN:
-            return  # until `_computed_first`
-        for _ in range(HANDSHAKES_OF_TURN):
-            later = self._greeted_later
-            host = next((each for each in self._queues if later[each] < GREETED_LATER_MAX), None)
+        if self._first_steps >= HANDSHAKES_PER_TURN:
+            return  # until `_on_first_step_done`
+        for _ in range(HANDSHAKES_PER_TURN):
+            awaiting_hello = self._awaiting_hello
+            host = next(
+                (
+                    connection
+                    for connection in self._queues
+                    if awaiting_hello[connection] < AWAITING_HELLO_MAX
+                ),
+                None,
+            )
             if host is None:
-                return  # until `_forget_greeting`
+                return  # until `_release_hello_slot`
             queue = self._queues.pop(host)
-            waiting = queue.popleft()
+            pending = queue.popleft()
             if queue:
                 self._queues[host] = queue  # as the last one
-            if waiting in self._waiting and _has_gone(waiting.socket):
-                waiting.socket.close()
-                self._leave(waiting)
-            elif waiting in self._waiting:
-                waiting.is_greeted_later = True
+            if pending in self._pending and _is_peer_closed(pending.socket):
+                pending.socket.close()
+                self._release_slot(pending)
+            elif pending in self._pending:
+                pending.is_awaiting_hello = True
                 # One after the other is forgotten: else a flood would have all its handshakes at once.
-                counts_for_s = PATIENCE_S * (1 + later[host] / GREETED_LATER_MAX)
-                later[host] += 1
-                self._loop.call_later(counts_for_s, self._miss_greeting, waiting)
-                self._begin(waiting, is_encrypted=True)
-        self._begin_soon()
+                counts_for_s = GRACE_S * (1 + awaiting_hello[host] / AWAITING_HELLO_MAX)
+                awaiting_hello[host] += 1
+                self._loop.call_later(counts_for_s, self._on_hello_timeout, pending)
+                self._start_connection(pending, is_encrypted=True)
+        self._schedule_handshakes()
 
-    def _compute(self, waiting: _Waiting, step: Callable[[], _T]) -> asyncio.Future[_T]:
+    def _offload_step(self, pending: _PendingConnection, step: Callable[[], _T]) -> asyncio.Future[_T]:
         if self._sockets:
-            future = self._loop.run_in_executor(self._thread, step)
+            future = self._loop.run_in_executor(self._executor, step)
         else:  # closed in this turn: the thread has gone, and the connection is about to
             future = self._loop.create_future()
             future.cancel()
-        if not waiting.is_computed:  # later steps do not count: who sends byte by byte would keep others out
-            waiting.is_computed = True
+        if (
+            not pending.is_handshake_started
+        ):  # later steps do not count: who sends byte by byte would keep others out
+            pending.is_handshake_started = True
             self._first_steps += 1
-            future.add_done_callback(self._computed_first)
+            future.add_done_callback(self._on_first_step_done)
         return future
 
-    def _computed_first(self, _: object) -> None:
+    def _on_first_step_done(self, _: object) -> None:
         self._first_steps -= 1
-        self._begin_soon()
+        self._schedule_handshakes()
 
-    def _miss_greeting(self, waiting: _Waiting) -> None:
-        if waiting.is_greeted_later:
-            self._stalls[waiting.host] += 1
-            self._loop.call_later(WAIT_S, _count_down, self._stalls, waiting.host)
-            self._forget_greeting(waiting)
+    def _on_hello_timeout(self, pending: _PendingConnection) -> None:
+        if pending.is_awaiting_hello:
+            self._stalls[pending.host] += 1
+            self._loop.call_later(PENDING_TIMEOUT_S, _decrement, self._stalls, pending.host)
+            self._release_hello_slot(pending)
 
-    def _forget_greeting(self, waiting: _Waiting) -> None:
-        if waiting.is_greeted_later:
-            waiting.is_greeted_later = False
-            _count_down(self._greeted_later, waiting.host)
-            self._begin_soon()
+    def _release_hello_slot(self, pending: _PendingConnection) -> None:
+        if pending.is_awaiting_hello:
+            pending.is_awaiting_hello = False
+            _decrement(self._awaiting_hello, pending.host)
+            self._schedule_handshakes()
 
-    def _begin(self, waiting: _Waiting, *, is_encrypted: bool) -> None:
-        waiting.is_queued = True  # until its task runs
-        waiting.task = task = self._loop.create_task(self._make(waiting, is_encrypted=is_encrypted))
-        self._tasks[task] = waiting
-        task.add_done_callback(self._ended)
+    def _start_connection(self, pending: _PendingConnection, *, is_encrypted: bool) -> None:
+        pending.is_queued = True  # until its task runs
+        pending.task = task = self._loop.create_task(self._establish(pending, is_encrypted=is_encrypted))
+        self._tasks[task] = pending
+        task.add_done_callback(self._on_task_done)
 
-    async def _make(self, waiting: _Waiting, *, is_encrypted: bool) -> None:
+    async def _establish(self, pending: _PendingConnection, *, is_encrypted: bool) -> None:
         """Hand the connection to a protocol, after the handshake if there is one."""
         try:
             if not is_encrypted or self._certificate is None:
-                waiting.is_handed_on = True
-                self._leave(waiting)
-                await self._loop.connect_accepted_socket(self._factory, waiting.socket)
+                pending.has_transport = True
+                self._release_slot(pending)
+                await self._loop.connect_accepted_socket(self._factory, pending.socket)
                 return
-            await self._certificate.make()
+            await self._certificate.ensure_loaded()
             protocol = self._factory()
-            aside = partial(self._compute, waiting)
-            transport = TlsTransport(protocol, self._certificate.to_accept(), aside=aside)
-            waiting.is_handed_on, waiting.is_queued, waiting.since = True, False, self._loop.time()
-            await self._loop.connect_accepted_socket(lambda: transport, waiting.socket)
-            await transport.shake_hands()
+            offload = partial(self._offload_step, pending)
+            transport = TlsTransport(protocol, self._certificate.server_context(), offload=offload)
+            pending.has_transport, pending.is_queued, pending.last_progress_at = (
+                True,
+                False,
+                self._loop.time(),
+            )
+            await self._loop.connect_accepted_socket(lambda: transport, pending.socket)
+            await transport.wait_for_handshake()
             greeted: asyncio.Future[None] | None = getattr(protocol, "greeted", None)
             if greeted is None:
-                self._forget_greeting(waiting)
+                self._release_hello_slot(pending)
             else:
-                greeted.add_done_callback(lambda _: self._forget_greeting(waiting))
+                greeted.add_done_callback(lambda _: self._release_hello_slot(pending))
         except TlsError as error:
-            if self._seldom.permits(str(error)):
+            if self._log_throttle.should_log(str(error)):
                 logger.error("tls_failed text=%r", str(error))
         except OSError as error:  # that of `ssl` as well
-            logger.debug("handshake_failed peer=%s error=%s", waiting.host, error)
+            logger.debug("handshake_failed peer=%s error=%s", pending.host, error)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        waiting = self._tasks.pop(task)
-        if not waiting.is_handed_on:  # else its transport closes the socket
-            waiting.socket.close()
-        self._leave(waiting)
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        pending = self._tasks.pop(task)
+        if not pending.has_transport:  # else its transport closes the socket
+            pending.socket.close()
+        self._release_slot(pending)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._loop.call_exception_handler({"message": "a connection was not made", "exception": error})
 
 
-def _count_down(counts: Counter[str], host: str) -> None:
+def _decrement(counts: Counter[str], host: str) -> None:
     counts[host] -= 1
     if not counts[host]:
         del counts[host]
 
 
-def _has_spoken(waiting: _Waiting) -> bool:
+def _has_unread_data(pending: _PendingConnection) -> bool:
     """Whether the first byte of a client lies unread: then this side was slow, and will look at it soon."""
-    if waiting.is_handed_on:
+    if pending.has_transport:
         return False
     try:
-        return bool(waiting.socket.recv(1, socket.MSG_PEEK))
+        return bool(pending.socket.recv(1, socket.MSG_PEEK))
     except OSError:
         return False
 
 
-def _has_gone(connection: socket.socket) -> bool:
+def _is_peer_closed(connection: socket.socket) -> bool:
     """Whether the other side has closed; False if the system does not tell."""
     if sys.platform != "linux":
         return False

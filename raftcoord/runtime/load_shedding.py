@@ -15,14 +15,14 @@ class _FromHost(Protocol):
 _F = TypeVar("_F", bound=_FromHost)
 
 
-def of_busiest_host(guests: Iterable[_F]) -> list[_F]:
+def from_busiest_host(connections: Iterable[_F]) -> list[_F]:
     """Return those of the address with most of them, in their order; there must be one."""
-    guests = list(guests)
-    busiest, _ = Counter(each.host for each in guests).most_common(1)[0]
-    return [each for each in guests if each.host == busiest]
+    connections = list(connections)
+    busiest, _ = Counter(connection.host for connection in connections).most_common(1)[0]
+    return [connection for connection in connections if connection.host == busiest]
 
 
-def host_of(transport: Any) -> str:
+def peer_host(transport: Any) -> str:
     """Return where the other side of a connection is; empty if that is unknown."""
     address = None if transport is None else transport.get_extra_info("peername")
     return str(address[0]) if isinstance(address, tuple) else ""

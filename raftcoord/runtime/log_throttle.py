@@ -1,7 +1,7 @@
 """Keeps a log readable while others cause the same line again and again.
 
 Invariants:
-  1. The same text is logged once in `EVERY_S`, and in that time at most `TEXTS_MAX` different ones.
+  1. The same text is logged once in `WINDOW_S`, and in that time at most `TEXTS_MAX` different ones.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-EVERY_S: Final = 60.0
+WINDOW_S: Final = 60.0
 TEXTS_MAX: Final = 20
 
 
@@ -25,12 +25,12 @@ class LogThrottle:
         self._logged: dict[str, float] = {}  # in the order of time
 
     def __repr__(self) -> str:
-        return f"<Seldom logged={len(self._logged)}>"
+        return f"<LogThrottle logged={len(self._logged)}>"
 
-    def permits(self, text: str) -> bool:
+    def should_log(self, text: str) -> bool:
         """Whether to log a text now; if so, it counts as logged."""
         now, logged = self._now(), self._logged
-        while logged and now - logged[oldest := next(iter(logged))] >= EVERY_S:
+        while logged and now - logged[oldest := next(iter(logged))] >= WINDOW_S:
             del logged[oldest]
         if text in logged or len(logged) >= TEXTS_MAX:
             return False

@@ -13,17 +13,17 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from raftcoord.runtime.listener import Bounds, Listener
+from raftcoord.runtime.listener import Listener, ListenerLimits
 from raftcoord.runtime.tls import Certificate, TlsError, client_context
 from raftcoord.runtime.tls_transport import TlsTransport
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 _BACKLOG: Final = 1024
 UNSENT_BYTES_MAX: Final = 128 * 1024  # of one connection, in the system: nothing can overtake it there
-DEFAULT_BOUNDS: Final = Bounds()
-HANDSHAKE_S: Final = 60.0  # a replica may have many to do
+DEFAULT_BOUNDS: Final = ListenerLimits()
+HANDSHAKE_TIMEOUT_S: Final = 60.0  # a replica may have many to do
 # What a system says of an address that it has not, such as ::1 for `localhost` where there is no IPv6.
-_NOT_HERE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_ADDRESS_UNAVAILABLE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 class Network(Protocol):
@@ -35,7 +35,7 @@ class Network(Protocol):
         host: str,
         port: int,
         certificate: Certificate | None = None,
-        bounds: Bounds = DEFAULT_BOUNDS,
+        bounds: ListenerLimits = DEFAULT_BOUNDS,
     ) -> asyncio.AbstractServer:
         """Listen at a host's addresses; "::" stands for all that this machine has, those of IPv4 included.
 
@@ -86,7 +86,7 @@ class LoopNetwork:
         host: str,
         port: int,
         certificate: Certificate | None = None,
-        bounds: Bounds = DEFAULT_BOUNDS,
+        bounds: ListenerLimits = DEFAULT_BOUNDS,
     ) -> asyncio.AbstractServer:
         return Listener(await _listening_sockets(host, port), factory, certificate, bounds)
 
@@ -103,14 +103,14 @@ class LoopNetwork:
         if not tls:
             return await loop.create_connection(factory, host, port)
         if certificate is not None:
-            await certificate.make()
-        context = client_context() if certificate is None else certificate.to_dial()
+            await certificate.ensure_loaded()
+        context = client_context() if certificate is None else certificate.client_context()
         protocol = factory()
         transport = TlsTransport(protocol, context, host)
         await loop.create_connection(lambda: transport, host, port)
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
-                await transport.shake_hands()
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                await transport.wait_for_handshake()
         except (ssl.SSLError, ConnectionError) as error:
             reason = getattr(error, "verify_message", "") or getattr(error, "reason", "")
             raise TlsError(f"the TLS handshake failed: {reason or 'the connection was closed'}") from None
@@ -121,7 +121,7 @@ class LoopNetwork:
         try:
             ipaddress.ip_address(host)
         except ValueError:
-            return loop.create_task(_look_up(host), name=f"raftcoord-lookup-{host}")
+            return loop.create_task(_resolve(host), name=f"raftcoord-lookup-{host}")
         found: asyncio.Future[list[str]] = loop.create_future()
         found.set_result([host])
         return found
@@ -132,14 +132,14 @@ def bind_any_port(host: str) -> socket.socket:
     *others, last = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     for family, _, _, _, address in others:
         try:
-            return _bound(family, address)
+            return _bind(family, address)
         except OSError as error:
-            if error.errno not in _NOT_HERE:
+            if error.errno not in _ADDRESS_UNAVAILABLE:
                 raise
-    return _bound(last[0], last[4])
+    return _bind(last[0], last[4])
 
 
-def _bound(family: socket.AddressFamily, address: Any) -> socket.socket:
+def _bind(family: socket.AddressFamily, address: Any) -> socket.socket:
     bound = socket.socket(family, socket.SOCK_STREAM)
     try:
         bound.bind(address)
@@ -154,17 +154,17 @@ async def _listening_sockets(host: str, port: int) -> list[socket.socket]:
     if _is_any_ipv6(host) and socket.has_dualstack_ipv6():
         return [_listen((host, port), socket.AF_INET6, dualstack_ipv6=True)]
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    addresses = [(family, _host_in(address)) for family, *_, address in found]
+    addresses = [(family, _format_host(address)) for family, *_, address in found]
     if _is_any_ipv6(host):
         addresses.append((socket.AF_INET, "0.0.0.0"))
     sockets: list[socket.socket] = []
     missing: OSError | None = None
     try:
-        for family, each in dict.fromkeys(addresses):
+        for family, bind_host in dict.fromkeys(addresses):
             try:
-                sockets.append(_listen((each, port), family))
+                sockets.append(_listen((bind_host, port), family))
             except OSError as error:
-                if error.errno not in _NOT_HERE:
+                if error.errno not in _ADDRESS_UNAVAILABLE:
                     raise
                 missing = error
         if missing is not None and not sockets:
@@ -192,12 +192,12 @@ def _is_any_ipv6(host: str) -> bool:
     return address.version == 6 and address.is_unspecified
 
 
-async def _look_up(host: str) -> list[str]:
+async def _resolve(host: str) -> list[str]:
     entries = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return list(dict.fromkeys(_host_in(socket_address) for *_, socket_address in entries))
+    return list(dict.fromkeys(_format_host(socket_address) for *_, socket_address in entries))
 
 
-def _host_in(socket_address: tuple[Any, ...]) -> str:
+def _format_host(socket_address: tuple[Any, ...]) -> str:
     """Return the host of a socket's address; that of IPv6 may be valid on one network interface only."""
     host, *_, scope_id = socket_address
     return f"{host}%{scope_id}" if len(socket_address) == 4 and scope_id else str(host)

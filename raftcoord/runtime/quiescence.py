@@ -17,6 +17,6 @@ class Part(Protocol):
     def is_at_rest(self) -> bool: ...
 
 
-def at_work(*parts: Part) -> list[object]:
+def busy_parts(*parts: Part) -> list[object]:
     """Return the parts that are not at rest."""
     return [part for part in parts if not part.is_at_rest]

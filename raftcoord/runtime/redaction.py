@@ -11,7 +11,7 @@ from typing import Final
 _OWN_PACKAGE: Final = __name__.partition(".")[0]
 
 
-def causes_of(error: BaseException | None) -> Iterator[BaseException]:
+def iter_causes(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an exception, and all that led to it."""
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
@@ -23,21 +23,24 @@ def causes_of(error: BaseException | None) -> Iterator[BaseException]:
 def is_out_of_memory(error: BaseException | None) -> bool:
     """Whether the cause of a failure is that there was no memory."""
     return any(
-        isinstance(each, MemoryError) or (isinstance(each, OSError) and each.errno == errno.ENOMEM)
-        for each in causes_of(error)
+        isinstance(cause, MemoryError) or (isinstance(cause, OSError) and cause.errno == errno.ENOMEM)
+        for cause in iter_causes(error)
     )
 
 
-def describe(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return the text of an exception of this package or of the system; of others the type and the place."""
     if isinstance(error, OSError) or type(error).__module__.partition(".")[0] == _OWN_PACKAGE:
         return str(error) or type(error).__name__
     frames = traceback.extract_tb(error.__traceback__, -1) if error.__traceback__ else ()
-    places = [f" in {Path(frame.filename).name}, line {frame.lineno}" for frame in frames]
-    return f"unexpected {type(error).__name__}{''.join(places)}"
+    locations = [f" in {Path(frame.filename).name}, line {frame.lineno}" for frame in frames]
+    return f"unexpected {type(error).__name__}{''.join(locations)}"
 
 
-def trace_of(error: BaseException) -> str:
+def format_redacted_traceback(error: BaseException) -> str:
     """Return where an exception and its causes were raised, the first one first."""
-    parts = ["".join([*traceback.format_tb(each.__traceback__), describe(each)]) for each in causes_of(error)]
+    parts = [
+        "".join([*traceback.format_tb(cause.__traceback__), describe_error(cause)])
+        for cause in iter_causes(error)
+    ]
     return "\nThat led to:\n".join(reversed(parts))

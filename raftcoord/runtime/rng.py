@@ -18,12 +18,12 @@ class Rng(Protocol):
 
 
 # One for the process, so that a fork has one to seed. Drawn for every message: no system call.
-_dice: Final = random.Random(secrets.randbits(128))
+_generator: Final = random.Random(secrets.randbits(128))
 
 
-def seed_anew() -> None:
+def reseed() -> None:
     """Draw other numbers from now on than a process that has the same state, such as a parent."""
-    _dice.seed(secrets.randbits(128))
+    _generator.seed(secrets.randbits(128))
 
 
 class SystemRng:
@@ -35,7 +35,7 @@ class SystemRng:
         return "<SystemRng>"
 
     def random(self) -> float:
-        return _dice.random()
+        return _generator.random()
 
     def token(self, size_bytes: int) -> bytes:
         return secrets.token_bytes(size_bytes)

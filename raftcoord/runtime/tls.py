@@ -6,7 +6,7 @@ ends prove that they know a secret, over the hash of the certificate that the di
 
 Invariants:
   1. There is no TLS below 1.3, and no session is resumed: each connection shows its certificate.
-  2. `certificate_of` is the same at both ends, unless somebody is in between. It is empty without TLS.
+  2. `channel_binding` is the same at both ends, unless somebody is in between. It is empty without TLS.
   3. Files of an operator are read anew when their contents have changed. If the new ones cannot be used, the
      old ones stay in force, and a warning says why.
   4. OpenSSL's settings choose the curves. `set_ecdh_curve` knows only a single one: that would overrule what
@@ -29,15 +29,15 @@ from typing import Any, Final
 
 import msgspec
 
-from raftcoord.runtime.certificate_expiry import ends_of
+from raftcoord.runtime.certificate_expiry import expiry_times
 from raftcoord.runtime.clock import Clock
 
 logger = logging.getLogger(__name__)
 
-LOOK_EVERY_S: Final = 1.0  # at the files, if connections are made
+RELOAD_INTERVAL_S: Final = 1.0  # at the files, if connections are made
 NO_TLS: Final = "it speaks no TLS, which a token needs; raftcoord 0.1.0 does not know it"
-_FIRST_DAY: Final = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
-_LAST_DAY: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+_NOT_BEFORE: Final = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
+_NOT_AFTER: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 
 
 class TlsError(OSError):
@@ -61,7 +61,7 @@ class TlsFiles(msgspec.Struct, frozen=True):
 NO_FILES: Final = TlsFiles()
 
 
-class FileEnd(msgspec.Struct, frozen=True):
+class CertificateExpiry(msgspec.Struct, frozen=True):
     """When the certificates in a file of the operator end.
 
     Attributes:
@@ -93,10 +93,10 @@ class Certificate:
     def __init__(self, files: TlsFiles, clock: Clock) -> None:
         self._files = files
         self._clock = clock
-        self._looked_at = float("-inf")
+        self._checked_at = float("-inf")
         self._contents: tuple[bytes, ...] | None = None
         self._contexts: tuple[ssl.SSLContext, ssl.SSLContext] | None = None
-        self._ends: tuple[FileEnd, ...] = ()
+        self._expiries: tuple[CertificateExpiry, ...] = ()
         self.problem = ""
         self._lock = threading.Lock()
 
@@ -104,7 +104,7 @@ class Certificate:
         return f"<Certificate {self._files}>"
 
     @property
-    def has_authorities(self) -> bool:
+    def has_ca(self) -> bool:
         """Whether the other side must show what an authority of the operator has signed."""
         return bool(self._files.ca)
 
@@ -113,21 +113,21 @@ class Certificate:
         try:
             contents = self._read()
             if contents != self._contents:
-                self._contexts = _contexts(*contents)
+                self._contexts = _build_contexts(*contents)
                 self._contents = contents
-                self._ends = self._find_ends(*contents)
+                self._expiries = self._find_expiries(*contents)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
             raise TlsError(f"tls_cert, tls_key and tls_ca cannot be used: {reason}") from None
 
-    async def make(self) -> None:
+    async def ensure_loaded(self) -> None:
         """Load, in another thread, unless that was done: what makes certificates takes a while to import.
 
         Raises:
             TlsError: as `load`.
         """
         if self._contexts is None:
-            self._looked_at = self._clock.now()
+            self._checked_at = self._clock.now()
             await asyncio.get_running_loop().run_in_executor(None, self._load_once)
 
     def _load_once(self) -> None:
@@ -135,32 +135,34 @@ class Certificate:
             if self._contexts is None:
                 self.load()
 
-    def to_accept(self) -> ssl.SSLContext:
+    def server_context(self) -> ssl.SSLContext:
         """Return the context for a connection that is being accepted."""
-        return self._present()[0]
+        return self._current_contexts()[0]
 
-    def to_dial(self) -> ssl.SSLContext:
+    def client_context(self) -> ssl.SSLContext:
         """Return the context for a connection to another replica."""
-        return self._present()[1]
+        return self._current_contexts()[1]
 
-    def ends(self) -> tuple[FileEnd, ...]:
+    def expiries(self) -> tuple[CertificateExpiry, ...]:
         """Return when the files in force end. A certificate that was made here has no end."""
         if self._files.cert:
             try:
-                self._present()
+                self._current_contexts()
             except TlsError as error:  # they have gone since the start
                 self.problem = str(error)
-        return self._ends
+        return self._expiries
 
-    def _find_ends(self, cert: bytes, key: bytes, ca: bytes) -> tuple[FileEnd, ...]:
+    def _find_expiries(self, cert: bytes, key: bytes, ca: bytes) -> tuple[CertificateExpiry, ...]:
         named = zip(
-            ("tls_cert", "tls_ca"), (self._files.cert, self._files.ca), ends_of(cert, ca), strict=True
+            ("tls_cert", "tls_ca"), (self._files.cert, self._files.ca), expiry_times(cert, ca), strict=True
         )
-        return tuple(FileEnd(setting, path, at_s) for setting, path, at_s in named if at_s is not None)
+        return tuple(
+            CertificateExpiry(setting, path, at_s) for setting, path, at_s in named if at_s is not None
+        )
 
-    def _present(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-        if self._contexts is None or self._clock.now() - self._looked_at >= LOOK_EVERY_S:
-            self._looked_at = self._clock.now()
+    def _current_contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+        if self._contexts is None or self._clock.now() - self._checked_at >= RELOAD_INTERVAL_S:
+            self._checked_at = self._clock.now()
             try:
                 self.load()
                 problem = ""
@@ -177,11 +179,11 @@ class Certificate:
     def _read(self) -> tuple[bytes, bytes, bytes]:
         """Return the contents of the files: what a link names may have been swapped, with older times."""
         files = self._files
-        cert, key, ca = (_contents_of(path) for path in (files.cert, files.key, files.ca))
+        cert, key, ca = (_read_file(path) for path in (files.cert, files.key, files.ca))
         return cert, key, ca
 
 
-def _contents_of(path: str) -> bytes:
+def _read_file(path: str) -> bytes:
     if not path:
         return b""
     try:
@@ -191,25 +193,25 @@ def _contents_of(path: str) -> bytes:
         raise ValueError(f"{path}: {error.strerror}") from None
 
 
-def _contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+def _build_contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Return the contexts for accepting and for dialling."""
     if not cert:
-        cert, key = _own_certificate()
-    accepting, dialling = _Context(ssl.PROTOCOL_TLS_SERVER), _dialling_context()
-    accepting.minimum_version = ssl.TLSVersion.TLSv1_3
-    accepting.num_tickets = 0
-    accepting.certificate = _hash_of_first(cert)
+        cert, key = _generate_self_signed()
+    server, client = _Context(ssl.PROTOCOL_TLS_SERVER), _new_client_context()
+    server.minimum_version = ssl.TLSVersion.TLSv1_3
+    server.num_tickets = 0
+    server.certificate = _leaf_fingerprint(cert)
     with _as_file(cert + b"\n" + key) as path:
-        for context in (accepting, dialling):
+        for context in (server, client):
             context.load_cert_chain(path, password=lambda: b"")  # else it would ask at the terminal
     if ca:
-        for context in (accepting, dialling):
+        for context in (server, client):
             context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
             context.verify_mode = ssl.CERT_REQUIRED
-    return accepting, dialling
+    return server, client
 
 
-def _dialling_context() -> ssl.SSLContext:
+def _new_client_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # the proof says who it is
@@ -220,10 +222,10 @@ def _dialling_context() -> ssl.SSLContext:
 @functools.cache
 def client_context() -> ssl.SSLContext:
     """Return the context of all clients of this process. What the replica proves is all that they trust."""
-    return _dialling_context()
+    return _new_client_context()
 
 
-def certificate_of(transport: Any) -> bytes:
+def channel_binding(transport: Any) -> bytes:
     """Return the SHA-256 of the certificate that was shown to the dialling end; b"" without TLS."""
     context = transport.get_extra_info("sslcontext")
     if context is None:
@@ -231,16 +233,16 @@ def certificate_of(transport: Any) -> bytes:
     return (
         context.certificate
         if isinstance(context, _Context)
-        else seen_by(transport.get_extra_info("ssl_object"))
+        else peer_fingerprint(transport.get_extra_info("ssl_object"))
     )
 
 
-def seen_by(connection: Any) -> bytes:
+def peer_fingerprint(connection: Any) -> bytes:
     """Return the SHA-256 of what the other side has shown to an `SSLObject` or `SSLSocket`."""
     return hashlib.sha256(connection.getpeercert(True) or b"").digest()
 
 
-def _hash_of_first(pem: bytes) -> bytes:
+def _leaf_fingerprint(pem: bytes) -> bytes:
     """Return the hash of the first certificate in a text."""
     text = pem.decode("ascii", "ignore")
     begin, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
@@ -248,7 +250,7 @@ def _hash_of_first(pem: bytes) -> bytes:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(first)).digest()
 
 
-def _own_certificate() -> tuple[bytes, bytes]:
+def _generate_self_signed() -> tuple[bytes, bytes]:
     """Return a new certificate and its key. It is always valid, so that no clock matters."""
     # Here, because a replica that nobody reaches over TLS does not need it: it takes time and memory.
     from cryptography import x509
@@ -263,8 +265,8 @@ def _own_certificate() -> tuple[bytes, bytes]:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(_FIRST_DAY)
-        .not_valid_after(_LAST_DAY)
+        .not_valid_before(_NOT_BEFORE)
+        .not_valid_after(_NOT_AFTER)
         .sign(key, hashes.SHA256())
     )
     encoding = serialization.Encoding.PEM
@@ -275,8 +277,8 @@ def _own_certificate() -> tuple[bytes, bytes]:
 @contextlib.contextmanager
 def _as_file(data: bytes) -> Iterator[str]:
     """Yield the path of a file with this data, for `ssl`, which reads nothing else."""
-    in_memory: Callable[[str], int] | None = getattr(os, "memfd_create", None)
-    if in_memory is None or not os.path.isdir("/proc/self/fd"):
+    memfd_create: Callable[[str], int] | None = getattr(os, "memfd_create", None)
+    if memfd_create is None or not os.path.isdir("/proc/self/fd"):
         import tempfile  # nearly no process needs it
 
         with tempfile.NamedTemporaryFile() as file:
@@ -284,7 +286,7 @@ def _as_file(data: bytes) -> Iterator[str]:
             file.flush()
             yield file.name
         return
-    descriptor = in_memory("raftcoord")
+    descriptor = memfd_create("raftcoord")
     try:
         with open(descriptor, "wb", closefd=False) as file:
             file.write(data)

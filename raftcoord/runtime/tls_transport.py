@@ -26,10 +26,10 @@ from typing import Any, Final, TypeAlias, cast
 _RECORD_BYTES_MAX: Final = 16 * 1024  # as TLS defines it: so each reading takes a whole record
 _RECORD_OVERHEAD_BYTES: Final = 22  # header, type and tag
 _IDLE_BYTES_MAX: Final = 32 * 1024  # in all: more than a record that is not complete, and many new keys
-_NOBODY: Final = asyncio.Protocol()  # in place of a protocol whose connection has ended
+_NULL_PROTOCOL: Final = asyncio.Protocol()  # in place of a protocol whose connection has ended
 
 # Calls a step of a handshake on another thread. The step returns what has stopped it, if anything.
-Aside: TypeAlias = Callable[[Callable[[], ssl.SSLError | None]], asyncio.Future[ssl.SSLError | None]]
+Offload: TypeAlias = Callable[[Callable[[], ssl.SSLError | None]], asyncio.Future[ssl.SSLError | None]]
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
@@ -41,16 +41,16 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """
 
     __slots__ = (
-        "_above",
-        "_aside",
-        "_below",
+        "_app_protocol",
         "_context",
         "_idle_bytes",
         "_incoming",
         "_is_closing",
         "_is_open",
+        "_offload",
         "_opened",
         "_outgoing",
+        "_raw_transport",
         "_read",
         "_step",
         "_tls",
@@ -63,12 +63,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         context: ssl.SSLContext,
         host: str | None = None,
         *,
-        aside: Aside | None = None,
+        offload: Offload | None = None,
     ) -> None:
         super().__init__()
-        self._above = cast(asyncio.Protocol, protocol)
-        self._below: Any = None
-        self._context, self._aside = context, aside
+        self._app_protocol = cast(asyncio.Protocol, protocol)
+        self._raw_transport: Any = None
+        self._context, self._offload = context, offload
         self._step: asyncio.Future[ssl.SSLError | None] | None = None  # that is computed aside
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(
@@ -80,9 +80,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._opened: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
 
     def __repr__(self) -> str:
-        return f"<TlsTransport open={self._is_open} closing={self._is_closing} over {self._below!r}>"
+        return f"<TlsTransport open={self._is_open} closing={self._is_closing} over {self._raw_transport!r}>"
 
-    async def shake_hands(self) -> None:
+    async def wait_for_handshake(self) -> None:
         """Return when the connection is open; close it if this is cancelled.
 
         Raises:
@@ -99,32 +99,32 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # What the connection below calls.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._below = transport
+        self._raw_transport = transport
         if not self._tls.server_side:
-            self._go_on()
+            self._continue_handshake()
 
     def data_received(self, data: bytes) -> None:
-        if not self._is_open and self._aside is not None:
-            self._go_on_aside(self._aside, data)
+        if not self._is_open and self._offload is not None:
+            self._continue_handshake_offloaded(self._offload, data)
             return
-        pieces: list[bytes] = []
-        is_ended = is_wrong = False
+        chunks: list[bytes] = []
+        is_eof = has_failed = False
         try:
             for start in range(0, len(data), _IDLE_BYTES_MAX):
-                is_ended = self._decrypt(data[start : start + _IDLE_BYTES_MAX], pieces)
-                if is_ended or self._is_closing:
+                is_eof = self._decrypt(data[start : start + _IDLE_BYTES_MAX], chunks)
+                if is_eof or self._is_closing:
                     break
         except ssl.SSLError:
-            is_wrong = True
+            has_failed = True
         self._flush()  # an alert that says what is wrong
-        if pieces and not self._is_closing:
-            self._above.data_received(pieces[0] if len(pieces) == 1 else b"".join(pieces))
-        if is_ended:
+        if chunks and not self._is_closing:
+            self._app_protocol.data_received(chunks[0] if len(chunks) == 1 else b"".join(chunks))
+        if is_eof:
             self.eof_received()
-        elif is_wrong:
+        elif has_failed:
             self.close()
 
-    def _decrypt(self, data: bytes, pieces: list[bytes]) -> bool:
+    def _decrypt(self, data: bytes, chunks: list[bytes]) -> bool:
         """Add what these bytes complete; return whether the other side has said that this was all.
 
         Raises:
@@ -134,15 +134,15 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         incoming.write(data)
         idle_bytes = self._idle_bytes + len(data)
         if not self._is_open:
-            self._go_on()
+            self._continue_handshake()
             idle_bytes = incoming.pending
         try:
             while self._is_open and incoming.pending:  # to read in vain is slow
-                piece = self._read(_RECORD_BYTES_MAX)
-                if not piece:
+                chunk = self._read(_RECORD_BYTES_MAX)
+                if not chunk:
                     return True
-                idle_bytes -= len(piece) + _RECORD_OVERHEAD_BYTES
-                pieces.append(piece)
+                idle_bytes -= len(chunk) + _RECORD_OVERHEAD_BYTES
+                chunks.append(chunk)
         except ssl.SSLWantReadError:
             pass  # the rest of a record is on its way
         self._idle_bytes = idle_bytes
@@ -150,23 +150,23 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             raise ssl.SSLError("too much without data")
         return False
 
-    def _go_on(self) -> None:
+    def _continue_handshake(self) -> None:
         """Go on with the handshake."""
         if not self._opened.done():  # else it failed, or nobody waits for it
-            self._went_on(self._compute())
+            self._on_handshake_step(self._do_handshake_step())
 
-    def _go_on_aside(self, aside: Aside, data: bytes) -> None:
+    def _continue_handshake_offloaded(self, offload: Offload, data: bytes) -> None:
         if self._opened.done():
             return
 
-        def computed(step: asyncio.Future[ssl.SSLError | None]) -> None:
+        def on_step_done(step: asyncio.Future[ssl.SSLError | None]) -> None:
             self._step = None
             if step.cancelled() or self._is_closing or self._opened.done():
                 self.abort()
                 return
-            self._below.resume_reading()  # before the protocol can pause it
+            self._raw_transport.resume_reading()  # before the protocol can pause it
             try:
-                self._went_on(step.result())
+                self._on_handshake_step(step.result())
                 # What came behind the end of the handshake goes the usual way, with its bounds.
                 if self._is_open and not self._is_closing and self._incoming.pending:
                     self.data_received(self._incoming.read())
@@ -175,11 +175,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                 raise
 
         self._incoming.write(data)
-        self._below.pause_reading()
-        self._step = aside(self._compute)
-        self._step.add_done_callback(computed)
+        self._raw_transport.pause_reading()
+        self._step = offload(self._do_handshake_step)
+        self._step.add_done_callback(on_step_done)
 
-    def _compute(self) -> ssl.SSLError | None:
+    def _do_handshake_step(self) -> ssl.SSLError | None:
         """Make a step of the handshake; return None if it was the last one. Any thread may call this."""
         try:
             self._tls.do_handshake()
@@ -187,7 +187,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             return error.with_traceback(None)
         return None
 
-    def _went_on(self, error: ssl.SSLError | None) -> None:
+    def _on_handshake_step(self, error: ssl.SSLError | None) -> None:
         if isinstance(error, ssl.SSLWantReadError):
             self._flush()
             return
@@ -198,12 +198,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._flush()
         self._is_open = True
         self._opened.set_result(None)
-        self._above.connection_made(self)
+        self._app_protocol.connection_made(self)
 
     def eof_received(self) -> None:
         """The other side sends no more, whether TLS has said so or not."""
         if self._is_open and not self._is_closing:
-            self._above.eof_received()
+            self._app_protocol.eof_received()
         self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -212,15 +212,15 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._opened.set_result(
                 ConnectionResetError("the connection was closed during the TLS handshake")
             )
-        above, self._above = self._above, _NOBODY
+        app_protocol, self._app_protocol = self._app_protocol, _NULL_PROTOCOL
         if self._is_open:
-            above.connection_lost(exc)
+            app_protocol.connection_lost(exc)
 
     def pause_writing(self) -> None:
-        self._above.pause_writing()
+        self._app_protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        self._above.resume_writing()
+        self._app_protocol.resume_writing()
 
     # What the protocol above calls.
 
@@ -234,7 +234,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError:  # a damaged record came right behind what is answered here
             self.abort()
             return
-        self._below.write(self._outgoing.read())
+        self._raw_transport.write(self._outgoing.read())
 
     def close(self) -> None:
         """Write what was written, say that this was all, and close."""
@@ -246,12 +246,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         with contextlib.suppress(ssl.SSLError):  # it does not wait until the other side has said the same
             self._tls.unwrap()
         self._flush()
-        self._below.close()
+        self._raw_transport.close()
 
     def abort(self) -> None:
         self._is_closing = True
-        if self._below is not None:
-            self._below.abort()
+        if self._raw_transport is not None:
+            self._raw_transport.abort()
 
     def is_closing(self) -> bool:
         return self._is_closing
@@ -260,30 +260,30 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return False
 
     def pause_reading(self) -> None:
-        self._below.pause_reading()
+        self._raw_transport.pause_reading()
 
     def resume_reading(self) -> None:
-        self._below.resume_reading()
+        self._raw_transport.resume_reading()
 
     def is_reading(self) -> bool:
-        return bool(self._below.is_reading())
+        return bool(self._raw_transport.is_reading())
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._below.set_write_buffer_limits(high, low)
+        self._raw_transport.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
-        return int(self._below.get_write_buffer_size())
+        return int(self._raw_transport.get_write_buffer_size())
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        return self._above
+        return self._app_protocol
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        self._above = cast(asyncio.Protocol, protocol)
+        self._app_protocol = cast(asyncio.Protocol, protocol)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         own = {"sslcontext": self._context, "ssl_object": self._tls}
-        return own.get(name) or self._below.get_extra_info(name, default)
+        return own.get(name) or self._raw_transport.get_extra_info(name, default)
 
     def _flush(self) -> None:
         if self._outgoing.pending:
-            self._below.write(self._outgoing.read())
+            self._raw_transport.write(self._outgoing.read())

@@ -24,28 +24,28 @@ from typing import Any, Final
 import uvloop
 from msgspec.structs import replace
 
-from raftcoord.protocol.sanitize import text_of_error, visible
+from raftcoord.protocol.sanitize import escape_controls, sanitize_error
 from raftcoord.runtime import MonotonicClock, ReadOnlyDisk
-from raftcoord.runtime.redaction import describe, is_out_of_memory
+from raftcoord.runtime.redaction import describe_error, is_out_of_memory
 from raftcoord.runtime.tls import Certificate, TlsError, TlsFiles
-from raftcoord.server.auth.audit_file import write_audit_log
-from raftcoord.server.config.settings import ConfigError, ServerConfig, refuse_open_beginning
+from raftcoord.server.auth.audit_file import configure_audit_log
+from raftcoord.server.config.settings import ConfigError, ServerConfig, check_bootstrap_secret
 from raftcoord.server.config.sources import add_arguments, load_config
 from raftcoord.server.health.operator_warnings import log_warnings
 from raftcoord.server.host.fd_limit import FdBudget, raise_file_limit
-from raftcoord.server.host.file_modes import close_to_others
-from raftcoord.server.host.store_limit import fitting_store_bytes
+from raftcoord.server.host.file_modes import restrict_file_modes
+from raftcoord.server.host.store_limit import detect_store_limits
 from raftcoord.server.logs import configure_logging
 from raftcoord.server.replica import ListenError, ReplicaServer
 from raftcoord.server.runner import run_replica
-from raftcoord.server.startup_log import tell_what_is_missing, while_it_runs
+from raftcoord.server.startup_log import report_startup_progress, weak_getter
 from raftcoord.storage.data_directory import read_owner
 from raftcoord.storage.errors import FatalError
 
 logger = logging.getLogger("raftcoord.server")
 
 LIFELINE_EXIT_CODE: Final = 0
-_OUT_OF_MEMORY: Final = (
+_OUT_OF_MEMORY_MESSAGE: Final = (
     b"raftcoord: this replica is out of memory, and ends. What was acknowledged is stored. Give it more "
     b"memory, or set limits.store_bytes_max to less, and start it again\n"
 )
@@ -90,7 +90,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"unknown: {', '.join(names)}" if names else "a value has a space: put quotes around it")
     try:
         loaded = load_config(parsed)
-        _refuse_open_beginning(loaded.config)
+        _check_bootstrap_secret(loaded.config)
         _prepare_tls(loaded.config)
     except (ConfigError, TlsError) as error:
         return _fail(f"configuration: {error}", ExitCode.CONFIG)
@@ -99,31 +99,33 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for warning in loaded.warnings:
         logger.warning("config_warning text=%r", warning)
     if parsed.lifeline is not None:
-        _hold_lifeline(parsed.lifeline)
-    close_to_others(config.data_dir)
-    write_audit_log(config.data_dir)
-    shares = raise_file_limit(config.limits.connections_max)
-    config = replace(config, limits=replace(config.limits, connections_max=shares.clients))
+        _watch_lifeline(parsed.lifeline)
+    restrict_file_modes(config.data_dir)
+    configure_audit_log(config.data_dir)
+    fd_budget = raise_file_limit(config.limits.connections_max)
+    config = replace(config, limits=replace(config.limits, connections_max=fd_budget.clients))
     gc.set_threshold(*GC_THRESHOLDS)
     count_from = time.time_ns() // 1000 if parsed.count_from_clock else 0
-    make = partial(_make, config, shares, count_from, ends_with_owner=parsed.lifeline is not None)
+    make_server = partial(
+        _make_server, config, fd_budget, count_from, ends_with_owner=parsed.lifeline is not None
+    )
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(_run(config, make))
+            return runner.run(_run(config, make_server))
     except Exception as error:
-        _end_if_out_of_memory(error)
+        _exit_if_out_of_memory(error)
         raise
 
 
-def _refuse_open_beginning(config: ServerConfig) -> None:
+def _check_bootstrap_secret(config: ServerConfig) -> None:
     """Raise ConfigError if a cluster of this release would be open to strangers."""
     try:
-        is_new, is_ours = False, read_owner(ReadOnlyDisk(), config.data_dir).has_founded
+        is_new, has_bootstrapped = False, read_owner(ReadOnlyDisk(), config.data_dir).has_bootstrapped
     except FileNotFoundError:
-        is_new, is_ours = True, False
+        is_new, has_bootstrapped = True, False
     except (OSError, ValueError):  # the replica will say what is wrong with its folder
-        is_new = is_ours = False
-    refuse_open_beginning(config, is_new=is_new, is_ours=is_ours)
+        is_new = has_bootstrapped = False
+    check_bootstrap_secret(config, is_new=is_new, has_bootstrapped=has_bootstrapped)
 
 
 def _prepare_tls(config: ServerConfig) -> None:
@@ -132,31 +134,33 @@ def _prepare_tls(config: ServerConfig) -> None:
         Certificate(TlsFiles(config.tls_cert, config.tls_key, config.tls_ca), MonotonicClock()).load()
 
 
-async def _run(config: ServerConfig, make: Callable[[], ReplicaServer]) -> int:
+async def _run(config: ServerConfig, make_server: Callable[[], ReplicaServer]) -> int:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(_on_unexpected_error)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, _on_signal, stopping, number)
-    telling: list[asyncio.Future[None]] = []
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, _on_signal, stopping, signal_number)
+    log_tasks: list[asyncio.Future[None]] = []
 
-    def started(server: ReplicaServer) -> None:
+    def on_started(server: ReplicaServer) -> None:
         _on_started(server)
-        telling[:] = [each for each in telling if not each.done()]
-        missing = tell_what_is_missing(while_it_runs(server, lambda it: it.engine_status()), _say)
-        warnings = log_warnings(while_it_runs(server, lambda it: it.upkeep()))
-        telling.extend(map(asyncio.ensure_future, (missing, warnings)))
+        log_tasks[:] = [each for each in log_tasks if not each.done()]
+        missing = report_startup_progress(
+            weak_getter(server, lambda replica: replica.engine_status()), _print_line
+        )
+        warnings = log_warnings(weak_getter(server, lambda replica: replica.operator_warnings()))
+        log_tasks.extend(map(asyncio.ensure_future, (missing, warnings)))
 
     try:
-        error = await run_replica(make, started, stopping)
+        error = await run_replica(make_server, on_started, stopping)
     except FatalError as fatal:
         error = fatal
-    except ListenError as refused:
-        return _fail(str(refused), ExitCode.LISTEN)
+    except ListenError as listen_error:
+        return _fail(str(listen_error), ExitCode.LISTEN)
     if error is not None:
-        _end_if_out_of_memory(error)
+        _exit_if_out_of_memory(error)
         is_final = isinstance(error, FatalError) and error.is_final
-        return _fail(describe(error), ExitCode.FINAL if is_final else ExitCode.FATAL)
+        return _fail(describe_error(error), ExitCode.FINAL if is_final else ExitCode.FATAL)
     logger.info("stopped name=%s", config.name)
     return ExitCode.STOPPED
 
@@ -164,27 +168,29 @@ async def _run(config: ServerConfig, make: Callable[[], ReplicaServer]) -> int:
 def _on_unexpected_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Log what no part has handled. The loop's own text would show arguments, and so users' values."""
     error = context.get("exception")
-    _end_if_out_of_memory(error)
+    _exit_if_out_of_memory(error)
     logger.error("unexpected_error text=%r", "" if error else context["message"], exc_info=error)
 
 
-def _end_if_out_of_memory(error: BaseException | None) -> None:
+def _exit_if_out_of_memory(error: BaseException | None) -> None:
     """End the process at once: anything else would need memory. All acknowledged commands are synced."""
     if is_out_of_memory(error):
         with contextlib.suppress(OSError):
-            os.write(sys.stderr.fileno(), _OUT_OF_MEMORY)
+            os.write(sys.stderr.fileno(), _OUT_OF_MEMORY_MESSAGE)
         os._exit(ExitCode.FATAL)
 
 
-def _make(config: ServerConfig, shares: FdBudget, count_from: int, *, ends_with_owner: bool) -> ReplicaServer:
+def _make_server(
+    config: ServerConfig, fd_budget: FdBudget, count_from: int, *, ends_with_owner: bool
+) -> ReplicaServer:
     gc.unfreeze()
     gc.collect()  # an earlier replica of this process had a state as large as the next one's
-    fits = fitting_store_bytes(config.data_dir)
+    store_bytes_fit = detect_store_limits(config.data_dir)
     return ReplicaServer(
         config,
-        shares=shares,
+        fd_budget=fd_budget,
         count_from=count_from,
-        store_bytes_fit=fits,
+        store_bytes_fit=store_bytes_fit,
         ends_with_owner=ends_with_owner,
     )
 
@@ -195,25 +201,25 @@ def _on_started(server: ReplicaServer) -> None:
     _print_ready(server.config, has_ops=server.has_ops)
 
 
-def _on_signal(stopping: asyncio.Event, number: int) -> None:
+def _on_signal(stopping: asyncio.Event, signal_number: int) -> None:
     if stopping.is_set():
-        os._exit(128 + number)  # the second signal: do not wait any longer
-    logger.info("stopping signal=%s", signal.Signals(number).name)
+        os._exit(128 + signal_number)  # the second signal: do not wait any longer
+    logger.info("stopping signal=%s", signal.Signals(signal_number).name)
     stopping.set()
 
 
 def _print_ready(config: ServerConfig, *, has_ops: bool) -> None:
     peer = config.peer_listen or config.members[config.name]
     ops = config.ops_listen if has_ops else "off"
-    _say(f"ready name={config.name} client={config.client_address} peer={peer} ops={ops}")
+    _print_line(f"ready name={config.name} client={config.client_address} peer={peer} ops={ops}")
 
 
-def _say(text: str) -> None:
+def _print_line(text: str) -> None:
     with contextlib.suppress(OSError):  # the reader of the output may have gone
-        print(visible(text), flush=True)
+        print(escape_controls(text), flush=True)
 
 
-def _hold_lifeline(descriptor: int) -> None:
+def _watch_lifeline(descriptor: int) -> None:
     """End this process when the other end of an inherited pipe is closed, even if the loop is busy."""
     os.set_inheritable(descriptor, False)
 
@@ -229,7 +235,7 @@ def _hold_lifeline(descriptor: int) -> None:
 
 def _fail(text: str, code: ExitCode) -> int:
     with contextlib.suppress(OSError):
-        print(text_of_error(f"raftcoord: {' '.join(text.split())}"), file=sys.stderr, flush=True)
+        print(sanitize_error(f"raftcoord: {' '.join(text.split())}"), file=sys.stderr, flush=True)
     return code
 
 

@@ -18,10 +18,10 @@ from typing import Any
 from raftcoord.machine import Machine
 from raftcoord.protocol.cluster import BeginCluster
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER, Sealer
+from raftcoord.protocol.tokens import ANONYMOUS, SECRET_PRINCIPAL, Sealer
 from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.raft.turns import Turns
-from raftcoord.runtime import Clock, Rng, Runtime, at_work
+from raftcoord.runtime import Clock, Rng, Runtime, busy_parts
 from raftcoord.runtime.clock import wall_clock_ms
 from raftcoord.server.admin.dispatch import AdminApi
 from raftcoord.server.admin.tokens import TokenRequests
@@ -45,7 +45,7 @@ from raftcoord.server.leader.quota import Quota
 from raftcoord.server.leader.scheduler import Scheduler
 from raftcoord.server.leader.service import LeaderService
 from raftcoord.server.leader.session_expiry import SessionExpirer
-from raftcoord.server.leader.slow_disk_transfer import SlowLeader
+from raftcoord.server.leader.slow_disk_transfer import SlowDiskTransfer
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import Connection, ConnectionState, refuse
 from raftcoord.server.net.connection_table import Connections
@@ -78,38 +78,42 @@ class Gateway:
         machine: Machine,
         runtime: Runtime,
         config: ServerConfig,
-        shares: FdBudget,
+        fd_budget: FdBudget,
         store_bytes_fit: tuple[int, ...],
         metrics: Metrics,
         status: Callable[[], dict[str, Any]],
-        beginning: BeginCluster,
-        failed: Callable[[BaseException], None],
-        differs: Callable[[int], None],
-        is_of_program: bool = False,
+        bootstrap_operation: BeginCluster,
+        on_failure: Callable[[BaseException], None],
+        on_divergence: Callable[[int], None],
+        is_embedded: bool = False,
     ) -> None:
         clock, limits = runtime.clock, config.limits
-        self._engine, self._machine, self._metrics, self._failed = engine, machine, metrics, failed
-        self._told_version, self.turns = 0, Turns(engine, self.serve)
-        self.connections = self._make_connections(clock, limits, shares)
+        self._engine, self._machine, self._metrics, self._on_failure = engine, machine, metrics, on_failure
+        self._announced_version, self.turns = 0, Turns(engine, self.serve)
+        self.connections = self._make_connections(clock, limits, fd_budget)
         self.batcher = self._make_batcher(clock, limits)
-        self.leader_log = InternalProposer(self.batcher)
+        self.proposer = InternalProposer(self.batcher)
         self.reports = Reports(engine)
         self.monitor = HealthMonitor(engine=engine, machine=machine, reports=self.reports, clock=clock)
         self.state_hasher = StateHasher(
-            machine=machine, reports=self.reports, metrics=metrics, differs=differs
+            machine=machine, reports=self.reports, metrics=metrics, on_divergence=on_divergence
         )
-        self._verifier = self._make_verifier(clock, config.verify_every_s)
-        self._slow_leader = SlowLeader(engine, self.reports, clock)
-        self._beginning = Bootstrapper(engine, machine, self.batcher, self.reports, beginning, self.turns.ask)
-        self.capacity = self._make_quota(clock, limits, store_bytes_fit)
+        self._corruption_checker = self._make_corruption_checker(clock, config.verify_every_s)
+        self._slow_disk_transfer = SlowDiskTransfer(engine, self.reports, clock)
+        self._bootstrapper = Bootstrapper(
+            engine, machine, self.batcher, self.reports, bootstrap_operation, self.turns.request_turn
+        )
+        self.quota = self._make_quota(clock, limits, store_bytes_fit)
         self.barrier = ReadBarrier(engine.expect_read)
-        self.subscribers = Subscribers(machine=machine, in_touch=lambda: engine.is_in_touch, metrics=metrics)
-        self.session_clock = SessionExpirer(machine=machine, batcher=self.batcher, clock=clock)
-        self.expiry_clock = self._make_expiry_clock()
-        self.schedule_clock = self._make_schedule_clock(clock)
-        self._token_keys = Keyring(machine, self.batcher, Sealer(config.client_secrets))
-        self._judge = Authorizer(machine, config, is_of_program=is_of_program)
-        self.reads = Reads(engine, machine, self._judge, metrics)
+        self.subscribers = Subscribers(
+            machine=machine, has_leader_contact=lambda: engine.has_leader_contact, metrics=metrics
+        )
+        self.session_expirer = SessionExpirer(machine=machine, batcher=self.batcher, clock=clock)
+        self.object_expirer = self._make_object_expirer()
+        self.scheduler = self._make_scheduler(clock)
+        self._keyring = Keyring(machine, self.batcher, Sealer(config.client_secrets))
+        self._authorizer = Authorizer(machine, config, is_embedded=is_embedded)
+        self.reads = Reads(engine, machine, self._authorizer, metrics)
         self.admin = self._make_admin()
         self._control = self._make_control(status)
         self._hello = self._make_hello(config, runtime.rng)
@@ -117,27 +121,27 @@ class Gateway:
         # commands before any service submits one, and the log of a new cluster starts with the bootstrap.
         self._leader_services: tuple[LeaderService, ...] = (
             self.batcher,
-            self._beginning,
-            self.leader_log,
+            self._bootstrapper,
+            self.proposer,
             self.barrier,
             self._control,
-            self._token_keys,
-            self.session_clock,
-            self.expiry_clock,
-            self.schedule_clock,
-            self._verifier,
-            self._slow_leader,
-            self.capacity,
+            self._keyring,
+            self.session_expirer,
+            self.object_expirer,
+            self.scheduler,
+            self._corruption_checker,
+            self._slow_disk_transfer,
+            self.quota,
         )
 
-    def _make_connections(self, clock: Clock, limits: Limits, shares: FdBudget) -> Connections:
+    def _make_connections(self, clock: Clock, limits: Limits, fd_budget: FdBudget) -> Connections:
         return Connections(
             clock=clock,
             limits=limits,
-            shares=shares,
+            fd_budget=fd_budget,
             metrics=self._metrics,
-            wake=self.turns.ask,
-            closed=self._connection_closed,
+            wake=self.turns.request_turn,
+            on_closed=self._on_connection_closed,
         )
 
     def _make_batcher(self, clock: Clock, limits: Limits) -> Batcher:
@@ -146,14 +150,14 @@ class Gateway:
             machine=self._machine,
             clock=clock,
             metrics=self._metrics,
-            wake=self.turns.ask,
+            wake=self.turns.request_turn,
             pending_bytes_max=limits.pending_bytes_max,
         )
 
-    def _make_verifier(self, clock: Clock, every_s: float) -> CorruptionChecker:
+    def _make_corruption_checker(self, clock: Clock, every_s: float) -> CorruptionChecker:
         return CorruptionChecker(
             engine=self._engine,
-            leader_log=self.leader_log,
+            proposer=self.proposer,
             reports=self.reports,
             clock=clock,
             metrics=self._metrics,
@@ -166,21 +170,21 @@ class Gateway:
             engine=self._engine,
             machine=self._machine,
             batcher=self.batcher,
-            bootstrapper=self._beginning,
+            bootstrapper=self._bootstrapper,
             reports=self.reports,
             clock=clock,
             store_bytes_max=limits.store_bytes_max,
             store_bytes_fit=store_bytes_fit,
         )
 
-    def _make_expiry_clock(self) -> ObjectExpirer:
+    def _make_object_expirer(self) -> ObjectExpirer:
         return ObjectExpirer(
             batcher=self.batcher,
             next_deadline_ms=self._machine.next_deadline_ms,
             machine_now_ms=lambda: self._machine.now_ms,
         )
 
-    def _make_schedule_clock(self, clock: Clock) -> Scheduler:
+    def _make_scheduler(self, clock: Clock) -> Scheduler:
         return Scheduler(
             machine=self._machine,
             batcher=self.batcher,
@@ -191,15 +195,15 @@ class Gateway:
 
     def _make_admin(self) -> AdminApi:
         tokens = TokenRequests(
-            self._engine, self._machine, self.leader_log, self._token_keys.sealer, self._judge.audit
+            self._engine, self._machine, self.proposer, self._keyring.sealer, self._authorizer.audit
         )
         return AdminApi(
             engine=self._engine,
             machine=self._machine,
-            leader_log=self.leader_log,
+            proposer=self.proposer,
             reports=self.reports,
-            verify=self._verifier.verify,
-            guarded=tokens.requests,
+            verify=self._corruption_checker.verify,
+            auth_required=tokens.requests,
         )
 
     def _make_control(self, status: Callable[[], dict[str, Any]]) -> Control:
@@ -210,12 +214,12 @@ class Gateway:
             batcher=self.batcher,
             connections=self.connections,
             barrier=self.barrier,
-            session_clock=self.session_clock,
+            session_expirer=self.session_expirer,
             reads=self.reads,
             subscribers=self.subscribers,
             status=status,
-            operators=self.admin,
-            judge=self._judge,
+            admin=self.admin,
+            authorizer=self._authorizer,
         )
 
     def _make_hello(self, config: ServerConfig, rng: Rng) -> HelloHandler:
@@ -225,30 +229,30 @@ class Gateway:
             control=self._control,
             machine=self._machine,
             metrics=self._metrics,
-            judge=self._judge,
+            authorizer=self._authorizer,
             reads=self.reads,
         )
         authenticator = Authenticator(
-            rng=rng, secrets=config.client_secrets, keyring=self._token_keys, audit=self._judge.audit
+            rng=rng, secrets=config.client_secrets, keyring=self._keyring, audit=self._authorizer.audit
         )
         return HelloHandler(
             server_name=config.name,
             limits=config.limits,
             batcher=self.batcher,
             barrier=self.barrier,
-            session_clock=self.session_clock,
+            session_expirer=self.session_expirer,
             requests=requests,
             engine=self._engine,
             machine=self._machine,
             connections=self.connections,
             authenticator=authenticator,
-            judge=self._judge,
+            authorizer=self._authorizer,
         )
 
     def __repr__(self) -> str:
         return (
             f"<Gateway {self._hello.phase.value} serving={self.is_serving} {self.connections!r} "
-            f"{self.session_clock!r} {self.batcher!r} {self.barrier!r}>"
+            f"{self.session_expirer!r} {self.batcher!r} {self.barrier!r}>"
         )
 
     @property
@@ -265,169 +269,175 @@ class Gateway:
     @property
     def access(self) -> str:
         """See `Authorizer.access`."""
-        return self._judge.access
+        return self._authorizer.access
 
     @property
     def observed_for_s(self) -> float | None:
         """For how long everybody is still let in; None if that has no end, or is not so."""
-        until_ms = self._machine.tokens.observing.until_ms
+        until_ms = self._machine.tokens.observe_mode.until_ms
         return None if until_ms is None else max(0, until_ms - self.batcher.now_ms()) / 1000
 
     @property
-    def refusals(self) -> int:
+    def denials_total(self) -> int:
         """How many clients and calls were refused because no token permits them."""
-        return self._judge.audit.refusals_total
+        return self._authorizer.audit.denials_total
 
     def at_work(self) -> list[object]:
         """Return the parts that are not at rest. When no client is connected, all parts come to rest."""
-        return at_work(
-            self.connections, self.subscribers, self.reads.waiting, self.state_hasher, *self._leader_services
+        return busy_parts(
+            self.connections,
+            self.subscribers,
+            self.reads.follower_barrier,
+            self.state_hasher,
+            *self._leader_services,
         )
 
     def new_connection(self) -> Connection:
         """Return the protocol for a connection that is being accepted."""
         return Connection(self.connections.shared, self._hello.handle)
 
-    def enter(self, phase: Phase) -> None:
+    def set_phase(self, phase: Phase) -> None:
         """The replica has recovered, or begins to stop: that decides which connections it accepts."""
         if phase is Phase.RUNNING:
             self.monitor.start()
         self._hello.phase = phase
         if phase is Phase.STOPPING:
-            self._hello.answer_held()
+            self._hello.release_held()
 
     async def stop(self) -> None:
         """Close every connection; return when their last answers are written, or after a grace time."""
-        self.enter(Phase.STOPPING)
+        self.set_phase(Phase.STOPPING)
         await self._control.cancel()
         self._demote()
-        await self._slow_leader.stop()
-        await self._verifier.stop()
+        await self._slow_disk_transfer.stop()
+        await self._corruption_checker.stop()
         await self.state_hasher.stop()
         self.subscribers.clear()
         await self.connections.close()
-        self._judge.audit.close()
+        self._authorizer.audit.close()
 
     # --- the turn
 
-    def serve(self, happened: TurnEvents) -> None:
+    def serve(self, events: TurnEvents) -> None:
         """Answer clients according to what happened, then give new work to the engine."""
-        if happened.failure is not None:
-            self._failed(happened.failure)
-        if happened.leadership_lost:
+        if events.failure is not None:
+            self._on_failure(events.failure)
+        if events.leadership_lost:
             self._demote()
-        if self.batcher.is_leading and (happened.applied or happened.reads):
-            self._answer(happened)
-        if happened.applied or happened.restored:
-            self._follow_state(happened)
-        if happened.ready_term or self._beginning.is_waiting:
+        if self.batcher.is_leading and (events.applied or events.reads):
+            self._send_responses(events)
+        if events.applied or events.restored:
+            self._on_state_changed(events)
+        if events.ready_term or self._bootstrapper.is_waiting:
             self._promote()
-        if happened.has_chores or happened.ready_term:
-            self._hello.look()
-        if happened.follower_reads or self.reads.waiting.collected:
-            self.reads.serve(happened)
-        if self.connections.shared.unwritten:
+        if events.needs_housekeeping or events.ready_term:
+            self._hello.retry_held()
+        if events.follower_reads or self.reads.follower_barrier.queued:
+            self.reads.serve(events)
+        if self.connections.shared.unflushed:
             self.connections.flush()
-        if happened.has_chores:
-            self.capacity.look()
+        if events.needs_housekeeping:
+            self.quota.poll()
             if self.monitor.poll():
-                self._slow_leader.look()
+                self._slow_disk_transfer.poll()
         if self.batcher.is_leading:
-            if happened.applied:
-                self.expiry_clock.look()
-                self.capacity.look_at_size()
+            if events.applied:
+                self.object_expirer.poll()
+                self.quota.poll_if_near_limit()
             self.batcher.propose()
-        if self.barrier.collected:
+        if self.barrier.queued:
             self._engine.read_barrier(self.barrier.take())
 
-    def _answer(self, happened: TurnEvents) -> None:
+    def _send_responses(self, events: TurnEvents) -> None:
         """Answer the commands, reads and waits of clients, and end sessions (invariant 2)."""
-        for applied, _ in happened.applied:
+        for applied, _ in events.applied:
             for view in applied.opened:
-                self.session_clock.opened(view)
-        for applied, batch in happened.applied:
+                self.session_expirer.on_opened(view)
+        for applied, batch in events.applied:
             if batch is not None:
-                self.batcher.answer(batch, applied.results)
-        if happened.reads:
-            self.barrier.run([work for works in happened.reads for work in works])
-        for applied, _ in happened.applied:
+                self.batcher.deliver_results(batch, applied.results)
+        if events.reads:
+            self.barrier.run([work for items in events.reads for work in items])
+        for applied, _ in events.applied:
             for completed in applied.completed:
-                entry = self.session_clock.entries.get(completed.session)
+                entry = self.session_expirer.entries.get(completed.session)
                 if entry is not None and entry.connection is not None:
                     entry.connection.send((completed.sequence, completed.code, completed.payload))
-            for identifier in applied.ended:
-                self._end_session(identifier, applied.disproved)
+            for session_id in applied.ended:
+                self._end_session(session_id, applied.invalidated_principals)
 
-    def _follow_state(self, happened: TurnEvents) -> None:
+    def _on_state_changed(self, events: TurnEvents) -> None:
         """The state has changed: tell those who go by it, and those who wait for a change."""
         if not self.batcher.is_leading:
-            self.batcher.follow(self._machine.now_ms)
-        disproved: list[str] = []
+            self.batcher.sync_time(self._machine.now_ms)
+        revoked: list[str] = []
         changed: list[bytes] = []
-        for applied, _ in happened.applied:
-            disproved += applied.disproved
+        for applied, _ in events.applied:
+            revoked += applied.invalidated_principals
             changed += applied.changed
-        if disproved or happened.restored:
-            self._close_disproved(set(disproved), happened)
-        self._judge.begin_to_observe(self.connections)
-        if happened.restored:
-            self.subscribers.restored()
-            self.state_hasher.restored()
-        for applied, _ in happened.applied:
-            if applied.comparisons:
-                self.state_hasher.handle(applied.comparisons)
-            if applied.planned:
-                self.schedule_clock.look(applied.planned)
-        if self._machine.version != self._told_version:
-            self._tell_version()
+        if revoked or events.restored:
+            self._close_revoked_connections(set(revoked), events)
+        self._authorizer.audit_existing_connections(self.connections)
+        if events.restored:
+            self.subscribers.on_restored()
+            self.state_hasher.on_restored()
+        for applied, _ in events.applied:
+            if applied.hash_checks:
+                self.state_hasher.handle(applied.hash_checks)
+            if applied.changed_schedules:
+                self.scheduler.on_schedules_changed(applied.changed_schedules)
+        if self._machine.version != self._announced_version:
+            self._announce_version()
         if changed:
-            self.subscribers.changed(changed)
+            self.subscribers.on_changed(changed)
 
-    def _close_disproved(self, disproved: set[str], happened: TurnEvents) -> None:
+    def _close_revoked_connections(self, revoked: set[str], events: TurnEvents) -> None:
         """Close the connections of those whose proof, or rights, do not count any more.
 
         A client that can prove its token again comes back at once, and keeps its session if that lives.
         """
-        if happened.restored and self._judge.refuses(NO_BEARER):
-            disproved.add(NO_BEARER)
+        if events.restored and self._authorizer.lacks_required_token(ANONYMOUS):
+            revoked.add(ANONYMOUS)
         for connection in self.connections:
-            bearer = connection.bearer if connection.proving is None else connection.proving.name
+            principal = (
+                connection.principal if connection.auth_exchange is None else connection.auth_exchange.name
+            )
             # After another state took the place of this one, nobody knows what has changed.
-            if bearer in disproved or (happened.restored and bearer not in (NO_BEARER, SECRET_BEARER)):
-                self.subscribers.forget(connection)
+            if principal in revoked or (events.restored and principal not in (ANONYMOUS, SECRET_PRINCIPAL)):
+                self.subscribers.remove_connection(connection)
                 if connection.state is ConnectionState.OBSERVER:
                     # An administrator may have taken away his own right: his answer is sent just before.
                     asyncio.get_running_loop().call_soon(connection.close)
                 else:
                     connection.close()
 
-    def _end_session(self, identifier: int, disproved: list[str]) -> None:
-        entry = self.session_clock.ended(identifier)
+    def _end_session(self, session_id: int, revoked: list[str]) -> None:
+        entry = self.session_expirer.on_ended(session_id)
         if entry is None:
             return
         if entry.expiring:
             self._metrics.sessions_expired += 1
         if entry.connection is not None:
-            entry.connection.end_session(expired=entry.expiring or entry.token in disproved)
+            entry.connection.end_session(expired=entry.expiring or entry.token in revoked)
 
-    def _tell_version(self) -> None:
+    def _announce_version(self) -> None:
         """The cluster's version has risen: tell the clients, whose hello was answered with another one."""
-        self._told_version = version = self._machine.version
+        self._announced_version = version = self._machine.version
         for connection in self.connections:
-            if connection.state is ConnectionState.SESSION and connection.told_version != version:
-                connection.told_version = version
+            if connection.state is ConnectionState.SESSION and connection.announced_version != version:
+                connection.announced_version = version
                 connection.send((0, int(Code.OK), {"version": version}))
 
     # --- leadership
 
     def _promote(self) -> None:
         """This replica is a ready leader: accept sessions, once it knows how the log begins."""
-        if not self._beginning.prepare():
+        if not self._bootstrapper.prepare():
             return
         self._machine.wall_clock = wall_clock_ms
         for service in self._leader_services:
             service.promote()
-        logger.info("serving sessions=%d", len(self.session_clock.entries))
+        logger.info("serving sessions=%d", len(self.session_expirer.entries))
 
     def _demote(self) -> None:
         """Redirect every session to the new leader."""
@@ -447,6 +457,6 @@ class Gateway:
         if was_serving:
             logger.info("serving_ended connections_closed=%d leader=%s", closed, leader)
 
-    def _connection_closed(self, connection: Connection) -> None:
-        self.session_clock.detach(connection)
-        self.subscribers.forget(connection)
+    def _on_connection_closed(self, connection: Connection) -> None:
+        self.session_expirer.detach(connection)
+        self.subscribers.remove_connection(connection)

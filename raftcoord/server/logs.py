@@ -12,8 +12,8 @@ import sys
 import time
 from typing import Any, Final, TextIO
 
-from raftcoord.protocol.sanitize import visible, visible_lines
-from raftcoord.runtime.redaction import trace_of
+from raftcoord.protocol.sanitize import escape_controls, escape_lines
+from raftcoord.runtime.redaction import format_redacted_traceback
 
 _PAIR: Final = re.compile(r"(\w+)=('(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|\S+)")
 
@@ -21,7 +21,7 @@ _PAIR: Final = re.compile(r"(\w+)=('(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|\S+)")
 def _trace(record: logging.LogRecord) -> str:
     """Return the traceback of a record without the texts of exceptions that may show a user's value."""
     error = record.exc_info[1] if record.exc_info else None
-    return trace_of(error) if error is not None else ""
+    return format_redacted_traceback(error) if error is not None else ""
 
 
 def timestamp(record: logging.LogRecord) -> str:
@@ -34,10 +34,10 @@ class TextFormatter(logging.Formatter):
     """`time LEVEL logger message`; a traceback follows indented."""
 
     def format(self, record: logging.LogRecord) -> str:
-        message = visible(record.getMessage())
+        message = escape_controls(record.getMessage())
         line = f"{timestamp(record)} {record.levelname} {record.name} {message}"
         if record.exc_info:
-            trace = visible_lines(_trace(record))
+            trace = escape_lines(_trace(record))
             line += "\n    " + trace.replace("\n", "\n    ")
         return line
 

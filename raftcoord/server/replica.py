@@ -24,16 +24,16 @@ from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.cluster import BeginCluster, NoteBackup
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import EngineStatus
-from raftcoord.runtime import Runtime, at_work
+from raftcoord.runtime import Runtime, busy_parts
 from raftcoord.runtime.clock import wall_clock_ms
-from raftcoord.runtime.listener import Bounds
-from raftcoord.runtime.redaction import describe, is_out_of_memory
+from raftcoord.runtime.listener import ListenerLimits
+from raftcoord.runtime.redaction import describe_error, is_out_of_memory
 from raftcoord.runtime.tls import Certificate, TlsFiles
 from raftcoord.server.api.handshake import Phase
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.gateway import Gateway
-from raftcoord.server.health.operator_warnings import SET_ASIDE, OperatorWarnings
-from raftcoord.server.health.quarantine import record_that_it_differs, refuse_if_differed
+from raftcoord.server.health.operator_warnings import QUARANTINE_DIRECTORIES, OperatorWarnings
+from raftcoord.server.health.quarantine import check_not_diverged, record_divergence
 from raftcoord.server.health.reports import has_applied
 from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.leader.auto_backup import AutoBackup
@@ -43,14 +43,14 @@ from raftcoord.server.ops.queue_metrics import WatchedQueues
 from raftcoord.server.ops.status import Observation, status_map
 from raftcoord.storage.data_directory import RestartRequired
 from raftcoord.storage.errors import ConsensusError, FatalError
-from raftcoord.storage.space_reserve import is_out_of_room, wait_for_room
+from raftcoord.storage.space_reserve import is_out_of_space, wait_for_space
 
 logger = logging.getLogger(__name__)
 
 STOP_TIMEOUT_S: Final = 10.0
 _RUN_BYTES: Final = 7
 _IDENTITY_BYTES: Final = 7
-_WAYS_OUT: Final = {  # `raftcoord up` and a second replica on this machine want the same ports
+_LISTEN_HINTS: Final = {  # `raftcoord up` and a second replica on this machine want the same ports
     "listen": "Set listen to an address with a free port",
     "peer_listen": "Set peer_listen to an address with a free port",
     "ops_listen": 'Set ops_listen to an address with a free port, or to "" for no HTTP',
@@ -80,7 +80,7 @@ class ReplicaServer:
         runtime: Runtime | None = None,
         machine: Machine | None = None,
         *,
-        shares: FdBudget | None = None,
+        fd_budget: FdBudget | None = None,
         store_bytes_fit: tuple[int, ...] = (),
         count_from: int = 0,
         ends_with_owner: bool = False,
@@ -88,7 +88,7 @@ class ReplicaServer:
         self.config = config
         self.metrics = Metrics()
         self._ends_with_owner = ends_with_owner
-        self._shares = shares or FdBudget(config.limits.connections_max)
+        self._fd_budget = fd_budget or FdBudget(config.limits.connections_max)
         self._runtime = runtime if runtime is not None else Runtime()
         self._started_at = self._runtime.clock.now()
         self._fatal: BaseException | None = None
@@ -100,7 +100,7 @@ class ReplicaServer:
         self._tls_files = Certificate(config.engine_config().tls, self._runtime.clock)
         self._machine = machine if machine is not None else Machine(KINDS)
         self._watched_queues = WatchedQueues(config.metrics_queues, self._machine, self._runtime.clock)
-        self._machine.run = self._random(_RUN_BYTES)
+        self._machine.run_id = self._random(_RUN_BYTES)
         self._engine = RaftEngine(
             config.engine_config(), self._runtime, self._machine, has_applied=has_applied
         )
@@ -109,17 +109,17 @@ class ReplicaServer:
             machine=self._machine,
             runtime=self._runtime,
             config=config,
-            shares=self._shares,
+            fd_budget=self._fd_budget,
             store_bytes_fit=store_bytes_fit,
             metrics=self.metrics,
             status=self.status,
-            beginning=BeginCluster(0 if count_from else self._random(_IDENTITY_BYTES), count_from),
-            failed=self._engine_failed,
-            differs=self._state_differs,
-            is_of_program=ends_with_owner,
+            bootstrap_operation=BeginCluster(0 if count_from else self._random(_IDENTITY_BYTES), count_from),
+            on_failure=self._on_engine_failure,
+            on_divergence=self._on_divergence,
+            is_embedded=ends_with_owner,
         )
-        note_backup = self.gateway.admin.note_backup
-        self._own_backups = AutoBackup(config, self._engine, self.gateway.leader_log, note_backup)
+        record_backup = self.gateway.admin.record_backup
+        self._auto_backup = AutoBackup(config, self._engine, self.gateway.proposer, record_backup)
 
     def _random(self, size_bytes: int) -> int:
         return int.from_bytes(self._runtime.rng.token(size_bytes), "big")
@@ -141,20 +141,20 @@ class ReplicaServer:
             await self._start_engine()
             if self.config.ops_listen:
                 self._ops = await self._start_ops()
-            self._own_backups.start()
+            self._auto_backup.start()
         except BaseException:
             await self.stop(graceful=False)
             raise
 
     async def stop(self, *, graceful: bool = True) -> None:
         """Stop within a bounded time; `graceful` transfers leadership first. May be called twice."""
-        self.gateway.enter(Phase.STOPPING)
+        self.gateway.set_phase(Phase.STOPPING)
         if self._listener is not None:
             self._listener.close()
             self._listener = None
         if graceful:
             await self._transfer_leadership()
-        await self._own_backups.stop()
+        await self._auto_backup.stop()
         await self._stop_engine()
         await self.gateway.stop()
         if self._ops is not None:
@@ -171,7 +171,7 @@ class ReplicaServer:
         """After a failure for want of room: return when the disk has room for a new start."""
         await self._stop_engine()
         await self._engine.stop()  # may take longer: until then, a new start would find the folder in use
-        await wait_for_room(self._runtime.disk, self.config.data_dir, self.config.segment_bytes)
+        await wait_for_space(self._runtime.disk, self.config.data_dir, self.config.segment_bytes)
 
     def status(self) -> dict[str, Any]:
         """Describe this replica in plain values."""
@@ -182,40 +182,40 @@ class ReplicaServer:
         return Observation(
             engine=self.engine_status(),
             cluster_version=self._machine.version,
-            cluster_version_max=self._machine.release.newest,
+            cluster_version_max=self._machine.release.max_version,
             counts=self.counts,
             connections=len(self.gateway.connections),
             uptime_s=self._runtime.clock.now() - self._started_at,
             metrics=self.metrics,
             failure=self._fatal,
-            fill=self.gateway.capacity.fill(),
-            queues=self._watched_queues.look,
+            quota_usage=self.gateway.quota.usage(),
+            queues=self._watched_queues.collect,
             backup_ago_s=self.gateway.backup_ago_s,
-            refusals=self.gateway.refusals,
+            denials_total=self.gateway.denials_total,
             schedules_missed=self._machine.schedules.missed,
-            lateness=self.gateway.schedule_clock.lateness,
+            lateness=self.gateway.scheduler.lateness,
             access=self.gateway.access,
             observed_for_s=self.gateway.observed_for_s,
             secret_flaw=self.config.secret_flaw,
             ends_with_owner=self._ends_with_owner,
-            upkeep=self.upkeep(),
+            operator_warnings=self.operator_warnings(),
         )
 
-    def upkeep(self) -> OperatorWarnings:
+    def operator_warnings(self) -> OperatorWarnings:
         """Return what an operator should look after."""
-        folder, disk = self.config.data_dir, self._runtime.disk
+        data_dir, disk = self.config.data_dir, self._runtime.disk
         return OperatorWarnings(
             now_s=wall_clock_ms() / 1000,
-            certificates=self._tls_files.ends(),
+            certificates=self._tls_files.expiries(),
             tls_problem=self._tls_files.problem,
             sync_ms=self.gateway.reports.own.sync_ms,
-            unsaved_s=self._unsaved_s(),
+            since_backup_s=self._since_backup_s(),
             has_backup=self._machine.backup_ms is not None,
-            set_aside=tuple(name for name in SET_ASIDE if disk.exists(f"{folder}/{name}")),
+            quarantined=tuple(name for name in QUARANTINE_DIRECTORIES if disk.exists(f"{data_dir}/{name}")),
         )
 
-    def _unsaved_s(self) -> float | None:
-        """See `OperatorWarnings.unsaved_s`. The time of a cluster begins at 0."""
+    def _since_backup_s(self) -> float | None:
+        """See `OperatorWarnings.since_backup_s`. The time of a cluster begins at 0."""
         machine = self._machine
         if self._ends_with_owner or not self.gateway.is_serving or machine.version < NoteBackup.since:
             return None
@@ -223,7 +223,7 @@ class ReplicaServer:
 
     def at_work(self) -> list[object]:
         """Return the parts of this replica that are not at rest."""
-        return [*at_work(self._machine), *self._engine.at_work(), *self.gateway.at_work()]
+        return [*busy_parts(self._machine), *self._engine.at_work(), *self.gateway.at_work()]
 
     def engine_status(self) -> EngineStatus:
         """Return the status of the engine. A leader is `ready` once clients are served, too."""
@@ -244,16 +244,16 @@ class ReplicaServer:
         """Whether HTTP for operators is served."""
         return self._ops is not None
 
-    def _engine_failed(self, error: BaseException) -> None:
-        if not (is_out_of_room(error) or is_out_of_memory(error) or isinstance(error, RestartRequired)):
-            logger.critical("fatal error=%r", describe(error))
+    def _on_engine_failure(self, error: BaseException) -> None:
+        if not (is_out_of_space(error) or is_out_of_memory(error) or isinstance(error, RestartRequired)):
+            logger.critical("fatal error=%r", describe_error(error))
         self._fatal = error
         self._has_failed.set()
 
-    def _state_differs(self, number: int) -> None:
+    def _on_divergence(self, number: int) -> None:
         """A majority has another state than this replica."""
         config = self.config
-        error = record_that_it_differs(
+        error = record_divergence(
             self._runtime.disk, config.data_dir, config.name, config.members[config.name], number
         )
         if self._listener is not None:  # else it is being stopped
@@ -264,24 +264,24 @@ class ReplicaServer:
     async def _listen(self, setting: str, address: str) -> asyncio.AbstractServer:
         host, port = parse_address(address)
         try:
-            factory, bounds = self.gateway.new_connection, Bounds(waiting_max=self._shares.waiting)
+            factory, bounds = self.gateway.new_connection, ListenerLimits(pending_max=self._fd_budget.waiting)
             return await self._runtime.network.listen(factory, host, port, self._certificate, bounds)
         except OSError as error:
             raise _listen_error(setting, address, error) from None
 
     async def _start_engine(self) -> None:
         config = self.config
-        refuse_if_differed(self._runtime.disk, config.data_dir, config.name, config.members[config.name])
+        check_not_diverged(self._runtime.disk, config.data_dir, config.name, config.members[config.name])
         try:
-            await self._engine.start(self.gateway.turns.ask)
+            await self._engine.start(self.gateway.turns.request_turn)
         except OSError as error:
             address = self.config.peer_listen or self.config.members[self.config.name]
             raise _listen_error("peer_listen", address, error) from None
         except FatalError as error:
-            if not is_out_of_room(error):
+            if not is_out_of_space(error):
                 raise
-            self._engine_failed(error)
-        self.gateway.enter(Phase.RUNNING)
+            self._on_engine_failure(error)
+        self.gateway.set_phase(Phase.RUNNING)
 
     async def _stop_engine(self) -> None:
         try:
@@ -315,4 +315,4 @@ def _listen_error(setting: str, address: str, error: OSError) -> ListenError:
         reason = os.strerror(error.errno).lower()
     else:
         reason = error.strerror or str(error)
-    return ListenError(f"{setting}: cannot listen on {address}: {reason}. {_WAYS_OUT[setting]}")
+    return ListenError(f"{setting}: cannot listen on {address}: {reason}. {_LISTEN_HINTS[setting]}")

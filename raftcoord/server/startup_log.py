@@ -17,49 +17,53 @@ from raftcoord.server.replica import ReplicaServer
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
-LOOK_EVERY_S: Final = 2.0
-SAY_EVERY_S: Final = 10.0
+POLL_EVERY_S: Final = 2.0
+REPORT_EVERY_S: Final = 10.0
 
 
-def while_it_runs(server: ReplicaServer, ask: Callable[[ReplicaServer], T]) -> Callable[[], T | None]:
+def weak_getter(server: ReplicaServer, getter: Callable[[ReplicaServer], T]) -> Callable[[], T | None]:
     """Return a function that asks a replica; None once it has failed. It does not keep it in memory."""
     reference = weakref.ref(server)
 
-    def answer() -> T | None:
+    def get() -> T | None:
         running = reference()
-        return None if running is None or running.fatal_error is not None else ask(running)
+        return None if running is None or running.fatal_error is not None else getter(running)
 
-    return answer
+    return get
 
 
-async def tell_what_is_missing(status: Callable[[], EngineStatus | None], say: Callable[[str], None]) -> None:
+async def report_startup_progress(
+    status: Callable[[], EngineStatus | None], print_line: Callable[[str], None]
+) -> None:
     """Say and log what a replica waits for, until it has no status any more."""
-    before: EngineStatus | None = None  # when it was last told
-    has_founded = False
+    previous: EngineStatus | None = None  # when it was last told
+    has_bootstrapped = False
     while True:
-        await asyncio.sleep(LOOK_EVERY_S if before is None else SAY_EVERY_S)
-        now = status()
-        if now is None:
+        await asyncio.sleep(POLL_EVERY_S if previous is None else REPORT_EVERY_S)
+        current = status()
+        if current is None:
             return
-        for text in now.missing:
-            say(f"waiting for {text}")
+        for text in current.missing:
+            print_line(f"waiting for {text}")
             logger.warning("waiting_for text=%r", text)
-        if now.founded and not has_founded:
-            has_founded = True
-            say(_what_has_begun(now))
-        elif before is not None and not now.missing:
-            say(_what_has_come(before, now))
-        before = now if now.missing else None
+        if current.founded and not has_bootstrapped:
+            has_bootstrapped = True
+            print_line(_bootstrap_message(current))
+        elif previous is not None and not current.missing:
+            print_line(_progress_message(previous, current))
+        previous = current if current.missing else None
 
 
-def _what_has_begun(now: EngineStatus) -> str:
+def _bootstrap_message(current: EngineStatus) -> str:
     return (
-        f"a new cluster has begun, without data: {', '.join(now.founded)}. "
+        f"a new cluster has begun, without data: {', '.join(current.founded)}. "
         "If these replicas had data before, stop them, and bring their folders back"
     )
 
 
-def _what_has_come(before: EngineStatus, now: EngineStatus) -> str:
-    if before.formed:
+def _progress_message(previous: EngineStatus, current: EngineStatus) -> str:
+    if previous.formed:
         return "enough replicas are connected"
-    return "the cluster is complete" if now.standing is not None else "found the cluster; copying its data"
+    return (
+        "the cluster is complete" if current.standing is not None else "found the cluster; copying its data"
+    )

@@ -20,14 +20,14 @@ from typing import Final, Generic, TypeVar
 
 from raftcoord.runtime import Clock
 
-LOOK_EVERY_S: Final = 1.0  # timers stand still while the machine is suspended
+POLL_EVERY_S: Final = 1.0  # timers stand still while the machine is suspended
 # Items that their owner has dropped are forgotten no later than this.
 REVISIT_S: Final = 30.0
 
 T = TypeVar("T")
 
 
-class SharedTimer(Generic[T]):
+class TimerHeap(Generic[T]):
     """A lazy heap of items with a deadline each.
 
     Args:
@@ -52,7 +52,7 @@ class SharedTimer(Generic[T]):
         self._due_at = 0.0
 
     def __repr__(self) -> str:
-        return f"<SharedTimer items={len(self._heap)} timer={'on' if self._timer else 'off'}>"
+        return f"<TimerHeap items={len(self._heap)} timer={'on' if self._timer else 'off'}>"
 
     @property
     def is_at_rest(self) -> bool:
@@ -91,17 +91,17 @@ class SharedTimer(Generic[T]):
 
     def _arm(self, due_at: float) -> None:
         now = self._clock.now()
-        self._due_at = min(due_at, now + LOOK_EVERY_S)
+        self._due_at = min(due_at, now + POLL_EVERY_S)
         delay_s = max(0.0, self._due_at - now)
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         now = self._clock.now()
-        reached = []
+        popped = []
         while self._heap and self._heap[0][0] <= now:
-            reached.append(heapq.heappop(self._heap)[2])
-        due = self._still_due(reached, now)
+            popped.append(heapq.heappop(self._heap)[2])
+        due = self._still_due(popped, now)
         if due:
             # Two iterations later, the loop has read what waits now: uvloop runs timers before it reads.
             loop = asyncio.get_running_loop()
@@ -121,9 +121,9 @@ class SharedTimer(Generic[T]):
                 due.append(item)
         return due
 
-    def _report(self, items: list[T], asked_at: float, heap: list[tuple[float, int, T]]) -> None:
+    def _report(self, items: list[T], checked_at: float, heap: list[tuple[float, int, T]]) -> None:
         if heap is self._heap:  # else all was cleared meanwhile
-            due = self._still_due(items, asked_at)
+            due = self._still_due(items, checked_at)
             self._schedule()
             if due:
                 self._on_due(due)

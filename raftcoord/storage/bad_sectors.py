@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from raftcoord.runtime import File
 
 _PAGE_BYTES: Final = 4096  # what the system reads at least
-_TIMES: Final = 3
+_READ_ATTEMPTS: Final = 3
 _FILLER: Final = b"\xff"
 
 logger = logging.getLogger(__name__)
@@ -28,36 +28,36 @@ class ReadableFile(Protocol):
     def size(self) -> int: ...
 
 
-class WhatIsLeft:
+class BadSectorReader:
     """An open file whose unreadable pages have other bytes than they had. Closing it closes the file."""
 
-    __slots__ = ("_file", "_lost", "close", "size")
+    __slots__ = ("_bad_pages", "_file", "close", "size")
 
     def __init__(self, file: File) -> None:
         self._file = file
         self.close, self.size = file.close, file.size
-        self._lost: set[int] = set()  # where these pages begin, as far as they were read
+        self._bad_pages: set[int] = set()  # where these pages begin, as far as they were read
 
     def __repr__(self) -> str:
-        return f"<WhatIsLeft {self._file!r} lost={len(self._lost)}>"
+        return f"<BadSectorReader {self._file!r} lost={len(self._bad_pages)}>"
 
     def pread(self, length: int, offset: int) -> bytes:
         """See `File.pread`. Raises OSError if the disk has failed."""
         try:
             return self._file.pread(length, offset)
         except OSError as error:
-            if error.errno != errno.EIO or not self._has_any():
+            if error.errno != errno.EIO or not self._has_readable_page():
                 raise
         end = min(offset + length, self.size())
         first = offset - offset % _PAGE_BYTES
         pages = [self._page(at) for at in range(first, end, _PAGE_BYTES)]
         return b"".join(pages)[offset - first : end - first]
 
-    def has_lost(self, offset: int) -> bool:
+    def has_bad_pages_from(self, offset: int) -> bool:
         """Whether anything could not be read from `offset` on."""
-        return any(at + _PAGE_BYTES > offset for at in self._lost)
+        return any(at + _PAGE_BYTES > offset for at in self._bad_pages)
 
-    def _has_any(self) -> bool:
+    def _has_readable_page(self) -> bool:
         size_bytes = self.size()
         places = {at - at % _PAGE_BYTES for at in (0, size_bytes // 2, max(0, size_bytes - 1))}
         return any(self._read(at) is not None for at in places)
@@ -65,14 +65,14 @@ class WhatIsLeft:
     def _page(self, at: int) -> bytes:
         data = self._read(at)
         if data is None:
-            if at not in self._lost:
+            if at not in self._bad_pages:
                 logger.error("sector_unreadable file=%r offset=%d", self._file, at)
-            self._lost.add(at)
+            self._bad_pages.add(at)
             data = _FILLER * min(_PAGE_BYTES, self.size() - at)
         return data
 
     def _read(self, at: int) -> bytes | None:
-        for _ in range(_TIMES):
+        for _ in range(_READ_ATTEMPTS):
             try:
                 return self._file.pread(_PAGE_BYTES, at)
             except OSError as error:

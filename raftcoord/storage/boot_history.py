@@ -27,13 +27,15 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from raftcoord.runtime import Disk, Rng
-from raftcoord.storage.data_directory import DataDirectory, DataFolderError, SmallFileDamaged
+from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError, MetadataFileDamaged
 from raftcoord.storage.errors import os_error_text
 from raftcoord.storage.metadata_file import read_fields, write_fields
 
-STARTS_MAX: Final = 2000  # the newest; older ones are kept only if another replica is known to remember them
+BOOT_IDS_MAX: Final = (
+    2000  # the newest; older ones are kept only if another replica is known to remember them
+)
 REPLICAS_MAX: Final = 256
-_START_BYTES: Final = 8
+_BOOT_ID_BYTES: Final = 8
 
 
 class BootHistory:
@@ -48,79 +50,79 @@ class BootHistory:
         identity: that of the folder.
     """
 
-    def __init__(self, disk: Disk, folder: DataDirectory, rng: Rng) -> None:
-        self._disk, self._folder, self.identity = disk, folder, folder.identity
-        self.file_path = f"{folder.path}/starts"
-        self._has_taken_part = folder.members is not None
-        self.start = rng.token(_START_BYTES).hex()
-        self.confirmed: set[str] = set()
+    def __init__(self, disk: Disk, directory: DataDirectory, rng: Rng) -> None:
+        self._disk, self._directory, self.identity = disk, directory, directory.identity
+        self.file_path = f"{directory.path}/starts"
+        self._was_bootstrapped = directory.members is not None
+        self.boot_id = rng.token(_BOOT_ID_BYTES).hex()
+        self.confirmed_by: set[str] = set()
         stored = self._read()
         self._known_by: dict[str, str] = stored.get("known_by", {})
-        self._met: dict[str, list[str]] = stored.get("met", {})
-        self._has_started = bool(stored.get("starts"))
-        self._starts: list[str] = [*stored.get("starts", []), self.start][-STARTS_MAX:]
-        self.write_anew()
+        self._peer_boots: dict[str, list[str]] = stored.get("met", {})
+        self._has_booted_before = bool(stored.get("starts"))
+        self._boot_ids: list[str] = [*stored.get("starts", []), self.boot_id][-BOOT_IDS_MAX:]
+        self.rewrite()
 
     def __repr__(self) -> str:
-        return f"<Lives start={self.start} of={len(self._starts)} confirmed={sorted(self.confirmed)}>"
+        return f"<BootHistory start={self.boot_id} of={len(self._boot_ids)} confirmed={sorted(self.confirmed_by)}>"
 
     # This replica.
 
-    def holds(self, remembered: Collection[str]) -> bool:
+    def contains_boot(self, remembered: Collection[str]) -> bool:
         """Whether this folder has lived through what another replica remembers of it."""
         if not remembered:
             return True
-        identity, start = remembered
-        return identity != self.identity or start in self._starts or start in self._known_by.values()
+        identity, boot_id = remembered
+        return identity != self.identity or boot_id in self._boot_ids or boot_id in self._known_by.values()
 
     @property
-    def starts(self) -> list[str]:
+    def boot_ids(self) -> list[str]:
         """All that this folder has lived through and is known to hold; the last one is the present one."""
-        return [*self._known_by.values(), *self._starts]
+        return [*self._known_by.values(), *self._boot_ids]
 
-    def stored_by(self, peer: str) -> None:
+    def record_confirmation(self, peer: str) -> None:
         """Another replica has stored the number of this start."""
         if self._confirm(peer):
-            self.write_anew()
+            self.rewrite()
 
     def _confirm(self, peer: str) -> bool:
         """Return whether that is to be stored here."""
-        self.confirmed.add(peer)
-        if self._known_by.get(peer) == self.start:
+        self.confirmed_by.add(peer)
+        if self._known_by.get(peer) == self.boot_id:
             return False
-        self._known_by = _with_newest(self._known_by, peer, self.start)
+        self._known_by = _with_newest(self._known_by, peer, self.boot_id)
         return True
 
     @property
-    def has_taken_part(self) -> bool:
+    def was_bootstrapped(self) -> bool:
         """Whether this folder knew its cluster before this start."""
-        return self._has_taken_part
+        return self._was_bootstrapped
 
-    def may_take_part(self, own_id: str, voters: Collection[str]) -> bool:
+    def can_activate(self, own_id: str, voters: Collection[str]) -> bool:
         """Whether a majority knows of this start (invariant 3)."""
-        known = self.confirmed.union([own_id]).intersection(voters)
+        known = self.confirmed_by.union([own_id]).intersection(voters)
         # A folder that has only started so far may be a copy from before its replica first took part.
-        may_be_old = self._has_taken_part or (self._has_started and bool(voters))
+        may_be_old = self._was_bootstrapped or (self._has_booted_before and bool(voters))
         return not may_be_old or 2 * len(known) > len(voters)
 
     # Others.
 
-    def remembered_of(self, peer: str) -> list[str]:
+    def last_boot_of(self, peer: str) -> list[str]:
         """Return identity and newest start of a replica; nothing if it was never met."""
-        return self._met.get(peer, [])
+        return self._peer_boots.get(peer, [])
 
-    def meet(self, peer: str, identity: str, start: str, *, has_stored: bool = False) -> None:
+    def record_peer_boot(self, peer: str, identity: str, boot_id: str, *, has_stored: bool = False) -> None:
         """Store the newest start of a replica that holds the one before.
 
         Args:
             has_stored: it has stored the number of this start already. Both go into one write.
         """
-        is_news = has_stored and self._confirm(peer)
-        if self._met.get(peer) != [identity, start]:
-            self._met = _with_newest(self._met, peer, [identity, start])
-            is_news = True
-        if is_news:
-            self.write_anew()
+        has_changed = has_stored and self._confirm(peer)
+        if self._peer_boots.get(peer) != [identity, boot_id]:
+            self._peer_boots = _with_newest(self._peer_boots, peer, [identity, boot_id])
+            has_changed = True
+        if has_changed:
+            self.rewrite()
 
     # The file.
 
@@ -132,19 +134,19 @@ class BootHistory:
         except OSError as error:
             raise self._unusable(os_error_text(error)) from error
         except ValueError as error:
-            raise SmallFileDamaged(self._folder.path, self.file_path, error) from error
+            raise MetadataFileDamaged(self._directory.path, self.file_path, error) from error
         return stored
 
-    def write_anew(self) -> None:
-        """See `SmallFile`."""
-        fields = {"known_by": self._known_by, "met": self._met, "starts": self._starts}
+    def rewrite(self) -> None:
+        """See `MetadataFile`."""
+        fields = {"known_by": self._known_by, "met": self._peer_boots, "starts": self._boot_ids}
         try:
             write_fields(self._disk, self.file_path, fields)
         except OSError as error:
             raise self._unusable(os_error_text(error)) from error
 
-    def _unusable(self, why: str) -> DataFolderError:
-        return DataFolderError(f"data folder {self._folder.path}: {self.file_path}: {why}")
+    def _unusable(self, reason: str) -> DataDirectoryError:
+        return DataDirectoryError(f"data folder {self._directory.path}: {self.file_path}: {reason}")
 
 
 def _with_newest(table: dict[str, Any], key: str, value: Any) -> dict[str, Any]:

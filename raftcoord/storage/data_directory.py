@@ -30,50 +30,50 @@ from msgspec.structs import replace
 
 from raftcoord.runtime import Disk, File, Rng
 from raftcoord.storage.eligibility import Condition, Diagnosis
-from raftcoord.storage.errors import ADVICE_DAMAGED, FatalError, FolderDamaged, os_error_text
+from raftcoord.storage.errors import ADVICE_DAMAGED, DataDirectoryDamaged, FatalError, os_error_text
 from raftcoord.storage.metadata_file import read_fields, write_fields
-from raftcoord.storage.rejoin import forget_given_up, move_given_up
+from raftcoord.storage.rejoin import archive_for_rejoin, clear_rejoin_marker
 from raftcoord.version import __version__
 
 FORMAT_VERSION: Final = 3
 _FORMAT_WITHOUT_ID: Final = 2  # can be read
-DIFFERS: Final = "differs"
+QUARANTINE_FILE: Final = "differs"
 NAME_BYTES_MAX: Final = 255
 MEMBERS_MAX: Final = 1000
 _IDENTITY_BYTES: Final = 16
 _ID_DIGITS: Final = 8  # of the identity, in the id of a replica that joins
 # In such a folder this process may not sync names, or cannot: others have made what is there, e.g. a mount.
-_OF_OTHERS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL})
+_FOREIGN_DIRECTORY_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL})
 
 logger = logging.getLogger(__name__)
 
 
-class DataFolderError(FatalError):
+class DataDirectoryError(FatalError):
     """The data folder cannot be used; the message says why and what to do."""
 
 
-class SmallFileDamaged(FolderDamaged, DataFolderError):
+class MetadataFileDamaged(DataDirectoryDamaged, DataDirectoryError):
     """A file of the folder that is neither journal nor snapshot is damaged."""
 
-    def __init__(self, folder: str, path: str, error: object) -> None:
-        super().__init__(f"data folder {folder}: {path}: {error}; {ADVICE_DAMAGED}")
+    def __init__(self, data_dir: str, path: str, error: object) -> None:
+        super().__init__(f"data folder {data_dir}: {path}: {error}; {ADVICE_DAMAGED}")
 
 
-class Excluded(DataFolderError):
+class Excluded(DataDirectoryError):
     """The replica with this folder must stay out of its cluster."""
 
     is_final = True
 
-    def __init__(self, text: str, facts: Condition) -> None:
+    def __init__(self, text: str, conditions: Condition) -> None:
         super().__init__(text)
-        self.facts = facts
+        self.conditions = conditions
 
 
-class RestartRequired(DataFolderError):
+class RestartRequired(DataDirectoryError):
     """This replica has an empty folder, and members of a cluster await it: start it again, to join them."""
 
 
-class _OtherFormat(ValueError):
+class _UnsupportedFormat(ValueError):
     """The folder was used by another release."""
 
 
@@ -118,7 +118,7 @@ class Owner(
     removed: bool
 
     @property
-    def has_founded(self) -> bool:
+    def has_bootstrapped(self) -> bool:
         """Whether it has founded its cluster with a release from 0.3.0 on, and from an empty folder."""
         return bool(self.release) and self.id == self.name
 
@@ -134,7 +134,7 @@ def read_owner(disk: Disk, path: str) -> Owner:
     if not isinstance(fields, dict) or not isinstance(fields.get("format"), int):
         raise ValueError("the file is damaged: it has no format version")
     if fields["format"] not in (_FORMAT_WITHOUT_ID, FORMAT_VERSION):
-        raise _OtherFormat(
+        raise _UnsupportedFormat(
             f"the folder has format {fields['format']}, this release knows {FORMAT_VERSION}: "
             "start the release that last used it, or a newer one"
         )
@@ -157,7 +157,7 @@ class DataDirectory:
 
     def __repr__(self) -> str:
         formed = self.owner.members is not None
-        return f"<DataFolder {self.path!r} name={self.name!r} identity={self.identity} formed={formed}>"
+        return f"<DataDirectory {self.path!r} name={self.name!r} identity={self.identity} formed={formed}>"
 
     @classmethod
     def open(cls, *, disk: Disk, rng: Rng, path: str, name: str, joins: bool = False) -> DataDirectory:
@@ -170,10 +170,12 @@ class DataDirectory:
             DataFolderError: the folder is in use, unreadable, full, damaged, or belongs to another replica.
             ValueError: the name is empty or too long.
         """
-        return cls._open(disk, path, name, lambda path: _claim(disk, rng, path, name, joins))
+        return cls._open(
+            disk, path, name, lambda path: _load_or_create_identity(disk, rng, path, name, joins)
+        )
 
     @classmethod
-    def begin(
+    def create(
         cls, *, disk: Disk, rng: Rng, path: str, name: str, older: tuple[str, ...] = ()
     ) -> DataDirectory:
         """Lock a new folder for the first replica of a new cluster, which is filled before it starts.
@@ -189,8 +191,10 @@ class DataDirectory:
         """
 
         def draw(path: str) -> Owner:
-            if any(disk.exists(f"{path}/{name}") for name in ("identity", DIFFERS)) or _has_data(disk, path):
-                raise DataFolderError(
+            if any(
+                disk.exists(f"{path}/{name}") for name in ("identity", QUARANTINE_FILE)
+            ) or _directory_with_data(disk, path):
+                raise DataDirectoryError(
                     f"data folder {path} already holds the data of a replica: name a new folder; if it is "
                     "what an interrupted command left, delete it"
                 )
@@ -210,8 +214,8 @@ class DataDirectory:
             raise _unusable(path, error) from error
         try:
             owner = claim(path)
-            folder = cls(disk=disk, path=path, lock=lock, owner=owner)
-            for directory in (folder.journal_directory, folder.snapshot_directory):
+            data_directory = cls(disk=disk, path=path, lock=lock, owner=owner)
+            for directory in (data_directory.journal_directory, data_directory.snapshot_directory):
                 disk.make_directory(directory)
             disk.sync_directory(path)
         except OSError as error:
@@ -220,8 +224,8 @@ class DataDirectory:
         except BaseException:
             lock.close()
             raise
-        logger.info("data_folder_opened folder=%r", folder)
-        return folder
+        logger.info("data_folder_opened folder=%r", data_directory)
+        return data_directory
 
     @property
     def id(self) -> str:
@@ -234,7 +238,7 @@ class DataDirectory:
         members = self.owner.members
         return None if members is None else MappingProxyType(members)
 
-    def record_begin(self, *, is_copy: bool) -> None:
+    def record_first_serve(self, *, is_copy: bool) -> None:
         """Store durably that this cluster serves from now on, and whether an older one does as well."""
         self._store(replace(self.owner, older=(), is_copy=is_copy))
 
@@ -252,13 +256,13 @@ class DataDirectory:
         if self.owner.members is not None:
             if self.owner.members == members:
                 return
-            raise DataFolderError(
+            raise DataDirectoryError(
                 f"data folder {self.path}: its members are {self.owner.members}, "
                 f"which {dict(members)} would contradict"
             )
         self._store(replace(self.owner, members=dict(sorted(members.items()))))
 
-    def begin_again(self, addresses: Collection[str]) -> RestartRequired:
+    def prepare_rejoin(self, addresses: Collection[str]) -> RestartRequired:
         """Store that this replica, whose folder is still empty, joins members at these addresses.
 
         Raises:
@@ -269,28 +273,28 @@ class DataDirectory:
         except (OSError, ValueError):
             is_same = False
         if not is_same:
-            raise DataFolderError(f"data folder {self.path} was replaced while it was in use: start again")
+            raise DataDirectoryError(f"data folder {self.path} was replaced while it was in use: start again")
         own_id = id_of(self.name, self.identity, joins=True)
         self._store(replace(self.owner, id=own_id, join=tuple(addresses)))
         return RestartRequired(
             f"replica {self.name!r} joins the cluster that awaits it, with an empty data folder"
         )
 
-    def record_guard(self) -> None:
+    def record_preauth_required(self) -> None:
         """Store durably that others must prove the secret first. Raises DataFolderError if the disk fails."""
         self._store(replace(self.owner, is_guarded=True))
 
-    def write_anew(self) -> None:
-        """See `SmallFile`."""
+    def rewrite(self) -> None:
+        """See `MetadataFile`."""
         self._store(self.owner)
 
-    def record_exclusion(self, why: str) -> None:
+    def record_exclusion(self, reason: str) -> None:
         """Store durably that this folder must not be used. Raises DataFolderError if the disk fails.
 
         Args:
             why: empty if its replica was removed.
         """
-        self._store(replace(self.owner, removed=True, second=why))
+        self._store(replace(self.owner, removed=True, second=reason))
 
     def _store(self, owner: Owner) -> None:
         try:
@@ -313,8 +317,8 @@ def id_of(name: str, identity: str, *, joins: bool) -> str:
     return f"{name}~{identity[:_ID_DIGITS]}" if joins else name
 
 
-def _unusable(path: str, error: OSError) -> DataFolderError:
-    return DataFolderError(f"data folder {path} cannot be used: {os_error_text(error)}")
+def _unusable(path: str, error: OSError) -> DataDirectoryError:
+    return DataDirectoryError(f"data folder {path} cannot be used: {os_error_text(error)}")
 
 
 def _make_durably(disk: Disk, path: str) -> None:
@@ -333,7 +337,7 @@ def _make_durably(disk: Disk, path: str) -> None:
         try:
             disk.sync_directory(_parent_of(name))
         except OSError as error:
-            if name in missing or error.errno not in _OF_OTHERS:
+            if name in missing or error.errno not in _FOREIGN_DIRECTORY_ERRNOS:
                 raise
 
 
@@ -345,45 +349,49 @@ def _lock(disk: Disk, path: str) -> File:
     try:
         return disk.lock(f"{path}/lock")
     except BlockingIOError as error:
-        raise DataFolderError(
+        raise DataDirectoryError(
             f"data folder {path} is in use by another process: every replica needs a folder of its own"
         ) from error
 
 
-def _claim(disk: Disk, rng: Rng, path: str, name: str, joins: bool) -> Owner:
+def _load_or_create_identity(disk: Disk, rng: Rng, path: str, name: str, joins: bool) -> Owner:
     """Return the contents of the identity file; write it if the folder is new."""
     file_path = f"{path}/identity"
     try:
-        addresses = move_given_up(disk, path)
+        addresses = archive_for_rejoin(disk, path)
     except ValueError as error:
-        raise SmallFileDamaged(path, "giving_up", error) from error
+        raise MetadataFileDamaged(path, "giving_up", error) from error
     if not disk.exists(file_path):
         _refuse_data_without_identity(disk, path)
-        owner = _begun(disk, rng, path, name, joins=joins or addresses is not None, join=addresses or ())
-        forget_given_up(disk, path)
+        owner = _create_identity(
+            disk, rng, path, name, joins=joins or addresses is not None, join=addresses or ()
+        )
+        clear_rejoin_marker(disk, path)
         return owner
-    forget_given_up(disk, path)
+    clear_rejoin_marker(disk, path)
     try:
         owner = read_owner(disk, path)
-    except _OtherFormat as error:
-        raise DataFolderError(f"data folder {path}: {file_path}: {error}") from error
+    except _UnsupportedFormat as error:
+        raise DataDirectoryError(f"data folder {path}: {file_path}: {error}") from error
     except ValueError as error:
-        raise SmallFileDamaged(path, file_path, error) from error
+        raise MetadataFileDamaged(path, file_path, error) from error
     if owner.name != name:
-        raise DataFolderError(
+        raise DataDirectoryError(
             f"data folder {path} belongs to replica {owner.name!r}, not to {name!r}: "
             "correct the name or the folder in the configuration"
         )
     if owner.removed:
-        found = Diagnosis(
-            facts=Condition.EXPECTED if owner.second else Condition.REMOVED, name=name, path=path
+        diagnosis = Diagnosis(
+            conditions=Condition.EXPECTED_ELSEWHERE if owner.second else Condition.REMOVED,
+            name=name,
+            path=path,
         )
-        raise Excluded(owner.second or found.advice, found.facts)
+        raise Excluded(owner.second or diagnosis.advice, diagnosis.conditions)
     if owner.members is None and not owner.join and joins == (owner.id == owner.name):
         if owner.is_fresh:  # it has promised nothing yet: go on as if the folder was still empty
-            return _begun(disk, rng, path, name, joins=joins)
+            return _create_identity(disk, rng, path, name, joins=joins)
         begun, now = ("to form a cluster", "--join") if joins else ("with --join", "no --join")
-        raise DataFolderError(
+        raise DataDirectoryError(
             f"data folder {path} was made {begun}, and the replica now starts with {now}; "
             "start it as before, or give it an empty folder"
         )
@@ -393,7 +401,9 @@ def _claim(disk: Disk, rng: Rng, path: str, name: str, joins: bool) -> Owner:
     return owner
 
 
-def _begun(disk: Disk, rng: Rng, path: str, name: str, *, joins: bool, join: tuple[str, ...] = ()) -> Owner:
+def _create_identity(
+    disk: Disk, rng: Rng, path: str, name: str, *, joins: bool, join: tuple[str, ...] = ()
+) -> Owner:
     """Draw the identity of a replica that begins with this folder, and store it."""
     owner = _new_owner(rng, name, joins=joins, is_fresh=True, join=join, release=__version__)
     _store(disk, path, owner)
@@ -415,17 +425,19 @@ def _new_owner(rng: Rng, name: str, *, joins: bool, **optional: Any) -> Owner:
 
 
 def _refuse_data_without_identity(disk: Disk, path: str) -> None:
-    if folder := _has_data(disk, path):
-        what = f"it is damaged or mixed, as {folder} holds data; bring that file back"
-        raise SmallFileDamaged(path, "no identity file", what)
+    if directory := _directory_with_data(disk, path):
+        what = f"it is damaged or mixed, as {directory} holds data; bring that file back"
+        raise MetadataFileDamaged(path, "no identity file", what)
 
 
-def _has_data(disk: Disk, path: str) -> str | None:
+def _directory_with_data(disk: Disk, path: str) -> str | None:
     """Return the folder with a journal or a snapshot, or None."""
     for directory, suffix in (("journal", ".log"), ("snapshots", ".snap")):
-        folder = f"{path}/{directory}"
-        if disk.exists(folder) and any(name.endswith(suffix) for name in disk.list_directory(folder)):
-            return folder
+        subdirectory = f"{path}/{directory}"
+        if disk.exists(subdirectory) and any(
+            name.endswith(suffix) for name in disk.list_directory(subdirectory)
+        ):
+            return subdirectory
     return None
 
 

@@ -12,7 +12,7 @@ _ADVICE = {
     errno.EACCES: "give the replica's user the right to read and write the data folder",
     errno.EPERM: "give the replica's user the right to read and write the data folder",
 }
-_ADVICE_ELSE = "check the disk, then start the replica again"
+_ADVICE_DEFAULT = "check the disk, then start the replica again"
 ADVICE_DAMAGED = "remove no single file, keep this folder for analysis, and check the disk"
 
 
@@ -50,22 +50,22 @@ class IntactPrefix(NamedTuple):
 
     number: int
     offset: int
-    reached: DurableMark | None
-    is_end_lost: bool = False
-    has_snapshots: bool = True
+    durable_mark: DurableMark | None
+    is_tail_lost: bool = False
+    has_intact_snapshots: bool = True
 
 
-class FolderDamaged(FatalError):
+class DataDirectoryDamaged(FatalError):
     """A part of the data folder is damaged or missing.
 
     Attributes:
         left: what could be used if the rest was set aside; None if nothing.
     """
 
-    left: IntactPrefix | None = None
+    intact_prefix: IntactPrefix | None = None
 
 
-class JournalDamaged(FolderDamaged):
+class JournalDamaged(DataDirectoryDamaged):
     """Durable data is damaged or missing."""
 
 
@@ -85,22 +85,22 @@ def newer_format(path: str, error: NewerFormat) -> FatalError:
     return FatalError(f"{path}: {error}: use the release that used this folder last, or a newer one")
 
 
-def damaged(
-    path: str, what: str, *, offset: int | None = None, left: IntactPrefix | None = None
+def journal_damaged(
+    path: str, what: str, *, offset: int | None = None, intact_prefix: IntactPrefix | None = None
 ) -> JournalDamaged:
     """Return the error for damage in a file, at `offset` in bytes if that is known."""
     place = path if offset is None else f"{path} at byte {offset}"
     error = JournalDamaged(f"journal damaged: {place}: {what}; {ADVICE_DAMAGED}")
-    error.left = left
+    error.intact_prefix = intact_prefix
     return error
 
 
-def failed(doing: str, path: str, error: OSError) -> JournalFailed:
+def journal_failed(operation: str, path: str, error: OSError) -> JournalFailed:
     """Return the error for a failed disk."""
-    return JournalFailed(f"journal failed: {doing} {path}: {os_error_text(error)}")
+    return JournalFailed(f"journal failed: {operation} {path}: {os_error_text(error)}")
 
 
 def os_error_text(error: OSError) -> str:
     """Return the name of an OSError, the text of the system, and advice."""
     name = errno.errorcode.get(error.errno or 0, "unknown error")
-    return f"{error.strerror or error} ({name}); {_ADVICE.get(error.errno or 0, _ADVICE_ELSE)}"
+    return f"{error.strerror or error} ({name}); {_ADVICE.get(error.errno or 0, _ADVICE_DEFAULT)}"

@@ -18,13 +18,13 @@ from raftcoord.storage.bad_sectors import ReadableFile
 _FILE_BYTES_MAX: Final = 1024 * 1024
 
 
-class SmallFile(Protocol):
+class MetadataFile(Protocol):
     """Who keeps the contents of such a file in memory."""
 
     @property
     def file_path(self) -> str: ...
 
-    def write_anew(self) -> None:
+    def rewrite(self) -> None:
         """Store them once more, because the file is damaged. Raises OSError or FatalError."""
 
 
@@ -36,10 +36,10 @@ def read_fields(disk: Disk, path: str) -> Any:
         OSError: there is no such file, or it cannot be read.
     """
     with contextlib.closing(disk.open(path)) as file:
-        return fields_in(file)
+        return parse_fields(file)
 
 
-def fields_in(file: ReadableFile) -> Any:
+def parse_fields(file: ReadableFile) -> Any:
     """Return what is in an open file; see `read_fields`."""
     text, _, rest = file.pread(_FILE_BYTES_MAX, 0).partition(b"\n")
     if rest != _checksum_line(text):

@@ -17,20 +17,20 @@ from typing import Final
 from raftcoord.runtime import Disk
 from raftcoord.storage.metadata_file import read_fields, write_fields
 
-_MARK: Final = "giving_up"
-GIVEN_UP: Final = "given_up"
+_REJOIN_MARKER: Final = "giving_up"
+ARCHIVE_DIRECTORY: Final = "given_up"
 _DIRECTORIES: Final = ("journal", "snapshots")
 _FILES: Final = ("starts", "promise", "synced")
 _IDENTITY: Final = "identity"
 
 
-def give_up(disk: Disk, path: str, addresses: Sequence[str]) -> None:
+def mark_for_rejoin(disk: Disk, path: str, addresses: Sequence[str]) -> None:
     """Decide durably that the next start with this folder is that of a new member. Raises OSError.
 
     Args:
         addresses: where members are that it can join.
     """
-    target = f"{path}/{GIVEN_UP}"
+    target = f"{path}/{ARCHIVE_DIRECTORY}"
     for directory in (target, *(f"{target}/{each}" for each in _DIRECTORIES)):
         disk.make_directory(directory)
         for name in (*_FILES, _IDENTITY) if directory == target else disk.list_directory(directory):
@@ -38,20 +38,20 @@ def give_up(disk: Disk, path: str, addresses: Sequence[str]) -> None:
                 disk.remove(f"{directory}/{name}")
         disk.sync_directory(directory)
     disk.sync_directory(path)
-    write_fields(disk, f"{path}/{_MARK}", {"join": list(addresses)})
+    write_fields(disk, f"{path}/{_REJOIN_MARKER}", {"join": list(addresses)})
 
 
-def move_given_up(disk: Disk, path: str) -> tuple[str, ...] | None:
+def archive_for_rejoin(disk: Disk, path: str) -> tuple[str, ...] | None:
     """If this folder was given up, move what is in it aside; return where members are, else None.
 
     Raises:
         OSError: the disk failed.
         ValueError: the file that says so is damaged.
     """
-    if not disk.exists(f"{path}/{_MARK}"):
+    if not disk.exists(f"{path}/{_REJOIN_MARKER}"):
         return None
-    addresses = tuple(map(str, read_fields(disk, f"{path}/{_MARK}")["join"]))
-    target = f"{path}/{GIVEN_UP}"
+    addresses = tuple(map(str, read_fields(disk, f"{path}/{_REJOIN_MARKER}")["join"]))
+    target = f"{path}/{ARCHIVE_DIRECTORY}"
     if not disk.exists(f"{target}/{_IDENTITY}"):
         for directory in _DIRECTORIES:
             if disk.exists(f"{path}/{directory}"):
@@ -70,8 +70,8 @@ def _move(disk: Disk, source: str, target: str, names: Sequence[str] | None = No
     disk.sync_directory(source)
 
 
-def forget_given_up(disk: Disk, path: str) -> None:
+def clear_rejoin_marker(disk: Disk, path: str) -> None:
     """The new identity is durable. Raises OSError."""
-    if disk.exists(f"{path}/{_MARK}"):
-        disk.remove(f"{path}/{_MARK}")
+    if disk.exists(f"{path}/{_REJOIN_MARKER}"):
+        disk.remove(f"{path}/{_REJOIN_MARKER}")
         disk.sync_directory(path)

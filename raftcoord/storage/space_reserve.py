@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 from raftcoord.runtime import Clock, Disk, File
 from raftcoord.runtime.disk import run_to_end
 
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_SPACE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 RETRY_S: Final = 1.0
 JOURNAL_FILES: Final = 2  # for which there is a reserve
 _STEP_BYTES: Final = 1024 * 1024  # given up at least
@@ -30,10 +30,10 @@ _T = TypeVar("_T")
 logger = logging.getLogger(__name__)
 
 
-def is_out_of_room(error: BaseException | None) -> bool:
+def is_out_of_space(error: BaseException | None) -> bool:
     """Whether the cause of a failure is a disk that has no room."""
     while error is not None:
-        if isinstance(error, OSError) and error.errno in NO_ROOM:
+        if isinstance(error, OSError) and error.errno in NO_SPACE_ERRNOS:
             return True
         error = error.__cause__
     return False
@@ -56,7 +56,7 @@ class Reserve:
     def __repr__(self) -> str:
         return f"<Reserve {self._path!r} bytes={self.size_bytes}>"
 
-    def hold(self, size_bytes: int) -> None:
+    def allocate(self, size_bytes: int) -> None:
         """Hold this much, not more. Raises OSError; what was held before is then held still."""
         with self._lock, contextlib.closing(self._open()) as file:
             try:
@@ -71,7 +71,7 @@ class Reserve:
     def _open(self) -> File:
         return self._disk.open(self._path, create=not self._disk.exists(self._path))
 
-    def give_up(self, needed_bytes: int) -> bool:
+    def release(self, needed_bytes: int) -> bool:
         """Leave so much to others, or all there is. Return False if there is nothing."""
         with self._lock:
             try:
@@ -89,13 +89,13 @@ class Reserve:
         self._is_in_use = True
         return held_bytes > 0
 
-    def with_room(self, work: Callable[[], _T], needed_bytes: int = 0) -> _T:
+    def run_with_reserve(self, work: Callable[[], _T], needed_bytes: int = 0) -> _T:
         """Do disk work that may need room: that of the reserve, if the disk has no other."""
         while True:
             try:
                 return work()
             except OSError as error:
-                if error.errno not in NO_ROOM or not self.give_up(needed_bytes):
+                if error.errno not in NO_SPACE_ERRNOS or not self.release(needed_bytes):
                     raise
 
 
@@ -122,9 +122,9 @@ class ReservedFile:
         try:
             self._file.pwrite(data, offset)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE_ERRNOS:
                 raise
-            self._reserve.with_room(lambda: self._file.pwrite(data, offset), len(data))
+            self._reserve.run_with_reserve(lambda: self._file.pwrite(data, offset), len(data))
 
 
 class ReservedDisk:
@@ -133,7 +133,7 @@ class ReservedDisk:
     def __init__(self, disk: Disk, reserve: Reserve) -> None:
         self._disk, self._reserve = disk, reserve
         self.exists, self.list_directory = disk.exists, disk.list_directory
-        self.open_directly, self.place = disk.open_directly, disk.place
+        self.open_direct, self.place = disk.open_direct, disk.place
         self.remove, self.sync_directory, self.lock = disk.remove, disk.sync_directory, disk.lock
 
     def __repr__(self) -> str:
@@ -141,16 +141,16 @@ class ReservedDisk:
 
     def open(self, path: str, *, create: bool = False) -> ReservedFile:
         """See `Disk.open`."""
-        file = self._reserve.with_room(lambda: self._disk.open(path, create=create))
+        file = self._reserve.run_with_reserve(lambda: self._disk.open(path, create=create))
         return ReservedFile(file, self._reserve)
 
     def make_directory(self, path: str) -> None:
         """See `Disk.make_directory`."""
-        self._reserve.with_room(lambda: self._disk.make_directory(path))
+        self._reserve.run_with_reserve(lambda: self._disk.make_directory(path))
 
     def rename(self, source: str, target: str) -> None:
         """See `Disk.rename`."""
-        self._reserve.with_room(lambda: self._disk.rename(source, target))
+        self._reserve.run_with_reserve(lambda: self._disk.rename(source, target))
 
     async def run(self, function: Callable[[], _T]) -> _T:
         """See `Disk.run`."""
@@ -172,7 +172,7 @@ class Reserves:
         self._journal_bytes = JOURNAL_FILES * segment_bytes
         self._step_bytes = segment_bytes // 4
         self._retry_at = 0.0
-        self._is_busy = self._is_told = False
+        self._is_busy = self._has_warned = False
         self.has_room = True
 
     def __repr__(self) -> str:
@@ -185,36 +185,36 @@ class Reserves:
         return is_whole and self.has_room and not self._is_busy
 
     @property
-    def may_try(self) -> bool:
+    def can_retry(self) -> bool:
         """Whether the disk has room, or it was refused so long ago that a try makes sense."""
         return self.has_room or self._clock.now() >= self._retry_at
 
-    def needs_work(self, snapshot_bytes: int) -> bool:
+    def needs_resize(self, snapshot_bytes: int) -> bool:
         """Whether to run `follow`: a reserve is too small, or far too large.
 
         Args:
             snapshot_bytes: the largest size that the next snapshot can have.
         """
-        if self._is_busy or not self.may_try:
+        if self._is_busy or not self.can_retry:
             return False
         held_bytes = self.snapshot.size_bytes
         is_right = snapshot_bytes <= held_bytes <= 2 * snapshot_bytes + 2 * self._step_bytes
         return not (self.has_room and is_right and self.journal.size_bytes == self._journal_bytes)
 
-    async def follow(self, snapshot_bytes: int) -> None:
+    async def resize(self, snapshot_bytes: int) -> None:
         """Make the reserves as large as they should be. Raises OSError if the disk fails otherwise."""
         self._is_busy = True
         try:
-            await run_to_end(self._disk, lambda: self._hold(snapshot_bytes))
+            await run_to_end(self._disk, lambda: self._allocate(snapshot_bytes))
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in NO_SPACE_ERRNOS:
                 raise
-            self.refused(error)
+            self.on_disk_full(error)
         else:
             if not self.has_room:
                 logger.info("disk_has_room reserves=%r", self)
-            if self.journal.is_written and not self._is_told:
-                self._is_told = True
+            if self.journal.is_written and not self._has_warned:
+                self._has_warned = True
                 logger.warning(
                     "reserve_written text=%r",
                     "the file system reserves no room, so the reserves are written; if it takes snapshots of "
@@ -224,12 +224,12 @@ class Reserves:
         finally:
             self._is_busy = False
 
-    def _hold(self, snapshot_bytes: int) -> None:
-        self.journal.hold(self._journal_bytes)
+    def _allocate(self, snapshot_bytes: int) -> None:
+        self.journal.allocate(self._journal_bytes)
         # A quarter more, so that it need not be made anew with every entry.
-        self.snapshot.hold(snapshot_bytes + snapshot_bytes // 4 + self._step_bytes)
+        self.snapshot.allocate(snapshot_bytes + snapshot_bytes // 4 + self._step_bytes)
 
-    def refused(self, error: BaseException) -> None:
+    def on_disk_full(self, error: BaseException) -> None:
         """The disk had no room for something: the leader must know."""
         if self.has_room:
             logger.warning("disk_is_full error=%r", str(error))
@@ -237,19 +237,19 @@ class Reserves:
         self._retry_at = self._clock.now() + RETRY_S
 
 
-async def wait_for_room(disk: Disk, data_dir: str, segment_bytes: int) -> None:
+async def wait_for_space(disk: Disk, data_dir: str, segment_bytes: int) -> None:
     """Return when a replica that found no room on its disk can be started again."""
     reserve = journal_reserve(disk, data_dir)
 
     def hold() -> None:
         disk.make_directory(data_dir)
-        reserve.hold(JOURNAL_FILES * segment_bytes)
+        reserve.allocate(JOURNAL_FILES * segment_bytes)
 
     while True:
         await asyncio.sleep(RETRY_S)
         try:
             await disk.run(hold)
         except OSError as error:
-            if error.errno in NO_ROOM:
+            if error.errno in NO_SPACE_ERRNOS:
                 continue
         return  # if the disk fails otherwise, the start will say how

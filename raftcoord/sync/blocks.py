@@ -27,10 +27,15 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 from raftcoord.client.ownership import on_behalf_of, set_caller
 from raftcoord.sync.loop_thread import is_exiting, loop_thread
 
-_LOOKS: Final = ("LOAD_ATTR", "LOAD_METHOD", "CALL", "PRECALL")  # `with` has an instruction of its own
+_ATTRIBUTE_OPCODES: Final = (
+    "LOAD_ATTR",
+    "LOAD_METHOD",
+    "CALL",
+    "PRECALL",
+)  # `with` has an instruction of its own
 
 
-class _Entered(Protocol):
+class _AsyncBlock(Protocol):
     """An asyncio object whose `async with` block does the work."""
 
     def __aexit__(
@@ -41,7 +46,7 @@ class _Entered(Protocol):
 class _Block(Protocol):
     """What begins a `with` block."""
 
-    def _entered(self) -> _Entered: ...
+    def _entered(self) -> _AsyncBlock: ...
 
     def _still_holds(self) -> Callable[[], bool]:
         """Return what tells later whether a block that begins now still holds its grant."""
@@ -53,13 +58,13 @@ _Exit: TypeAlias = Callable[
 ]
 
 
-class _Dropped(weakref.ref[Any]):
+class _ExitFinalizer(weakref.ref[Any]):
     """Refers to what `with` has kept; called on the loop thread after that was dropped."""
 
-    give_back: Callable[[], object] = bool  # nothing, unless the block was about to begin
+    release: Callable[[], object] = bool  # nothing, unless the block was about to begin
 
     def __call__(self) -> None:
-        self.give_back()
+        self.release()
 
 
 class ends_block:  # noqa: N801  # a decorator
@@ -72,44 +77,46 @@ class ends_block:  # noqa: N801  # a decorator
     def __get__(self, block: _Block | None, kind: type | None = None) -> Any:
         if block is None:
             return self._method
-        kept: list[_Dropped] = []
+        finalizers: list[_ExitFinalizer] = []
         try:
             if not _is_with(sys._getframe(1)):
                 return MethodType(self._method, block)
             owner = threading.current_thread()
-            end = functools.partial(self._leave, kept, block, owner)
-            dropped = _Dropped(end, loop_thread().loop.call_soon_threadsafe)
-            dropped.give_back = functools.partial(_give_back, block, block._still_holds(), owner)
-            kept.append(dropped)
+            end = functools.partial(self._exit, finalizers, block, owner)
+            finalizer = _ExitFinalizer(end, loop_thread().loop.call_soon_threadsafe)
+            finalizer.release = functools.partial(_release_abandoned, block, block._still_holds(), owner)
+            finalizers.append(finalizer)
         except BaseException:  # `with lock.acquire(timeout=1)` holds the lock before the block begins
-            if not kept:
+            if not finalizers:
                 still_holds, owner = block._still_holds(), threading.current_thread()
-                loop_thread().loop.call_soon_threadsafe(_give_back, block, still_holds, owner)
+                loop_thread().loop.call_soon_threadsafe(_release_abandoned, block, still_holds, owner)
             raise
         return end
 
-    def _leave(self, kept: list[_Dropped], block: _Block, owner: threading.Thread, *error: Any) -> None:
+    def _exit(
+        self, finalizers: list[_ExitFinalizer], block: _Block, owner: threading.Thread, *error: Any
+    ) -> None:
         if owner is threading.current_thread():
             self._method(block, *error)
         else:  # FastAPI, for example, runs the two ends of a generator in two threads
-            contextvars.copy_context().run(self._leave_for, owner, block, *error)
-        kept.clear()  # without this reference, nothing is called
+            contextvars.copy_context().run(self._exit_as, owner, block, *error)
+        finalizers.clear()  # without this reference, nothing is called
 
-    def _leave_for(self, owner: threading.Thread, block: _Block, *error: Any) -> None:
+    def _exit_as(self, owner: threading.Thread, block: _Block, *error: Any) -> None:
         set_caller(owner)  # in a context of its own: an interrupt must not leave it in that of this thread
         self._method(block, *error)
 
 
 def _is_with(frame: FrameType) -> bool:
     """Whether a frame is at the beginning of a `with` block, and does not just read an attribute."""
-    return not opname[frame.f_code.co_code[frame.f_lasti]].startswith(_LOOKS)
+    return not opname[frame.f_code.co_code[frame.f_lasti]].startswith(_ATTRIBUTE_OPCODES)
 
 
-def _give_back(block: _Block, still_holds: Callable[[], bool], owner: threading.Thread) -> None:
+def _release_abandoned(block: _Block, still_holds: Callable[[], bool], owner: threading.Thread) -> None:
     if any(call.caller is owner for call in loop_thread().cancelled):  # it may give the grant back itself
-        asyncio.get_running_loop().call_soon(_give_back, block, still_holds, owner)
+        asyncio.get_running_loop().call_soon(_release_abandoned, block, still_holds, owner)
     elif still_holds() and not is_exiting():
         interrupt = asyncio.CancelledError()
         with on_behalf_of(owner):
-            leaving = block._entered().__aexit__(type(interrupt), interrupt, None)
-            asyncio.ensure_future(leaving)  # noqa: RUF006  # the client has it
+            exit_call = block._entered().__aexit__(type(interrupt), interrupt, None)
+            asyncio.ensure_future(exit_call)  # noqa: RUF006  # the client has it

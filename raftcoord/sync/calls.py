@@ -18,12 +18,12 @@ from collections.abc import Coroutine, Generator
 from types import FrameType
 from typing import Any, Final, Generic, TypeVar
 
-from raftcoord.client.ownership import acts_for, set_caller
+from raftcoord.client.ownership import set_caller, set_task_owner
 from raftcoord.client.session.grant_handoff import Receipt, set_receipt
 
 _T = TypeVar("_T")
 # Methods that begin even if their thread was interrupted before: else a lock would stay held.
-_GIVES_BACK: Final = (".release", ".resign", ".leave", ".ack", ".nack", ".__aexit__", "Client.close")
+_RELEASE_METHODS: Final = (".release", ".resign", ".leave", ".ack", ".nack", ".__aexit__", "Client.close")
 _SETTLE_AFTER_S: Final = 0.005  # unless another call comes before
 
 
@@ -31,7 +31,7 @@ def name_of(coroutine: Coroutine[Any, Any, Any]) -> str:
     return getattr(coroutine, "__qualname__", "")
 
 
-def _is_of_user(coroutine: Coroutine[Any, Any, Any]) -> bool:
+def _is_user_coroutine(coroutine: Coroutine[Any, Any, Any]) -> bool:
     """Whether a coroutine was not written in this package.
 
     It has a grant as soon as its own `await` returns. If the thread accepted them all at its end, a long one
@@ -79,7 +79,7 @@ class Call(Generic[_T]):
     @property
     def gives_back(self) -> bool:
         """Whether the coroutine releases something."""
-        return name_of(self._coroutine).endswith(_GIVES_BACK)
+        return name_of(self._coroutine).endswith(_RELEASE_METHODS)
 
     def start(self) -> None:
         """Start the coroutine, unless that was done, or the thread was interrupted before."""
@@ -90,16 +90,16 @@ class Call(Generic[_T]):
                 self.cancel()
 
     def _create_task(self) -> asyncio.Task[None]:
-        of_user = _is_of_user(self._coroutine)
-        set_receipt(None if of_user else self.receipt)
-        if not of_user:
+        is_user_code = _is_user_coroutine(self._coroutine)
+        set_receipt(None if is_user_code else self.receipt)
+        if not is_user_code:
             set_caller(self.caller)
         assert self.thread is not None
         work = self._run()
         work.send(None)  # now it reaches its end even if the task is cancelled before its first step
         task = self.thread.loop.create_task(work, context=self._context)
-        if of_user:  # its tasks must not share a lock as if they were one
-            acts_for(task, self.caller)
+        if is_user_code:  # its tasks must not share a lock as if they were one
+            set_task_owner(task, self.caller)
         return task
 
     async def _run(self) -> None:
@@ -132,7 +132,7 @@ class Call(Generic[_T]):
             self.receipt.settle()
         else:  # after its first step: what gives something back must at least be sent
             assert self.thread is not None
-            if not _is_of_user(self._coroutine):  # which may take long to end
+            if not _is_user_coroutine(self._coroutine):  # which may take long to end
                 self.thread.cancelled.add(self)
             asyncio.get_running_loop().call_soon(self.task.cancel)
 
@@ -177,20 +177,20 @@ class CallLoop:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
         self.loop, self.thread = loop, thread
-        self._given: deque[Call[Any] | Submitted[Any]] = deque()
+        self._inbox: deque[Call[Any] | Submitted[Any]] = deque()
         self._context = contextvars.Context()
         self.cancelled: set[Call[Any]] = set()  # which have not ended yet; not those of the user
         self._undecided: list[Receipt] = []
         self._settle_timer: asyncio.TimerHandle | None = None
 
-    def give(self, call: Call[Any] | Submitted[Any]) -> bool:
+    def enqueue(self, call: Call[Any] | Submitted[Any]) -> bool:
         """Start a call soon; from any thread. Returns False if the loop has ended."""
-        self._given.append(call)
+        self._inbox.append(call)
         try:
             self.loop.call_soon_threadsafe(self.start_calls, context=self._context)
         except RuntimeError:  # it is closed
             try:
-                self._given.remove(call)
+                self._inbox.remove(call)
             except ValueError:
                 return True  # `_run` has given it to another thread
             return False
@@ -198,8 +198,8 @@ class CallLoop:
 
     def start_calls(self) -> None:
         """Start what was given, and act on what threads have decided: what is confirmed travels on a call."""
-        while self._given:
-            self._given.popleft().start()
+        while self._inbox:
+            self._inbox.popleft().start()
         if self._undecided:
             self._settle()
 
@@ -207,9 +207,9 @@ class CallLoop:
         """Act on the decision of a thread that is about to get its result."""
         self._undecided.append(receipt)
         if self._settle_timer is None:
-            self._settle_timer = self.loop.call_later(_SETTLE_AFTER_S, self._settle_in_time)
+            self._settle_timer = self.loop.call_later(_SETTLE_AFTER_S, self._on_settle_timer)
 
-    def _settle_in_time(self) -> None:
+    def _on_settle_timer(self) -> None:
         self._settle_timer = None
         undecided, self._undecided = self._undecided, []
         for receipt in undecided:

@@ -15,14 +15,14 @@ from types import CoroutineType
 from typing import Any, ClassVar, Self, TypeVar, overload
 
 from raftcoord.client import client as aio_client
-from raftcoord.client.addresses import NOTHING, Addresses, Learned, parse_addresses
+from raftcoord.client.addresses import NOTHING_LEARNED, Addresses, Learned, parse_addresses
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.current.registry import Registry
-from raftcoord.client.current.scopes import follow_threads
+from raftcoord.client.current.scopes import propagate_scopes_to_threads
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout
 from raftcoord.sync.exits import call_at_exit, run_before_cluster_ends
-from raftcoord.sync.loop_thread import call, is_left_behind, leave_threads_behind, loop_thread
+from raftcoord.sync.loop_thread import call, is_abandoned_at_exit, loop_thread, mark_exiting
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -65,8 +65,8 @@ class Client:
             registry.set_default(self)
 
     def __repr__(self) -> str:
-        where = "closed" if self.closed else self.state.value
-        return f"<Client {self.name!r} {self.address} {where}>"
+        client_args = "closed" if self.closed else self.state.value
+        return f"<Client {self.name!r} {self.address} {client_args}>"
 
     @property
     def name(self) -> str:
@@ -108,18 +108,18 @@ class Client:
         """Call `listener(state)` on every change of state, in order, on a thread for callbacks."""
         check_function(listener, "add_listener")
 
-        def tell(state: ClientState) -> None:
-            loop_thread().call_back(lambda: listener(state))
+        def notify(state: ClientState) -> None:
+            loop_thread().run_callback(lambda: listener(state))
 
         if listener not in self._listeners:
-            self._listeners[listener] = tell
-            self._aio.add_listener(tell)
+            self._listeners[listener] = notify
+            self._aio.add_listener(notify)
 
     def remove_listener(self, listener: Listener) -> None:
         """Undo `add_listener`; an unknown listener is ignored."""
-        tell = self._listeners.pop(listener, None)
-        if tell is not None:
-            self._aio.remove_listener(tell)
+        notify = self._listeners.pop(listener, None)
+        if notify is not None:
+            self._aio.remove_listener(notify)
 
     def connect(self, timeout: Timeout = None) -> None:
         """Return once a session is open.
@@ -148,7 +148,7 @@ class Client:
             has_scope = registry.enter(self)
             self.connect()
             if has_scope:
-                follow_threads()
+                propagate_scopes_to_threads()
         except BaseException:
             self.close()
             raise
@@ -158,8 +158,8 @@ class Client:
         self.close()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        _, where = self._aio.__reduce__()
-        return client_for_address, where
+        _, client_args = self._aio.__reduce__()
+        return client_for_address, client_args
 
     @overload
     def run(self, coroutine: Coroutine[Any, Any, _T], finish: None = None) -> _T: ...
@@ -167,9 +167,11 @@ class Client:
     def run(self, coroutine: Coroutine[Any, Any, _T], finish: Callable[[_T], _R] | None) -> _R: ...
     def run(self, coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | None = None) -> Any:
         """Run a coroutine of the asyncio objects on the loop thread and return its result; see `call`."""
-        given: Any = coroutine
-        if type(given) is not CoroutineType and not asyncio.iscoroutine(given):  # the loop could tell nobody
-            kind = type(given).__qualname__
+        candidate: Any = coroutine
+        if type(candidate) is not CoroutineType and not asyncio.iscoroutine(
+            candidate
+        ):  # the loop could tell nobody
+            kind = type(candidate).__qualname__
             raise TypeError(f"run takes a coroutine, not {kind}: call an `async def`, as in run(work())")
         return call(coroutine, finish)
 
@@ -188,7 +190,7 @@ def _close_all() -> None:
 
     They end together: if the replicas are silent, each one takes a second.
     """
-    leave_threads_behind()
+    mark_exiting()
     clients = clients_in_use()
     if clients:
         call(_close_together(clients))
@@ -211,7 +213,7 @@ def _new_client(addresses: Addresses, namespace: str | None) -> Client:
 
 registry: Registry[Client] = Registry(
     _new_client,
-    lambda *where: client_for_address(*where),
+    lambda *client_args: client_for_address(*client_args),
     "sync",
     "a Client()",
     "An aio.Client() serves only the objects of raftcoord.aio",
@@ -220,12 +222,14 @@ registry: Registry[Client] = Registry(
 
 def get_client() -> Client:
     """Return the current client of this process. Raises RuntimeError when there is none."""
-    if is_left_behind():
+    if is_abandoned_at_exit():
         raise SystemExit  # as `call` does
     return registry.current()
 
 
-def client_for_address(address: str, namespace: str | None = None, learned: Learned = NOTHING) -> Client:
+def client_for_address(
+    address: str, namespace: str | None = None, learned: Learned = NOTHING_LEARNED
+) -> Client:
     """Return this process's client for an address (how clients and handles are unpickled)."""
     client = registry.for_addresses(parse_addresses(address), namespace=namespace)
     client.aio.replicas.add(learned)

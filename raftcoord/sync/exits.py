@@ -84,8 +84,8 @@ def _run_after_threads() -> None:
 
 def _running_threads() -> list[threading.Thread]:
     """Return the threads that keep this process from ending, besides the main thread and this one."""
-    neither = threading.main_thread(), threading.current_thread()
-    return [thread for thread in threading.enumerate() if not thread.daemon and thread not in neither]
+    excluded = threading.main_thread(), threading.current_thread()
+    return [thread for thread in threading.enumerate() if not thread.daemon and thread not in excluded]
 
 
 def _run() -> None:

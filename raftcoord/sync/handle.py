@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, Self
 
 from raftcoord.client.callbacks import check_function
-from raftcoord.client.handle import Handle, full_name, missing
+from raftcoord.client.handle import Handle, full_name, missing_attribute_error
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import Stored
 from raftcoord.protocol.values import Name
@@ -58,7 +58,7 @@ class SyncHandle:
     if not TYPE_CHECKING:  # a checker would take any name for one of these
 
         def __getattr__(self, name: str) -> Any:
-            raise missing(self, name)
+            raise missing_attribute_error(self, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
         _, (_, *rest) = self._aio.__reduce__()
@@ -69,8 +69,8 @@ async def _wait_for(aio: Any) -> None:
     await aio
 
 
-def _restore(kind: Any, options: dict[str, Any], *where: Any) -> Any:
-    return kind(client=client_for_address(*where), **options)
+def _restore(kind: Any, options: dict[str, Any], *client_args: Any) -> Any:
+    return kind(client=client_for_address(*client_args), **options)
 
 
 def given_or_current(client: Client | None) -> Client:
@@ -87,7 +87,7 @@ def on_callback_thread(function: Callable[_P, object] | None) -> Callable[_P, No
     check_function(function, "a callback such as on_lost")
 
     def call(*args: _P.args, **kwargs: _P.kwargs) -> None:
-        loop_thread().call_back(functools.partial(function, *args, **kwargs))
+        loop_thread().run_callback(functools.partial(function, *args, **kwargs))
 
     return call
 
@@ -103,16 +103,16 @@ class SyncTypedHandle(SyncHandle):
 
     def __init__(self, client: Client, aio: TypedHandle[Any]) -> None:
         SyncHandle.__init__(self, client, aio)
-        self._converters = aio.leave_conversion()
+        self._converters = aio.detach_converters()
         self._value: Callable[[Any], Any] | None = None if self._converters is None else self._converted
 
     def _stored(self, value: Any) -> Any:
         """Return an argument for the asyncio object."""
         return value if self._converters is None else Stored(self._converters[0](value))
 
-    def _converted(self, answer: Any) -> Any:
+    def _converted(self, result: Any) -> Any:
         """Return the result of a call, in which the asyncio object has left values as they are stored."""
-        return self._read(answer.blob) if isinstance(answer, Stored) else answer
+        return self._read(result.blob) if isinstance(result, Stored) else result
 
     def _read(self, blob: bytes) -> Any:
         assert self._converters is not None

@@ -18,15 +18,15 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 
-def more_held(aio: LeaseHandle, *, begun: int = 0) -> Callable[[], bool]:
+def make_held_check(aio: LeaseHandle, *, already_held: int = 0) -> Callable[[], bool]:
     """Return what tells later whether this thread holds more of a handle than before a block that begins now.
 
     Args:
         begun: how many grants of the block the thread has already.
     """
-    levels, owner = aio._levels, threading.current_thread()
-    outside = levels(owner) - begun
-    return lambda: levels(owner) > outside
+    hold_count, owner = aio._hold_count, threading.current_thread()
+    baseline = hold_count(owner) - already_held
+    return lambda: hold_count(owner) > baseline
 
 
 class SyncLeaseHandle(SyncHandle):
@@ -56,9 +56,9 @@ class SyncLeaseHandle(SyncHandle):
 
     def _acquired(self, granted: bool) -> bool:
         """Return what `acquire` returns."""
-        answer = cast(SyncAcquired, SyncAcquired.by(self._aio, granted))
-        answer._owner = self
-        return cast(bool, answer)
+        result = cast(SyncAcquired, SyncAcquired.by(self._aio, granted))
+        result._owner = self
+        return cast(bool, result)
 
 
 _S = TypeVar("_S", bound=SyncLeaseHandle)
@@ -81,7 +81,7 @@ class SyncAcquired(Acquired):
         return self
 
     def _still_holds(self) -> Callable[[], bool]:
-        return more_held(self._handle, begun=self)
+        return make_held_check(self._handle, already_held=self)
 
 
 class SyncBlock(Generic[_S]):
@@ -124,7 +124,7 @@ class SyncBlock(Generic[_S]):
 
         @functools.wraps(function)
         def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-            with SyncBlock(self._handle, self._aio.again()):
+            with SyncBlock(self._handle, self._aio.clone()):
                 return function(*args, **kwargs)
 
         return call
@@ -140,7 +140,7 @@ class SyncLeaseBlock(SyncLeaseHandle):
         return self
 
     def _still_holds(self) -> Callable[[], bool]:
-        return more_held(self._aio)
+        return make_held_check(self._aio)
 
     @ends_block
     def __exit__(self, *error: Any) -> None:

@@ -26,8 +26,8 @@ from types import FrameType
 from typing import Any, Final, TypeAlias, TypeVar, overload
 
 from raftcoord.client import forking
-from raftcoord.client.current.scopes import in_these_scopes
-from raftcoord.client.logs import allow_handlers_on, get_logger, keep_handlers_off
+from raftcoord.client.current.scopes import bind_current_scopes
+from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logger
 from raftcoord.protocol.errors import ClientClosed, RaftcoordError
 from raftcoord.sync.calls import Call, CallLoop, Submitted, name_of
 
@@ -59,15 +59,15 @@ class LoopThread(CallLoop):
 
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
-        keep_handlers_off(threading.get_ident())
+        defer_handlers_on(threading.get_ident())
         self.loop.run_forever()
         allow_handlers_on(threading.get_ident())
         if self._callbacks is not None:
             self._callbacks.put(None)
         forking.unwatch(self)
         self.loop.close()
-        while self._given:  # calls that came while it stopped
-            give(self._given.popleft())
+        while self._inbox:  # calls that came while it stopped
+            enqueue_call(self._inbox.popleft())
 
     def stop(self) -> bool:
         """End the loop and its threads unless it has work; return whether it ended."""
@@ -79,13 +79,13 @@ class LoopThread(CallLoop):
 
     def _stop_if_idle(self, stopped: concurrent.futures.Future[bool]) -> None:
         self._settle()
-        is_idle = not (self._given or self._undecided or asyncio.all_tasks(self.loop))
+        is_idle = not (self._inbox or self._undecided or asyncio.all_tasks(self.loop))
         if is_idle:
-            _holder.forget(self)
+            _process_state.forget(self)
             self.loop.stop()
         stopped.set_result(is_idle)
 
-    def call_back(self, function: Callable[[], object]) -> None:
+    def run_callback(self, function: Callable[[], object]) -> None:
         """Run a function of the user soon, on the thread for callbacks; not when the interpreter exits.
 
         Then all locks that are still held are released. An `on_lost` that ends the program would make its end
@@ -98,16 +98,16 @@ class LoopThread(CallLoop):
             threading.Thread(
                 target=_run_callbacks, args=(self._callbacks,), name="raftcoord-callbacks", daemon=True
             ).start()
-        self._callbacks.put((function, in_these_scopes(_run_callback)))
+        self._callbacks.put((function, bind_current_scopes(_run_callback)))
 
 
 def _run_callbacks(callbacks: queue.SimpleQueue[_Callback | None]) -> None:
-    while (given := callbacks.get()) is not None:
-        function, run = given
+    while (entry := callbacks.get()) is not None:
+        function, run = entry
         try:
             run(function)
         except SystemExit:  # as in any thread but the main one, this does not end the program
-            if is_left_behind():
+            if is_abandoned_at_exit():
                 return
             logger.error("callback_exited function=%r", function)
         except BaseException:  # a failing callback must not stop later ones
@@ -120,7 +120,7 @@ def _run_callback(function: Callable[[], object]) -> None:
         asyncio.run(result)
 
 
-class _Holder:
+class _ProcessState:
     """The loop thread of this process, once there is one."""
 
     def __init__(self) -> None:
@@ -133,7 +133,7 @@ class _Holder:
             del self.threads["loop"]
 
 
-_holder: Final = _Holder()
+_process_state: Final = _ProcessState()
 
 
 def loop_thread() -> LoopThread:
@@ -142,17 +142,17 @@ def loop_thread() -> LoopThread:
     Raises:
         RuntimeError: gevent or eventlet has replaced the threads of this process.
     """
-    thread = _holder.threads.get("loop")
+    thread = _process_state.threads.get("loop")
     if thread is None:
-        _check_threads()
+        _reject_green_threads()
         new = LoopThread()
-        thread = _holder.threads.setdefault("loop", new)
+        thread = _process_state.threads.setdefault("loop", new)
         if thread is not new:  # another thread, or a signal handler of this one, was quicker
             new.stop()
     return thread
 
 
-def _check_threads() -> None:
+def _reject_green_threads() -> None:
     """Refuse to start an event loop that would block all others: with green threads there is only one."""
     gevent, eventlet = (sys.modules.get(name) for name in ("gevent.monkey", "eventlet.patcher"))
     if gevent is not None and gevent.is_module_patched("threading"):
@@ -167,13 +167,13 @@ def _check_threads() -> None:
     )
 
 
-def give(call: Call[Any] | Submitted[Any]) -> LoopThread:
+def enqueue_call(call: Call[Any] | Submitted[Any]) -> LoopThread:
     """Start a call soon on this process's loop thread, which is returned."""
     while True:
         thread = loop_thread()
         if isinstance(call, Call):
             call.thread = thread
-        if thread.give(call):
+        if thread.enqueue(call):
             return thread
 
 
@@ -196,50 +196,50 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
         ClientClosed: the interpreter has ended all threads.
         RuntimeError: this is the loop thread, or there cannot be one.
     """
-    waiting = Call(coroutine)
+    pending = Call(coroutine)
     try:
-        if _holder.exiting_thread is not None and _is_too_late(coroutine):
+        if _process_state.exiting_thread is not None and _is_too_late(coroutine):
             return None
         thread = loop_thread()
-        if waiting.caller is thread.thread:
+        if pending.caller is thread.thread:
             _check_finalizer(coroutine, finish)
-            submit(coroutine).add_done_callback(_tell_failure)
+            submit(coroutine).add_done_callback(_log_failure)
             return None
-        waiting.thread = thread
-        if not thread.give(waiting):
-            give(waiting)
+        pending.thread = thread
+        if not thread.enqueue(pending):
+            enqueue_call(pending)
         if sys.platform == "win32":
-            while not waiting.ended.acquire(timeout=_INTERRUPT_S):
+            while not pending.ended.acquire(timeout=_INTERRUPT_S):
                 pass
         else:
-            waiting.ended.acquire()
-        result = waiting.result()
+            pending.ended.acquire()
+        result = pending.result()
         if finish is not None:
             result = finish(result)
-        if waiting.receipt.lends and waiting.thread is not None:  # this process may end soon
-            waiting.thread.loop.call_soon_threadsafe(waiting.thread.start_calls)
+        if pending.receipt.lends and pending.thread is not None:  # this process may end soon
+            pending.thread.loop.call_soon_threadsafe(pending.thread.start_calls)
     except RaftcoordError:
-        waiting.receipt.is_accepted = True  # the error is the answer
-        if is_left_behind():
+        pending.receipt.is_accepted = True  # the error is the answer
+        if is_abandoned_at_exit():
             raise SystemExit from None
         raise
     except BaseException:  # most likely an interrupt, and another one may follow: first what cannot be lost
-        waiting.receipt.is_accepted = False
-        if waiting.thread is not None:
+        pending.receipt.is_accepted = False
+        if pending.thread is not None:
             try:  # noqa: SIM105  # `suppress` is written in Python, and can be interrupted
-                waiting.thread.loop.call_soon_threadsafe(waiting.cancel)
+                pending.thread.loop.call_soon_threadsafe(pending.cancel)
             except RuntimeError:  # the loop has just ended, and another one will start the call
                 pass
-        elif waiting.gives_back:
-            give(waiting)
+        elif pending.gives_back:
+            enqueue_call(pending)
         else:
             coroutine.close()
         raise
-    waiting.receipt.is_accepted = True  # from here to the end of the caller's method, nothing can interrupt
+    pending.receipt.is_accepted = True  # from here to the end of the caller's method, nothing can interrupt
     return result
 
 
-def _tell_failure(future: concurrent.futures.Future[Any]) -> None:
+def _log_failure(future: concurrent.futures.Future[Any]) -> None:
     """Report what `__del__` could not wait for."""
     if not future.cancelled() and (error := future.exception()) is not None:
         logger.warning("call_in_destructor_failed error=%r", error)
@@ -250,10 +250,10 @@ def _is_too_late(coroutine: Coroutine[Any, Any, Any]) -> bool:
 
     Raises: as `call`.
     """
-    if not (sys.is_finalizing() or is_left_behind()):
+    if not (sys.is_finalizing() or is_abandoned_at_exit()):
         return False
     coroutine.close()
-    if is_left_behind():
+    if is_abandoned_at_exit():
         raise SystemExit
     # Daemon threads stand still by now. The end of the sessions has released all locks.
     if name_of(coroutine).endswith((".release", ".__aexit__")):
@@ -273,25 +273,25 @@ def _check_finalizer(coroutine: Coroutine[Any, Any, Any], finish: object) -> Non
         )
 
 
-def is_left_behind() -> bool:
+def is_abandoned_at_exit() -> bool:
     """Whether the interpreter exits without waiting for this thread."""
-    return _holder.exiting_thread not in (None, threading.current_thread())
+    return _process_state.exiting_thread not in (None, threading.current_thread())
 
 
 def is_exiting() -> bool:
     """Whether the interpreter exits; all sessions end now."""
-    return _holder.exiting_thread is not None
+    return _process_state.exiting_thread is not None
 
 
-def leave_threads_behind() -> None:
+def mark_exiting() -> None:
     """The interpreter exits: from now on, a failing call ends its thread without a traceback."""
-    _holder.exiting_thread = threading.current_thread()
+    _process_state.exiting_thread = threading.current_thread()
 
 
 def submit(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
     """Run a coroutine on this process's loop thread."""
     submitted = Submitted(coroutine)
-    give(submitted)
+    enqueue_call(submitted)
     return submitted.future
 
 
@@ -300,16 +300,16 @@ def stop_loop_thread() -> bool:
 
     A later call starts another one. Not to be called on the loop thread itself.
     """
-    with _holder.stopping:
-        thread = _holder.threads.get("loop")
+    with _process_state.stopping:
+        thread = _process_state.threads.get("loop")
         return thread is None or thread.stop()
 
 
 def _after_fork() -> None:
     # The thread does not exist in the child; its loop must not be closed there (see `forking`).
-    forking.leak(_holder.threads.pop("loop", None))
-    _holder.exiting_thread = None
-    _holder.stopping = threading.Lock()
+    forking.leak(_process_state.threads.pop("loop", None))
+    _process_state.exiting_thread = None
+    _process_state.stopping = threading.Lock()
 
 
 forking.call_in_child(_after_fork)

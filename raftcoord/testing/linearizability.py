@@ -131,7 +131,9 @@ class Result:
         if hidden_count:
             lines.append(f"  ... {hidden_count} operations")
         shown = self.longest[hidden_count:]
-        lines += [f"  {place}. {operation}" for place, operation in enumerate(shown, start=hidden_count + 1)]
+        lines += [
+            f"  {position}. {operation}" for position, operation in enumerate(shown, start=hidden_count + 1)
+        ]
         lines.append("state after it: " + " or ".join(map(repr, self.states)))
         if self.blocked:
             refused = self.verdict is Verdict.NOT_LINEARIZABLE
@@ -180,10 +182,10 @@ class _Entry:
     twin       of the call of an operation of unknown outcome: the one before it with the same input
     """
 
-    __slots__ = ("bit", "index", "next", "place", "previous", "returns", "twin")
+    __slots__ = ("bit", "index", "next", "position", "previous", "returns", "twin")
 
-    def __init__(self, place: int, index: int) -> None:
-        self.place = place
+    def __init__(self, position: int, index: int) -> None:
+        self.position = position
         self.index = index
         self.bit = 1 << index
         self.returns: _Entry | None = None
@@ -225,7 +227,7 @@ class _Search:
         self.best: list[_Entry] = []
         self.best_missing = self.missing
         # The ends of the two circular lists. That of the second one is later than everything.
-        self.answered = _Entry(0, len(operations))
+        self.completed = _Entry(0, len(operations))
         self.unknown = _Entry(2 * len(operations), len(operations))
         self._fill()
         # What was tried: operations placed and the state after them -> sets of unknown ones used on the way.
@@ -238,17 +240,17 @@ class _Search:
         events.sort()
         calls: dict[int, _Entry] = {}
         twins: dict[Any, _Entry] = {}
-        for place, (_, is_return, index) in enumerate(events):
+        for position, (_, is_return, index) in enumerate(events):
             operation = self.operations[index]
             if operation.output is not UNKNOWN:
-                entry = _Entry(place, index)
+                entry = _Entry(position, index)
                 if is_return:
                     calls[index].returns = entry
                 else:
                     calls[index] = entry
-                entry.insert_before(self.answered)
+                entry.insert_before(self.completed)
             elif not is_return:
-                entry = _Entry(place, index)
+                entry = _Entry(position, index)
                 entry.twin = _twin_of(twins, operation.input, entry)
                 entry.insert_before(self.unknown)
 
@@ -271,7 +273,7 @@ class _Search:
             levels.pop()
             if not levels:
                 return Verdict.NOT_LINEARIZABLE
-            self._take_back(self.order.pop())
+            self._undo(self.order.pop())
         self._keep_best()
         return Verdict.LINEARIZABLE
 
@@ -298,13 +300,13 @@ class _Search:
 
     def _candidates(self) -> Iterator[_Entry]:
         """Yield every operation that was called before the first return in the list."""
-        entry = self.answered.next
+        entry = self.completed.next
         while entry.returns is not None:
             yield entry
             entry = entry.next
-        first_return = entry.place
+        first_return = entry.position
         entry = self.unknown.next
-        while entry.place < first_return:
+        while entry.position < first_return:
             # Of two with the same input the later one may always do what the earlier one did.
             if entry.twin is None or entry.twin.bit & self.used:
                 yield entry
@@ -336,7 +338,7 @@ class _Search:
             self.placed |= entry.bit
             self.missing -= 1
 
-    def _take_back(self, entry: _Entry) -> None:
+    def _undo(self, entry: _Entry) -> None:
         if entry.returns is None:
             self.used ^= entry.bit
         else:
@@ -353,7 +355,7 @@ class _Search:
 
     def result(self, verdict: Verdict) -> Result:
         while self.order:
-            self._take_back(self.order.pop())
+            self._undo(self.order.pop())
         states: dict[Hashable, None] = {self.model.initial(): None}  # a set that keeps its order
         for entry in self.best:
             self._place(entry)
@@ -363,7 +365,7 @@ class _Search:
                 for state in states
                 for following in self.model.step(state, operation.input, operation.output)
             }
-        blocked = [(entry.returns.place, entry.index) for entry in self._candidates() if entry.returns]
+        blocked = [(entry.returns.position, entry.index) for entry in self._candidates() if entry.returns]
         return Result(
             verdict=verdict,
             longest=tuple(self.operations[entry.index] for entry in self.best),

@@ -103,7 +103,7 @@ class RegisterModel:
         return _REGISTER_STEPS[type(operation_input)](state, operation_input, output)
 
 
-def _larger(number: int, exact: bool, output: Any) -> int:
+def _next_lower_bound(number: int, exact: bool, output: Any) -> int:
     """Return the least number that may follow on a number that is known exactly, or to be at least so large.
 
     With an unknown outcome a bound stays as it is. If it grew, every set of unknown outcome that has been
@@ -113,18 +113,18 @@ def _larger(number: int, exact: bool, output: Any) -> int:
 
 
 def _assigned(state: RegisterState, value: Any, output: Any) -> tuple[RegisterState]:
-    return (RegisterState(value, _larger(state.revision, state.exact, output), False),)
+    return (RegisterState(value, _next_lower_bound(state.revision, state.exact, output), False),)
 
 
-def _set(state: RegisterState, made: Set, output: Any) -> Iterable[RegisterState]:
-    return _assigned(state, made.value, output)
+def _set(state: RegisterState, call: Set, output: Any) -> Iterable[RegisterState]:
+    return _assigned(state, call.value, output)
 
 
-def _get(state: RegisterState, made: Get, output: Any) -> Iterable[RegisterState]:
+def _get(state: RegisterState, call: Get, output: Any) -> Iterable[RegisterState]:
     return (state,) if output is UNKNOWN or output == state.value is not UNSET else ()
 
 
-def _get_now(state: RegisterState, made: GetNow, output: Any) -> Iterable[RegisterState]:
+def _get_now(state: RegisterState, call: GetNow, output: Any) -> Iterable[RegisterState]:
     return (state,) if output is UNKNOWN or output == state.value else ()
 
 
@@ -135,7 +135,7 @@ def _has_revision(state: RegisterState, revision: int) -> bool:
     return revision == state.revision if state.exact else revision >= state.revision
 
 
-def _get_versioned(state: RegisterState, made: GetVersioned, output: Any) -> Iterable[RegisterState]:
+def _get_versioned(state: RegisterState, call: GetVersioned, output: Any) -> Iterable[RegisterState]:
     if output is UNKNOWN:
         return (state,)
     value, revision = output
@@ -144,41 +144,41 @@ def _get_versioned(state: RegisterState, made: GetVersioned, output: Any) -> Ite
     return (RegisterState(state.value, revision, True),)
 
 
-def _compare_and_set(state: RegisterState, made: CompareAndSet, output: Any) -> Iterable[RegisterState]:
-    holds = state.value == made.expected
+def _compare_and_set(state: RegisterState, call: CompareAndSet, output: Any) -> Iterable[RegisterState]:
+    holds = state.value == call.expected
     if output is UNKNOWN or output is holds:
-        return _assigned(state, made.value, output) if holds else (state,)
+        return _assigned(state, call.value, output) if holds else (state,)
     return ()
 
 
 def _compare_revision_and_set(
-    state: RegisterState, made: CompareRevisionAndSet, output: Any
+    state: RegisterState, call: CompareRevisionAndSet, output: Any
 ) -> Iterable[RegisterState]:
-    may_hold = _has_revision(state, made.revision)
+    may_hold = _has_revision(state, call.revision)
     if output is False:
-        surely_holds = may_hold and (state.exact or not made.revision)
+        surely_holds = may_hold and (state.exact or not call.revision)
         return () if surely_holds else (state,)
     if not may_hold:
         return (state,) if output is UNKNOWN else ()
     # A revision that is not known is now: with unknown outcome this is the one answer that has an effect.
-    seen = state if not made.revision else RegisterState(state.value, made.revision, True)
-    return _assigned(seen, made.value, output)
+    seen = state if not call.revision else RegisterState(state.value, call.revision, True)
+    return _assigned(seen, call.value, output)
 
 
-def _add(state: RegisterState, made: Add, output: Any) -> Iterable[RegisterState]:
+def _add(state: RegisterState, call: Add, output: Any) -> Iterable[RegisterState]:
     value = 0 if state.value is UNSET else state.value
     if type(value) not in (int, float):
         return (state,) if output is UNKNOWN else ()
-    total = value + made.n
+    total = value + call.n
     return _assigned(state, total, output) if output is UNKNOWN or output == total else ()
 
 
-def _delete(state: RegisterState, made: Delete, output: Any) -> Iterable[RegisterState]:
+def _delete(state: RegisterState, call: Delete, output: Any) -> Iterable[RegisterState]:
     existed = state.value is not UNSET
     return (state._replace(value=UNSET),) if output is UNKNOWN or output is existed else ()
 
 
-def _take(state: RegisterState, made: Take, output: Any) -> Iterable[RegisterState]:
+def _take(state: RegisterState, call: Take, output: Any) -> Iterable[RegisterState]:
     return (state._replace(value=UNSET),) if output is UNKNOWN or output == state.value else ()
 
 
@@ -248,29 +248,29 @@ class LockModel:
         return _LOCK_STEPS[type(operation_input)](state, operation_input, output)
 
 
-def _acquire(state: LockState, made: Acquire | TryAcquire, output: Any) -> Iterable[LockState]:
+def _acquire(state: LockState, call: Acquire | TryAcquire, output: Any) -> Iterable[LockState]:
     if state.holder is not None:
         return ()
     if output is UNKNOWN:
-        return (LockState(made.client, _larger(state.fence, state.exact, output), False),)
-    return (LockState(made.client, output, True),) if output > state.fence else ()
+        return (LockState(call.client, _next_lower_bound(state.fence, state.exact, output), False),)
+    return (LockState(call.client, output, True),) if output > state.fence else ()
 
 
-def _try_acquire(state: LockState, made: TryAcquire, output: Any) -> Iterable[LockState]:
+def _try_acquire(state: LockState, call: TryAcquire, output: Any) -> Iterable[LockState]:
     if output is None:
         return () if state.holder is None else (state,)
-    return _acquire(state, made, output)
+    return _acquire(state, call, output)
 
 
-def _release(state: LockState, made: Release, output: Any) -> Iterable[LockState]:
-    may_be = made.fence == state.fence if state.exact else made.fence >= state.fence
+def _release(state: LockState, call: Release, output: Any) -> Iterable[LockState]:
+    may_be = call.fence == state.fence if state.exact else call.fence >= state.fence
     if state.holder is None or not may_be:
         return (state,) if output is UNKNOWN else ()
-    return (LockState(None, made.fence, True),)
+    return (LockState(None, call.fence, True),)
 
 
-def _session_end(state: LockState, made: SessionEnd, output: Any) -> Iterable[LockState]:
-    return (state if state.holder != made.client else state._replace(holder=None),)
+def _session_end(state: LockState, call: SessionEnd, output: Any) -> Iterable[LockState]:
+    return (state if state.holder != call.client else state._replace(holder=None),)
 
 
 _LOCK_STEPS: Final[_Steps] = {
@@ -334,11 +334,11 @@ class LatchModel:
         begins_at: its count at first.
     """
 
-    def __init__(self, begins_at: int) -> None:
-        self._begins_at = begins_at
+    def __init__(self, initial_count: int) -> None:
+        self._initial_count = initial_count
 
     def initial(self) -> int:
-        return self._begins_at
+        return self._initial_count
 
     def step(self, state: int, operation_input: Any, output: Any) -> Iterable[Hashable]:
         left = max(0, state - operation_input.n) if isinstance(operation_input, CountDown) else state

@@ -50,9 +50,9 @@ def raftcoord_client(raftcoord_cluster: LocalCluster) -> Iterator[Client]:
 @pytest.fixture
 def raftcoord_accidents() -> Accidents:
     """Runs programs on simulated replicas, through accidents. The test runs once for each of many seeds."""
-    from raftcoord.testing.accidents.one_run import running
+    from raftcoord.testing.accidents.one_run import current_accidents
 
-    return running()
+    return current_accidents()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -74,7 +74,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", f"{_MARK}(count): how many seeds a test with {_ACCIDENTS} runs")
 
 
-def _is_for_seeds(item: pytest.Item) -> bool:
+def _needs_seed_runs(item: pytest.Item) -> bool:
     """Whether a test has to run under many seeds, in interpreters of their own."""
     return _ACCIDENTS in getattr(item, "fixturenames", ()) and _ONE_RUN not in sys.modules
 
@@ -82,7 +82,7 @@ def _is_for_seeds(item: pytest.Item) -> bool:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: Any) -> None:
     """Leave all fixtures of such a test to those who run it."""
-    if _is_for_seeds(item):
+    if _needs_seed_runs(item):
         item.fixturenames = [_ACCIDENTS]
         item.funcargs[_ACCIDENTS] = None
 
@@ -90,7 +90,7 @@ def pytest_runtest_setup(item: Any) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run such a test under its seeds."""
-    if not _is_for_seeds(pyfuncitem):
+    if not _needs_seed_runs(pyfuncitem):
         return None
     from raftcoord.testing.accidents.seeds import SEEDS_DEFAULT, run_seeds
 

@@ -162,7 +162,7 @@ class QueueModel:
         self._has_history = False
         for operation in history:
             self._has_history = True
-            self._note(operation)
+            self._record(operation)
         self._steps: Mapping[type, Callable[[QueueState, Any, Any], Iterable[QueueState]]] = {
             Put: self._put,
             PutMany: self._put,
@@ -174,10 +174,10 @@ class QueueModel:
             Return: self._return,
         }
 
-    def _note(self, operation: Operation) -> None:
+    def _record(self, operation: Operation) -> None:
         match operation.input:
             case Put() | PutMany():
-                self._note_put(operation, _values_of(operation.input))
+                self._record_put(operation, _values_of(operation.input))
             case GiveBack(values):
                 self._spare.update(values)
             case Return(loan):
@@ -186,7 +186,7 @@ class QueueModel:
                 self._has_batches = True
         self._spare.subtract(_taken_values(operation))
 
-    def _note_put(self, operation: Operation, values: Values) -> None:
+    def _record_put(self, operation: Operation, values: Values) -> None:
         self._spare.update(values)
         number = self._numbers.setdefault(values, len(self._numbers))
         if number == len(self._calls):
@@ -206,8 +206,8 @@ class QueueModel:
         is_batch = isinstance(operation_input, TakeBatch)
         return [after for after in states if is_batch and after.size <= self._maxsize]
 
-    def _put(self, state: QueueState, made: Put | PutMany, output: Any) -> Iterable[QueueState]:
-        values = _values_of(made)
+    def _put(self, state: QueueState, call: Put | PutMany, output: Any) -> Iterable[QueueState]:
+        values = _values_of(call)
         is_over = 0 < self._maxsize < state.size + len(values)
         if is_over and (len(values) > self._maxsize or not self._has_batches):
             return ()
@@ -247,9 +247,9 @@ class QueueModel:
     def _may_vanish(self, value: Any) -> bool:
         return not self._has_history or self._spare[value] > 0
 
-    def _loan_of(self, made: Take | TakeBatch | Drain) -> Loan | None:
+    def _loan_of(self, call: Take | TakeBatch | Drain) -> Loan | None:
         """Return by which name the items may come back; None if they are gone for good."""
-        return made.loan if not self._has_history or made.loan in self._returned_loans else None
+        return call.loan if not self._has_history or call.loan in self._returned_loans else None
 
     def _without_any(self, state: QueueState, count: int, loan: Loan | None) -> Iterable[QueueState]:
         """Return the queues that remain when `count` unknown items are taken."""
@@ -262,21 +262,21 @@ class QueueModel:
                 if loan is not None or self._may_vanish(head)
             }
         for rest, taken in states:
-            yield rest if loan is None else _lent(rest, loan, (((_ALONE, taken),),))
+            yield rest if loan is None else _with_loan(rest, loan, (((_ALONE, taken),),))
 
-    def _take(self, state: QueueState, made: Take, output: Any) -> Iterable[QueueState]:
+    def _take(self, state: QueueState, call: Take, output: Any) -> Iterable[QueueState]:
         if output is UNKNOWN:
-            return self._without_any(state, 1, self._loan_of(made))
+            return self._without_any(state, 1, self._loan_of(call))
         return self._without(state, (output,))
 
-    def _take_batch(self, state: QueueState, made: TakeBatch, output: Any) -> Iterable[QueueState]:
+    def _take_batch(self, state: QueueState, call: TakeBatch, output: Any) -> Iterable[QueueState]:
         if output is UNKNOWN:
-            return self._without_any(state, made.count, self._loan_of(made))
-        return self._without(state, output) if len(output) == made.count else ()
+            return self._without_any(state, call.count, self._loan_of(call))
+        return self._without(state, output) if len(output) == call.count else ()
 
-    def _drain(self, state: QueueState, made: Drain, output: Any) -> Iterable[QueueState]:
+    def _drain(self, state: QueueState, call: Drain, output: Any) -> Iterable[QueueState]:
         if output is UNKNOWN:
-            return self._without_all(state, self._loan_of(made))
+            return self._without_all(state, self._loan_of(call))
         if not output and self._has_batches:
             return (state,)
         return [rest for rest in self._without(state, output) if not rest.groups]
@@ -284,35 +284,35 @@ class QueueModel:
     def _without_all(self, state: QueueState, loan: Loan | None) -> Iterable[QueueState]:
         rest = QueueState((), False, state.loans)
         if loan is not None:
-            return (_lent(rest, loan, state.groups),)
+            return (_with_loan(rest, loan, state.groups),)
         vanish = all(
             self._may_vanish(value) for group in state.groups for _, values in group for value in values
         )
         return (rest,) if vanish else ()
 
-    def _size(self, state: QueueState, made: Size, output: Any) -> Iterable[QueueState]:
+    def _size(self, state: QueueState, call: Size, output: Any) -> Iterable[QueueState]:
         if output is UNKNOWN:
             return (state,)
         return (state._replace(is_open=False),) if output == state.size else ()
 
-    def _give_back(self, state: QueueState, made: GiveBack, output: Any) -> Iterable[QueueState]:
-        return (_with_head(state, (((_ALONE, made.values),),) if made.values else ()),)
+    def _give_back(self, state: QueueState, call: GiveBack, output: Any) -> Iterable[QueueState]:
+        return (_with_head(state, (((_ALONE, call.values),),) if call.values else ()),)
 
-    def _return(self, state: QueueState, made: Return, output: Any) -> Iterable[QueueState]:
+    def _return(self, state: QueueState, call: Return, output: Any) -> Iterable[QueueState]:
         for loan, groups in state.loans:
-            if loan == made.loan:
-                kept = tuple(lent for lent in state.loans if lent[0] != made.loan)
+            if loan == call.loan:
+                kept = tuple(lent for lent in state.loans if lent[0] != call.loan)
                 return (_with_head(state, groups)._replace(loans=kept),)
         return (state,)
 
 
 def check_queue(history: Iterable[Operation], *, maxsize: int = 0, steps_max: int = STEPS_MAX) -> Result:
     """Return whether the history of one queue is linearizable, with the model that uses all of it."""
-    operations = settled(history)
+    operations = resolve_unknown_puts(history)
     return check(QueueModel(operations, maxsize=maxsize), operations, steps_max=steps_max)
 
 
-def settled(history: Iterable[Operation]) -> list[Operation]:
+def resolve_unknown_puts(history: Iterable[Operation]) -> list[Operation]:
     """Settle the puts of unknown outcome as far as the answers of others tell, without changing the verdict.
 
     If a client got an item that was put once, it was put by then. If no client got any item of a put, the
@@ -359,15 +359,15 @@ def _taken_values(operation: Operation) -> Values:
     return ()
 
 
-def _values_of(made: Put | PutMany) -> Values:
-    return made.values if isinstance(made, PutMany) else (made.value,)
+def _values_of(call: Put | PutMany) -> Values:
+    return call.values if isinstance(call, PutMany) else (call.value,)
 
 
 def _number(batch: _Batch) -> int:
     return batch[0]
 
 
-def _lent(state: QueueState, loan: Loan, groups: _Groups) -> QueueState:
+def _with_loan(state: QueueState, loan: Loan, groups: _Groups) -> QueueState:
     return state._replace(loans=(*state.loans, (loan, groups)))
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from raftcoord.testing.accidents.seeds import Search
+from raftcoord.testing.accidents.seeds import SeedSearch
 
 FOUND_BY: Final = {
     "test_a_counter_that_is_read_and_written[get_and_set]": 1,
@@ -30,7 +30,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     if first is None or is_one_run or option("--raftcoord-seed") or option("--raftcoord-seeds"):
         return None
     (mark,) = pyfuncitem.iter_markers("raftcoord_seeds")
-    search = Search(pyfuncitem, [*range(first, mark.args[0] + 1), *range(1, first)], lambda passed: None)
+    search = SeedSearch(pyfuncitem, [*range(first, mark.args[0] + 1), *range(1, first)], lambda passed: None)
     search.run()
     if search.failed is not None:
         seed, outcome = search.failed

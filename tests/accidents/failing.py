@@ -14,7 +14,7 @@ from raftcoord import Client, Queue, Variable
 if "raftcoord.testing.accidents.one_test" in sys.modules:
     from raftcoord.testing.accidents import one_run
 
-    one_run.WAITS_S_MAX = 30.0  # only in the interpreter that runs a test: minutes cost seconds
+    one_run.IDLE_TIMEOUT_S = 30.0  # only in the interpreter that runs a test: minutes cost seconds
 
 
 def worker() -> None:
@@ -46,5 +46,5 @@ def test_nobody_puts_an_order(raftcoord_accidents: Any) -> None:
 @pytest.mark.raftcoord_seeds(1)
 def test_a_replica_stops(raftcoord_accidents: Any) -> None:
     replica = raftcoord_accidents._world.replicas["r2"]
-    replica.server._engine_failed(RuntimeError("as if it were broken"))
+    replica.server._on_engine_failure(RuntimeError("as if it were broken"))
     time.sleep(1)

@@ -11,7 +11,7 @@ from dask_world import in_async_client
 from distributed import Client
 from distributed import LocalCluster as DaskCluster
 
-from raftcoord.client.session.grant_handoff import acceptance
+from raftcoord.client.session.grant_handoff import current_acceptor
 from raftcoord.dask import Event, Lock, MultiLock, Pub, Queue, Semaphore, Sub, Variable, bridge
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.protocol.errors import SessionLost
@@ -186,7 +186,7 @@ def test_what_was_lost_on_its_way_is_replaced_by_the_next_item() -> None:
     items = iter(["lost", "next"])
 
     async def get() -> str:
-        item, accept = next(items), acceptance()
+        item, accept = next(items), current_acceptor()
         assert accept is not None
         await accept(item, lambda: item != "lost")
         if item == "lost":

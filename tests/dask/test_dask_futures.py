@@ -106,7 +106,7 @@ def test_a_result_stays_if_its_record_may_have_been_stored(client: Client, name:
     future, records = submit_one(client, name), []
 
     async def store(error: Exception) -> None:
-        async with futures.held(client, future, None) as (record, _):
+        async with futures.pin_result(client, future, None) as (record, _):
             records.append(record)
             raise error
 
@@ -116,7 +116,7 @@ def test_a_result_stays_if_its_record_may_have_been_stored(client: Client, name:
     with pytest.raises(OutcomeUnknown):
         client.sync(store, OutcomeUnknown("no answer came"))
     assert len(holders(client)) == 1
-    futures.let_go(client, records[-1])
+    futures.unpin(client, records[-1])
 
 
 def test_a_handle_outlives_its_dask_client(client: Client, dask_cluster: DaskCluster, name: str) -> None:

@@ -97,7 +97,7 @@ def test_the_environment_of_dask_is_enough(raftcoord_cluster: LocalCluster, name
 
 def test_objects_carry_what_their_client_has_learned_of_the_replicas() -> None:
     client = raftcoord.Client("127.0.0.1:1")
-    client.aio.replicas.learn(["127.0.0.1:2"])
+    client.aio.replicas.update_advertised(["127.0.0.1:2"])
     client.aio.replicas.cluster = "P"
     text = pickle.dumps(Variable("x", address=client.addresses))
     client.close()

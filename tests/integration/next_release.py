@@ -22,10 +22,10 @@ from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.server import __main__ as server
 from raftcoord.server.replica import ReplicaServer
 
-NEXT: Final = Release("7.0.0", (*THIS_RELEASE.brought, "7.0.0"))
+NEXT: Final = Release("7.0.0", (*THIS_RELEASE.first_releases, "7.0.0"))
 
 FRACTIONS: Final = Extension(
-    100, lambda value: [value.numerator, value.denominator], Fraction, since=NEXT.newest
+    100, lambda value: [value.numerator, value.denominator], Fraction, since=NEXT.max_version
 )
 
 
@@ -33,7 +33,7 @@ class Exchange(WriteOperation[Versioned], tag=9002):
     """Set the value. Answers with the one before, or UNSET."""
 
     needs: ClassVar[Needs] = Needs.WRITE
-    since: ClassVar[int] = NEXT.newest
+    since: ClassVar[int] = NEXT.max_version
     name: Name
     value: Blob
 

@@ -15,8 +15,8 @@ import pytest
 from processes import Run
 
 from raftcoord import Admin, Client, LocalCluster, Lock, Pub, Queue, RaftcoordError, Schedule, Sub, Variable
-from raftcoord.backup.backup_file import BackupError, opened_backup
-from raftcoord.backup.recover import compared, recover
+from raftcoord.backup.backup_file import BackupError, open_backup
+from raftcoord.backup.recover import compare_data_directories, recover
 from raftcoord.backup.restore import restore
 from raftcoord.cli.exits import Exit
 from raftcoord.machine import Machine
@@ -91,7 +91,7 @@ def numbers_in(client: Client) -> list[Any]:
 def numbers_of(path: Path) -> int:
     """Return how many numbers are in a backup."""
     machine = Machine(KINDS)
-    with opened_backup(str(path)) as backup:
+    with open_backup(str(path)) as backup:
         machine.restore(backup.slices())
     answer = machine.query(Size(pack_name("numbers")))
     assert answer is not None
@@ -132,7 +132,7 @@ def test_a_snapshot_that_its_disk_damages_while_it_is_fetched_is_written_anew(tm
         Variable("large", client=client).set(bytes(600_000))
         info = Admin(cluster.address).backup(path := tmp_path / "one.backup", damage)
     assert sum(attempts[-3:]) < sum(attempts)  # it was fetched again
-    with opened_backup(str(path)) as backup:
+    with open_backup(str(path)) as backup:
         assert backup.info == info
         backup.examine()
 
@@ -160,7 +160,7 @@ def test_what_the_old_cluster_gave_out_is_void_in_every_cluster_from_its_backup(
     for number in range(2):
         folder = tmp_path / f"new-{number}"
         info, made = restore(str(path), data_of(folder), NAME)
-        assert made.ended == 1
+        assert made.ended_sessions == 1
         identities |= {made.identity, info.identity}
         with new_cluster(folder) as client:
             again = Lock("l", client=client)
@@ -186,7 +186,7 @@ def test_what_a_lost_majority_left_behind_begins_a_new_cluster(tmp_path: Path) -
             leader = cluster.leader()
             with (
                 pytest.raises(BackupError, match="is in use: stop its replica first"),
-                compared([data_of(old)]),
+                compare_data_directories([data_of(old)]),
             ):
                 pass
             writer.wait_for(200)
@@ -196,16 +196,16 @@ def test_what_a_lost_majority_left_behind_begins_a_new_cluster(tmp_path: Path) -
         acknowledged = writer.acknowledged
     others = [index for index in range(3) if index != leader]
     before = files_in(old)
-    with compared([data_of(old, index) for index in others]) as comparison:
-        assert comparison.has_all
+    with compare_data_directories([data_of(old, index) for index in others]) as comparison:
+        assert comparison.has_all_acknowledged_writes
         assert "Every acknowledged write is there: the folders of 2 of 3 members" in comparison.verdict
-        recover(comparison.furthest, data_of(tmp_path / "two"), NAME)
-    with compared([data_of(old, leader)]) as comparison:
-        assert not comparison.has_all
+        recover(comparison.most_up_to_date, data_of(tmp_path / "two"), NAME)
+    with compare_data_directories([data_of(old, leader)]) as comparison:
+        assert not comparison.has_all_acknowledged_writes
         assert comparison.absent == [f"replica-{index}" for index in others]
-        last = comparison.furthest.last[1]
+        last = comparison.most_up_to_date.last[1]
         assert f"Those behind entry {last} are lost, if there were any." in comparison.verdict
-        recover(comparison.furthest, data_of(tmp_path / "one"), NAME)
+        recover(comparison.most_up_to_date, data_of(tmp_path / "one"), NAME)
     for folder in ("one", "two"):  # the old leader had everything as well
         with new_cluster(tmp_path / folder) as client:
             numbers = numbers_in(client)

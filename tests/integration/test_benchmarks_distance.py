@@ -11,7 +11,7 @@ import pytest
 from loopback import free_addresses
 
 from benchmarks.systems.servers import Servers
-from benchmarks.systems.zones import _round_trip_ms, pass_on
+from benchmarks.systems.zones import _round_trip_ms, run_relay
 from raftcoord.protocol.addresses import parse_address
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="benchmarks run on Linux")
@@ -21,7 +21,7 @@ def test_all_arrives_in_order_and_then_the_end_though_nobody_read_meanwhile(tmp_
     far, target = free_addresses(2)
     data = random.Random(1).randbytes(20_000_000)
     with Servers("distance", tmp_path) as relay:
-        pass_on(relay, 2, {far: target})
+        run_relay(relay, 2, {far: target})
         with socket.create_server(parse_address(target)) as server:
             with socket.create_connection(parse_address(far)) as near:
                 near.sendall(data)
@@ -35,5 +35,5 @@ def test_all_arrives_in_order_and_then_the_end_though_nobody_read_meanwhile(tmp_
 def test_a_byte_is_delayed_in_both_directions(tmp_path: Path) -> None:
     far, target, other, unused = free_addresses(4)
     with Servers("distance", tmp_path) as relay:
-        pass_on(relay, 20, {far: target, other: unused})
+        run_relay(relay, 20, {far: target, other: unused})
         assert _round_trip_ms(far, target) > 15

@@ -180,7 +180,7 @@ def test_the_end_of_the_session_is_a_lost_connection(cluster, connection, store)
     with consuming(connection, "q", prefetch_count=1) as receive:
         message = receive()
         Admin(cluster.address).end_session(connection.transport.raftcoord.session_id)
-        assert eventually(lambda: connection.transport._is_lost)
+        assert eventually(lambda: connection.transport._is_session_lost)
         with pytest.raises(connection.recoverable_connection_errors, match="the session has ended"):
             receive()
         message.ack()  # too late
@@ -274,7 +274,7 @@ def test_an_outage_is_no_timeout(nobody):
 
 def test_a_url_without_hosts_starts_no_cluster(monkeypatch, tmp_path, cluster):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("raftcoord.local.shared_cluster._own.address", None)
+    monkeypatch.setattr("raftcoord.local.shared_cluster._own_cluster.address", None)
     monkeypatch.delenv("RAFTCOORD_ADDRESS", raising=False)
     with Connection("raftcoord:///nearby") as connection:
         with pytest.raises(OperationalError, match="raftcoord up"):

@@ -19,7 +19,7 @@ from benchmarks.tasks.brokers import Broker, Program, raftcoord_broker
 from raftcoord import Queue, Schedule
 from raftcoord.celery import waiting
 from raftcoord.celery.beat import Scheduler
-from raftcoord.celery.messages import payload_of
+from raftcoord.celery.messages import decode_message
 
 pytest_plugins = ["cluster_fixtures"]
 
@@ -57,7 +57,7 @@ def app(cluster):
 
 def tasks_in(app):
     items = Queue("queues/celery", client=app.backend.client).items()
-    return [payload_of(item.value)["headers"]["argsrepr"] for item in items]
+    return [decode_message(item.value)["headers"]["argsrepr"] for item in items]
 
 
 def test_chains_groups_and_chords(served):
@@ -122,9 +122,9 @@ def test_success_is_never_replaced_and_results_expire(app):
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_threads_wait_for_more_results_than_are_followed(app, monkeypatch, is_shared):
     app.conf.result_backend_thread_safe = is_shared
-    monkeypatch.setattr(waiting, "_places", waiting.UnderWay())
-    monkeypatch.setattr(waiting, "FOLLOWED_MAX", 2)
-    monkeypatch.setattr(waiting, "TURN_S", 0.05)
+    monkeypatch.setattr(waiting, "_watch_slots", waiting.LoopLocal())
+    monkeypatch.setattr(waiting, "WATCHES_MAX", 2)
+    monkeypatch.setattr(waiting, "WATCH_SLICE_S", 0.05)
     backend, consumers = app.backend, {}  # by thread, once that follows all that it waits for
     drain = waiting.ResultConsumer.drain_events
 
@@ -137,7 +137,7 @@ def test_threads_wait_for_more_results_than_are_followed(app, monkeypatch, is_sh
     monkeypatch.setattr(waiting.ResultConsumer, "drain_events", drain_and_note)
 
     def followed():
-        return [consumer._followed for consumer in set(consumers.values())]
+        return [consumer._watches for consumer in set(consumers.values())]
 
     never, *others = (
         app.GroupResult(name, [app.AsyncResult(f"{name}{n}") for n in range(3)]) for name in "abc"
@@ -170,7 +170,9 @@ def test_a_member_that_runs_again_counts_once_and_completes_its_chord(app, monke
         backend.on_chord_part_return(member(app, number), states.SUCCESS, number)
     assert tasks_in(app) == []
     with monkeypatch.context() as crash, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        crash.setattr("raftcoord.celery.chords.Chord._send", lambda *_: signal.default_int_handler(2, None))
+        crash.setattr(
+            "raftcoord.celery.chords.Chord._send_callback", lambda *_: signal.default_int_handler(2, None)
+        )
         backend.on_chord_part_return(member(app, 0), states.SUCCESS, 0)
     start = threading.Barrier(4)
 
@@ -222,8 +224,8 @@ def test_what_stays_with_beat_is_sent_once_for_all_beats(app):
                 beat.tick()
             assert tasks_in(app) == ["[1, 2]"] * hours
             now[0] += celery.schedules.timedelta(hours=1)
-        letters_of = first._letters_of
-        first._letters_of = lambda entry: (second.tick(), letters_of(entry))[
+        letters_of = first._collect_messages
+        first._collect_messages = lambda entry: (second.tick(), letters_of(entry))[
             1
         ]  # between its look and its send
         first.tick()

@@ -144,7 +144,7 @@ def test_a_signal_after_the_end_of_the_command_does_not_repeat_its_work(
         lambda *_: guarded_command.Grant({}, give_back),
         ("true",),
         what="it",
-        variables="X",
+        env_prefix="X",
         timeout=None,
         ttl=10,
         kill_after=1,
@@ -164,9 +164,9 @@ def test_ctrl_c_just_before_the_command_starts_ends_it(
     monkeypatch.setattr(guarded_command, "Lifeline", InterruptedLifeline)
     monkeypatch.setattr(guarded_command, "_is_foreground", lambda: has_terminal)
     monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_DFL)  # also if tests ignore it
-    command = guarded_command._Guarded(("sleep", "600"), dict(os.environ), None)
-    with guarded_command._handling(command.forward):
-        assert command.run(guarded_command._Loss(), 1) == 128 + signal.SIGINT
+    command = guarded_command._GuardedProcess(("sleep", "600"), dict(os.environ), None)
+    with guarded_command._handle_signals(command.forward_signal):
+        assert command.run(guarded_command._LossFlag(), 1) == 128 + signal.SIGINT
 
 
 def test_a_killed_claim_takes_its_command_along(cluster: LocalCluster, client: Client) -> None:

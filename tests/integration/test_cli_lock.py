@@ -18,7 +18,7 @@ from processes import CLI, Run, finished, is_alive, started
 from waiting import eventually
 
 from raftcoord import Client, Lock, Variable
-from raftcoord.cli.guarded_command import _Guarded, _Loss
+from raftcoord.cli.guarded_command import _GuardedProcess, _LossFlag
 from raftcoord.local.local_cluster import LocalCluster
 
 pytest_plugins = ["cluster_fixtures"]
@@ -302,6 +302,6 @@ def test_serve_says_what_is_wrong_in_one_line(raftcoord: Run, tmp_path: Path) ->
 
 
 def test_a_signal_before_the_command_has_started_reaches_it() -> None:
-    guarded = _Guarded(("sleep", "60"), dict(os.environ), None)
-    guarded.forward(signal.SIGTERM)
-    assert guarded.run(_Loss(), 1.0) == 128 + signal.SIGTERM
+    guarded = _GuardedProcess(("sleep", "60"), dict(os.environ), None)
+    guarded.forward_signal(signal.SIGTERM)
+    assert guarded.run(_LossFlag(), 1.0) == 128 + signal.SIGTERM

@@ -243,7 +243,7 @@ def test_errors_are_one_line(
     code: int,
     text: str,
 ) -> None:
-    monkeypatch.setattr(options, "REACH_WAIT_S", 0.2)  # nobody will answer later
+    monkeypatch.setattr(options, "CONNECT_TIMEOUT_S", 0.2)  # nobody will answer later
     failed = raftcoord(*(nobody if word == NOBODY else word for word in arguments))
     assert failed.code == code, failed
     assert failed.out == ""

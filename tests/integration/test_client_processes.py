@@ -197,7 +197,7 @@ def test_a_call_on_the_loop_thread_is_refused_and_listeners_may_call(client: raf
 
     client.add_listener(listener)
     core = client.aio.core
-    core.loop.call_soon_threadsafe(core.leave, "the test wants it")
+    core.loop.call_soon_threadsafe(core.disconnect, "the test wants it")
     assert done.wait(60)
     client.remove_listener(listener)
     assert seen == ["value"]

@@ -48,7 +48,7 @@ def test_the_demo_holds() -> None:
 )
 def test_a_drain_that_loses_or_doubles_is_noticed(taken: list[list[int]], text: str) -> None:
     finding = parts.PARTS[-1].check(taken)
-    assert not finding.holds
+    assert not finding.passed
     assert text in finding.text
 
 

@@ -118,7 +118,7 @@ def reads_of_followers(client: Client) -> int:
     """Write and read a variable many times; return how many reads followers have answered."""
     variable, answered = Variable("x", client=client), 0
     reads = client.aio.core.follower_reads
-    accept = reads._accepted
+    accept = reads._check_response
 
     def counted(*arguments: Any) -> Any:
         nonlocal answered
@@ -126,18 +126,20 @@ def reads_of_followers(client: Client) -> int:
         answered += answer is not None
         return answer
 
-    reads._accepted = counted  # type: ignore[method-assign]
+    reads._check_response = counted  # type: ignore[method-assign]
     for number in range(200):
         variable.set(number)
         assert variable.get() == number
-    reads._accepted = accept  # type: ignore[method-assign]
+    reads._check_response = accept  # type: ignore[method-assign]
     return answered
 
 
 def test_an_open_cluster_is_upgraded_and_closed_while_it_is_used(
     site: Site, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(follower_reads, "STAY_S", 1.0)  # with the leader, if no other replica served
+    monkeypatch.setattr(
+        follower_reads, "LEADER_FALLBACK_S", 1.0
+    )  # with the leader, if no other replica served
     for name in ("r1", "r2", "r3"):
         site.start(name, is_old=True)
     assert eventually(site.is_whole, 30)

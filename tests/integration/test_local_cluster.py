@@ -19,7 +19,7 @@ from waiting import eventually
 
 from raftcoord import Client, Pub, Sub, TopicDeleted
 from raftcoord.admin.observer import ObserveError
-from raftcoord.local.cluster_folder import ClusterFolder
+from raftcoord.local.cluster_folder import ClusterDirectory
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.local_cluster import LocalCluster, LocalClusterError
 from raftcoord.local.ports import reserve
@@ -102,7 +102,7 @@ def test_an_interrupted_close_leaves_nothing_behind(
         cluster.close()
     assert not is_alive(pid)
     assert all(map(can_listen, ports))
-    folder = ClusterFolder(tmp_path)
+    folder = ClusterDirectory(tmp_path)
     folder.claim()
     folder.close()
 

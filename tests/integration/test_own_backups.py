@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from raftcoord import Client, LocalCluster, Variable
-from raftcoord.backup.backup_file import opened_backup
+from raftcoord.backup.backup_file import open_backup
 from raftcoord.backup.restore import restore
 from raftcoord.server.leader import auto_backup
 from raftcoord.server.leader.auto_backup import AutoBackup
@@ -56,7 +56,7 @@ def logs(cluster: LocalCluster, tmp_path: Path) -> str:
 def is_newer(folder: Path, value: str) -> Path | None:
     """Return the newest backup if it was begun after the value was written."""
     for path in sorted(folder.glob("*.backup"), reverse=True)[:1]:
-        with opened_backup(str(path)) as backup:
+        with open_backup(str(path)) as backup:
             if value.encode() in b"".join(backup.slices()):
                 return path
     return None
@@ -75,7 +75,7 @@ def test_whoever_leads_takes_them_and_keeps_as_many_as_wanted(
         assert len(list(folder.iterdir())) <= 3
     newest = is_newer(folder, "second")
     assert newest is not None
-    with opened_backup(str(newest)) as backup:
+    with open_backup(str(newest)) as backup:
         assert backup.examine().facts["backup_ms"]  # the cluster knows of the one before: see the metric
     restore(str(newest), str(tmp_path / "restored" / "replica-0" / "data"), "replica-0")
     with LocalCluster(1, tmp_path / "restored") as restored, Client(restored.address) as client:
@@ -128,7 +128,7 @@ def test_what_a_disk_refuses_or_a_killed_process_leaves_costs_no_good_backup(
     good: Path, tmp_path: Path
 ) -> None:
     folder = good.parent
-    with opened_backup(str(good)) as backup:
+    with open_backup(str(good)) as backup:
         own = {"identity": backup.info.identity, "founders": backup.info.founders}
         facts = {"index": backup.info.index, "term": backup.info.term, "size_bytes": backup.info.size_bytes}
     snapshot = good.read_bytes()[-facts["size_bytes"] :]
@@ -176,7 +176,7 @@ def test_a_disk_that_hangs_or_a_process_that_talks_nonsense_is_tried_again_and_h
 ) -> None:
     os.mkfifo(folder / "store-20260101T000000Z.backup")  # whoever opens it waits
     monkeypatch.setattr(auto_backup, "_MODULE", module)
-    monkeypatch.setattr(auto_backup, "LOOK_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(auto_backup, "PROCESS_TIMEOUT_S", 1.0)
     status = SimpleNamespace(name="r1", identity="i", founders={"r1": "i"})
     engine: Any = SimpleNamespace(is_ready_leader=True, status=lambda: status)
     settings = {"backup_dir": str(folder), "data_dir": str(tmp_path), "backup_every_s": 0.1, "backup_keep": 1}

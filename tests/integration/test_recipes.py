@@ -64,8 +64,8 @@ def test_beside_clusters_of_version_2_a_program_with_a_wrong_clock_leaves_the_it
 ) -> None:
     jobs = Queue("by the clock", client=client)
     schedule = Schedule("by the clock", jobs, every="1h", client=client)._aio
-    plan = schedule._planned("run")
-    runner = compat_handle.Runner(schedule, plan.times, plan.queue, plan.definition)
+    plan = schedule._require_plan("run")
+    runner = compat_handle.LegacyRunner(schedule, plan.times, plan.queue, plan.definition)
     last_ms = Variable[int]("by the clock", client=client)
     for off_s in (-120, 120, 0):
         clock = SimpleNamespace(time=lambda off_s=off_s: time.time() + off_s)

@@ -51,7 +51,7 @@ def test_after_a_failover_a_full_house_comes_back_and_keeps_its_sessions() -> No
 def test_a_crowd_that_floods_idles_and_never_reads_takes_no_lock_from_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(observer, "HELLO_WAIT_S", 30.0)  # an administrator gives up earlier
+    monkeypatch.setattr(observer, "HELLO_TIMEOUT_S", 30.0)  # an administrator gives up earlier
     with LocalCluster(3) as cluster:
         leader = cluster.leader()
         admin = Admin(cluster.address, secret=cluster.secret)

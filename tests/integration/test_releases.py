@@ -30,7 +30,7 @@ from raftcoord.protocol.extensions import EXTENSIONS
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
 from raftcoord.protocol.versions import THIS_RELEASE
 
-THIS = THIS_RELEASE.newest
+THIS = THIS_RELEASE.max_version
 LARGE = "x" * 500_000  # 10 of them are more than the log keeps behind a snapshot
 
 
@@ -116,19 +116,19 @@ def test_two_releases_side_by_side(site: Site, capsys: pytest.CaptureFixture[str
         site.compare()
         assert "snapshot_installed peer=replica-1" in cluster.logs(2, 1000)
         with pytest.raises(
-            RequestImpossible, match=rf"replica-0 runs .*, replica-2 runs .*know version {NEXT.newest}"
+            RequestImpossible, match=rf"replica-0 runs .*, replica-2 runs .*know version {NEXT.max_version}"
         ):
             site.admin.upgrade()
         assert run(["--address", cluster.address, "upgrade", "--check"]) == 1
         assert run(["--address", cluster.address, "status"]) == 0
-        text = f"version: {THIS}   (version {NEXT.newest} needs a newer release on replica-0 ("
+        text = f"version: {THIS}   (version {NEXT.max_version} needs a newer release on replica-0 ("
         assert text in capsys.readouterr().out
 
         for index in (0, 2):
             site.install(index, newer=True)
         assert run(["--address", cluster.address, "upgrade", "--check"]) == 0
         assert run(["--address", cluster.address, "upgrade"]) == 0
-        assert f"The cluster has version {NEXT.newest} now." in capsys.readouterr().out
+        assert f"The cluster has version {NEXT.max_version} now." in capsys.readouterr().out
         assert site.exchange("one") == (Code.UNSET, None)
         write()
 
@@ -162,7 +162,7 @@ def test_a_new_type_of_values_waits_for_the_version(site: Site, monkeypatch: pyt
             for store in (share.set, shares.put, lambda value: share.compare_and_set(value, 1)):
                 with pytest.raises(
                     UnsupportedVersion,
-                    match=rf"version {NEXT.newest} of the cluster, which has {THIS}.* `raftcoord upgrade`",
+                    match=rf"version {NEXT.max_version} of the cluster, which has {THIS}.* `raftcoord upgrade`",
                 ):
                     store(third)
             shares.put_many([1])

@@ -21,7 +21,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, encode_frame
 from raftcoord.protocol.values import pack_name, pack_value
 from raftcoord.runtime import RealDisk
-from raftcoord.server.health.quarantine import record_that_it_differs
+from raftcoord.server.health.quarantine import record_divergence
 
 START_TIMEOUT_S = 120.0
 NAME, VALUE = pack_name("name"), pack_value("value")
@@ -192,7 +192,7 @@ def test_a_folder_that_it_may_not_use_ends_it(tmp_path: Path) -> None:
     of_another, errors = failing(tmp_path, "--name", "r2", "--peer", "r2=127.0.0.1:1")
     assert "r1" in errors.splitlines()[-1]
     assert "Traceback" not in errors
-    record_that_it_differs(RealDisk(), str(tmp_path / "data"), "r1", "h:1", 7)
+    record_divergence(RealDisk(), str(tmp_path / "data"), "r1", "h:1", 7)
     for_good, errors = failing(tmp_path)
     assert (in_use, of_another, for_good) == (1, 1, 4), errors
     assert "`raftcoord member replace r1 --peer " in errors

@@ -13,7 +13,7 @@ import pytest
 from processes import CLI, finished, started
 
 from raftcoord import Admin, Client, LocalCluster, Variable
-from raftcoord.backup.backup_file import opened_backup
+from raftcoord.backup.backup_file import open_backup
 from raftcoord.backup.restore import restore
 from raftcoord.cli.app import run
 
@@ -77,7 +77,7 @@ def test_backups_of_a_copy_never_take_the_place_of_good_ones(tmp_path: Path) -> 
                 capture_output=True, text=True,
             )  # fmt: skip
             assert (replaced.returncode, "was not replaced" in replaced.stderr) == (1, True)
-    with opened_backup(str(tmp_path / "first.backup")) as backup:
+    with open_backup(str(tmp_path / "first.backup")) as backup:
         assert sorted(backup.info.founders) == ["replica-0", "replica-1", "replica-2"]
 
 

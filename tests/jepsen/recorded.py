@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen_tests.history import Event
-from jepsen_tests.verdict import judge
+from jepsen_tests.verdict import check_history
 
 S = 1_000_000_000
 
@@ -40,4 +40,4 @@ class History:
 
     def judged(self, workload: str, **more: Any) -> str:
         events = sorted(self.events, key=lambda event: event["time"])
-        return judge(workload, events, **more).verdict
+        return check_history(workload, events, **more).verdict

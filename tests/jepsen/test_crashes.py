@@ -45,12 +45,12 @@ def crash(replica: Replica) -> None:
 @pytest.mark.parametrize(
     "meet",
     [
-        Replica.look,
+        Replica.poll_exit,
         Replica.start,
         Replica.kill,
-        Replica.excuse,
+        Replica.allow_exit,
         lambda replica: asyncio.run(replica.stop()),
-        lambda replica: (replica.strike(), replica.kill()),
+        lambda replica: (replica.send_sigkill(), replica.kill()),
     ],
     ids=["look", "start", "kill", "excuse", "stop", "strike"],
 )
@@ -71,7 +71,11 @@ def test_a_replica_that_has_crashed_is_not_killed(cluster: Cluster) -> None:
 
 def test_an_end_that_was_asked_for_is_no_crash(cluster: Cluster) -> None:
     [replica] = cluster.replicas
-    for end in (Replica.kill, lambda one: (one.strike(), one.kill()), lambda one: asyncio.run(one.stop())):
+    for end in (
+        Replica.kill,
+        lambda one: (one.send_sigkill(), one.kill()),
+        lambda one: asyncio.run(one.stop()),
+    ):
         replica.start()
         end(replica)
     assert cluster.crashes() == []
@@ -79,11 +83,11 @@ def test_an_end_that_was_asked_for_is_no_crash(cluster: Cluster) -> None:
 
 def test_an_end_with_an_excuse_is_no_crash_later(cluster: Cluster) -> None:
     [replica] = cluster.replicas
-    replica.excuse()
+    replica.allow_exit()
     crash(replica)
-    assert not replica.look()
-    replica.excuse(for_s=0)
-    assert replica.look()
+    assert not replica.poll_exit()
+    replica.allow_exit(for_s=0)
+    assert replica.poll_exit()
     replica.start()
     assert cluster.crashes() == []
 

@@ -10,16 +10,21 @@ import pytest
 from recorded import History
 
 from jepsen_tests import external_checkers
-from jepsen_tests.external_checkers import ask_judges, operations, transactions, write_files
+from jepsen_tests.external_checkers import (
+    elle_transactions,
+    porcupine_operations,
+    run_external_checkers,
+    write_checker_inputs,
+)
 from jepsen_tests.history import calls_of
 from jepsen_tests.verdict import INVALID, UNKNOWN, VALID
 from jepsen_tests.workloads import WORKLOADS
-from jepsen_tests.workloads.workload import Question
+from jepsen_tests.workloads.workload import LinearizabilityCheck
 
 
-def questions(workload: str, history: History) -> list[Question]:
+def questions(workload: str, history: History) -> list[LinearizabilityCheck]:
     findings = WORKLOADS[workload].check(calls_of(history.events))
-    return [finding for finding in findings if isinstance(finding, Question)]
+    return [finding for finding in findings if isinstance(finding, LinearizabilityCheck)]
 
 
 def registers(last: int) -> History:
@@ -54,7 +59,7 @@ def lists(*read: int) -> History:
 
 
 def test_operations_are_lines_of_json() -> None:
-    first, _, unknown, last = map(json.loads, operations(questions("register", registers(3))))
+    first, _, unknown, last = map(json.loads, porcupine_operations(questions("register", registers(3))))
     second = 1_000_000_000
     assert first == {
         "history": "x",
@@ -75,7 +80,7 @@ def test_transactions_are_maps_of_edn() -> None:
     history = lists(1, 2).call("write", 1, 1)  # not a transaction
     history.call("txn", [["append", "x.b", 5]], [["append", "x.b", 5]], process=2, kind="info")
     history.events.pop()  # its client was killed
-    assert [*transactions(history.events)][3:] == [
+    assert [*elle_transactions(history.events)][3:] == [
         '{:index 3, :time 4000000000, :type :ok, :process 1, :f :txn, :value [[:append "x.a" 2]]}',
         '{:index 4, :time 5000000000, :type :invoke, :process 1, :f :txn, :value [[:r "x.a" nil]]}',
         '{:index 5, :time 6000000000, :type :ok, :process 1, :f :txn, :value [[:r "x.a" [1 2]]]}',
@@ -98,16 +103,16 @@ def test_what_another_checker_says_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str | None, said: str, verdict: str
 ) -> None:
     history = lists(1, 2)
-    write_files(tmp_path, history.events, [])
+    write_checker_inputs(tmp_path, history.events, [])
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
     if script is not None:
         program = tmp_path / external_checkers.ELLE
         program.write_text(f"#!/bin/sh\n{script}\n")
         program.chmod(0o755)
-    told = ask_judges(tmp_path)
+    told = run_external_checkers(tmp_path)
     assert told.keys() == {external_checkers.ELLE}
     assert said in told[external_checkers.ELLE]
-    assert history.judged("lists", judges=told) == verdict
+    assert history.judged("lists", external_verdicts=told) == verdict
 
 
 @pytest.mark.skipif(not shutil.which(external_checkers.PORCUPINE), reason="needs Porcupine")
@@ -127,5 +132,7 @@ def test_what_another_checker_says_counts(
 def test_porcupine_refutes_what_is_wrong(
     tmp_path: Path, workload: str, history: History, holds: bool
 ) -> None:
-    write_files(tmp_path, [], questions(workload, history))
-    assert (ask_judges(tmp_path) == {external_checkers.PORCUPINE: external_checkers.HOLDS}) is holds
+    write_checker_inputs(tmp_path, [], questions(workload, history))
+    assert (
+        run_external_checkers(tmp_path) == {external_checkers.PORCUPINE: external_checkers.HOLDS}
+    ) is holds

@@ -9,7 +9,7 @@ import pytest
 
 from jepsen_tests.hosts.disks import FaultyDisk, VolatileDisk
 from jepsen_tests.nemesis import FAMILIES
-from jepsen_tests.schedule import HEALED_BEFORE_END_S, plan, too_few
+from jepsen_tests.schedule import HEALED_BEFORE_END_S, check_fault_coverage, plan_faults
 from raftcoord.runtime import Disk, RealDisk
 
 
@@ -111,29 +111,31 @@ def test_a_faulty_disk_does_what_it_is_told(tmp_path: Path) -> None:
 
 def test_a_seed_repeats_its_schedule() -> None:
     families = sorted(FAMILIES)
-    assert plan(7, families, 60) == plan(7, families, 60) != plan(8, families, 60)
+    assert plan_faults(7, families, 60) == plan_faults(7, families, 60) != plan_faults(8, families, 60)
 
 
 @pytest.mark.parametrize("family", sorted(FAMILIES))
 def test_faults_fit_into_the_run_and_none_is_left_out(family: str) -> None:
-    planned = plan(3, [family], 200)
+    planned = plan_faults(3, [family], 200)
     assert {one.name for one in planned} == FAMILIES[family].faults.keys()
-    assert all(one.at_s + one.for_s <= 200 - HEALED_BEFORE_END_S for one in planned)
-    assert all(one.at_s + one.for_s < after.at_s for one, after in pairwise(planned))
+    assert all(one.at_s + one.duration_s <= 200 - HEALED_BEFORE_END_S for one in planned)
+    assert all(one.at_s + one.duration_s < after.at_s for one, after in pairwise(planned))
 
 
 def test_a_year_has_each_fault_once_and_in_order_and_needs_all() -> None:
-    planned = plan(3, ["year"], 150)
+    planned = plan_faults(3, ["year"], 150)
     assert [one.name for one in planned] == [*FAMILIES["year"].faults]
-    assert not too_few(["year"], planned, [])
-    assert too_few(["year"], planned, planned[3:4])
+    assert not check_fault_coverage(["year"], planned, [])
+    assert check_fault_coverage(["year"], planned, planned[3:4])
 
 
 def test_faults_that_were_not_made_are_a_doubt() -> None:
-    planned = plan(3, ["kill", "members"], 60)
+    planned = plan_faults(3, ["kill", "members"], 60)
     members = [one for one in planned if one.family == "members"]
     few, most = members[: len(members) // 2], members[1:]
-    assert not too_few(["kill", "members"], planned, few)
-    [doubt] = too_few(["kill", "members"], planned, most)
+    assert not check_fault_coverage(["kill", "members"], planned, few)
+    [doubt] = check_fault_coverage(["kill", "members"], planned, most)
     assert doubt.startswith(f"1 of {len(members)} planned faults of members")
-    assert too_few(["upgrades"], plan(3, ["upgrades"], 10), [])  # a run that is too short for any
+    assert check_fault_coverage(
+        ["upgrades"], plan_faults(3, ["upgrades"], 10), []
+    )  # a run that is too short for any

@@ -9,15 +9,15 @@ from random import Random
 
 import pytest
 
-from jepsen_tests.clients.pool import Crowd
+from jepsen_tests.clients.pool import ClientPool
 from jepsen_tests.hosts.cluster import Cluster
 from jepsen_tests.hosts.replica import ROOT
 from jepsen_tests.nemesis import FAMILIES
-from jepsen_tests.nemesis.family import Broken, NoEffect, Scene
+from jepsen_tests.nemesis.family import FaultContext, InvariantViolated, NoEffect
 from jepsen_tests.nemesis.operator import verify
-from jepsen_tests.releases import PUBLISHED, is_here, unpack
+from jepsen_tests.releases import PUBLISHED, is_in_git_history, unpack
 from jepsen_tests.settings import Settings
-from jepsen_tests.snapshots import differences
+from jepsen_tests.snapshots import compare_states
 from raftcoord.admin.admin import Admin, Comparison
 from raftcoord.local.lifeline import Lifeline
 
@@ -31,8 +31,8 @@ async def carry_out(
     lifeline = Lifeline(None)
     options = ["--variant", variant] if variant else []
     cluster = Cluster(3, None, folder, folder, lifeline, options=options, code=code)
-    crowd = Crowd(Settings(workload="register"), None, cluster, folder, folder, lifeline)
-    scene = Scene(cluster, crowd, Random(1), for_s=0)
+    crowd = ClientPool(Settings(workload="register"), None, cluster, folder, folder, lifeline)
+    scene = FaultContext(cluster, crowd, Random(1), duration_s=0)
     try:
         await cluster.heal()
         texts = [await FAMILIES[family].faults[fault](scene) for family, fault in faults]
@@ -40,14 +40,14 @@ async def carry_out(
         await cluster.heal()
         index = min(status["applied_index"] for status in (await cluster.statuses()).values())
         cluster.close()
-        assert not differences({one.name: one.data for one in cluster.replicas}, index)
+        assert not compare_states({one.name: one.data for one in cluster.replicas}, index)
         return texts
     finally:
         cluster.close()
         lifeline.close()
 
 
-@pytest.mark.skipif(not is_here(FIRST), reason="the history of this folder is not whole")
+@pytest.mark.skipif(not is_in_git_history(FIRST), reason="the history of this folder is not whole")
 def test_a_cluster_outlives_all_releases_machines_and_folders(tmp_path: Path) -> None:
     faults = ("releases", "one after the other"), ("folders", "older copy")  # the first replaces members, too
     versions, folder = asyncio.run(carry_out(tmp_path, *faults, code=unpack(FIRST, tmp_path)))
@@ -62,7 +62,7 @@ def test_a_replica_heals_from_a_bit_in_its_last_write(tmp_path: Path) -> None:
 
 def test_a_version_that_rises_too_early_is_caught(tmp_path: Path) -> None:
     fault, variant = ("upgrades", "side by side"), "version_raised_without_asking"
-    with pytest.raises(Broken, match="though two replicas run the old release"):
+    with pytest.raises(InvariantViolated, match="though two replicas run the old release"):
         asyncio.run(carry_out(tmp_path, fault, variant=variant))
 
 
@@ -70,7 +70,7 @@ def test_a_version_that_rises_too_early_is_caught(tmp_path: Path) -> None:
     ("found", "error"),
     [
         (Comparison(True, ("n1", "n2", "n3"), (), ()), None),
-        (Comparison(True, ("n1", "n2"), ("n3",), ()), Broken),
+        (Comparison(True, ("n1", "n2"), ("n3",), ()), InvariantViolated),
         (Comparison(True, ("n1", "n2"), (), ("n3",)), NoEffect),
         (Comparison(False, ("n1",), (), ("n2", "n3")), NoEffect),
     ],
@@ -79,7 +79,7 @@ def test_replicas_that_find_a_difference_are_heard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, found: Comparison, error: type[Exception] | None
 ) -> None:
     monkeypatch.setattr(Admin, "verify", lambda admin: found)
-    monkeypatch.setattr("jepsen_tests.nemesis.operator.PATIENCE_S", 0.3)
+    monkeypatch.setattr("jepsen_tests.nemesis.operator.TIMEOUT_S", 0.3)
     lifeline = Lifeline(None)
     cluster = Cluster(1, None, tmp_path, tmp_path, lifeline)
     with pytest.raises(error) if error else contextlib.nullcontext():

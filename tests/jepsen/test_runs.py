@@ -106,9 +106,9 @@ def test_a_planted_mistake_is_caught_and_what_cannot_run_is_told(runs: dict[str,
 def test_clients_that_could_not_begin_prove_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("jepsen_tests.clients.pool.CONNECT_WAIT_S", 0)
     settings = Settings(workload="register", replicas=1, clients=1)
-    judgement = run(settings, tmp_path, with_network=False, tell=lambda line: None)
-    assert judgement.verdict == "UNKNOWN"
-    assert "not all clients connected" in judgement.doubts
+    analysis = run(settings, tmp_path, with_network=False, report_progress=lambda line: None)
+    assert analysis.verdict == "UNKNOWN"
+    assert "not all clients connected" in analysis.doubts
 
 
 def left_of(folder: Path) -> list[str]:

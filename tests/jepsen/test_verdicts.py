@@ -13,7 +13,7 @@ from recorded import History, S
 
 from jepsen_tests.backups import Backup
 from jepsen_tests.history import NEMESIS, calls_of, merge, read_events
-from jepsen_tests.verdict import INVALID, UNKNOWN, VALID, judge
+from jepsen_tests.verdict import INVALID, UNKNOWN, VALID, check_history
 
 
 def judged_with_backup(workload: str, before: History, restored: History) -> str:
@@ -21,7 +21,7 @@ def judged_with_backup(workload: str, before: History, restored: History) -> str
     taken = Backup(name="restored-0", begun_at=10 * S, ended_at=12 * S)
     answers = calls_of(sorted(restored.events, key=lambda event: event["time"]))
     events = sorted(before.events, key=lambda event: event["time"])
-    return judge(workload, events, restored=[(taken, answers)]).verdict
+    return check_history(workload, events, restored=[(taken, answers)]).verdict
 
 
 def registers(read: int = 2) -> History:
@@ -120,7 +120,7 @@ class TestVerdict:
             history.events.append({**fault, "value": "begins", "time": int(begin * S)})
             history.events.append({**fault, "value": "n1", "time": int((begin + 0.5) * S)})
         events = sorted(history.events, key=lambda event: event["time"])
-        outages = [fault.outage_s for fault in judge("register", events, time_limit_s=6.5).faults]
+        outages = [fault.outage_s for fault in check_history("register", events, time_limit_s=6.5).faults]
         assert outages == [pytest.approx(0.9), pytest.approx(1.5)]
 
     def test_ten_thousand_calls_are_judged_in_time(self) -> None:
@@ -447,4 +447,4 @@ def test_a_killed_client_leaves_what_it_had_begun(tmp_path: Path) -> None:
     merge([tmp_path / "a", tmp_path / "b"], tmp_path / "all")
     events = list(read_events(tmp_path / "all"))
     assert [(one["index"], one["process"]) for one in events] == [(0, 2), (1, 1)]
-    assert [(call.type, call.answered_at) for call in calls_of(events)] == [("info", None)] * 2
+    assert [(call.type, call.returned_at) for call in calls_of(events)] == [("info", None)] * 2

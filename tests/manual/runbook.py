@@ -31,7 +31,7 @@ from terminals import Terminal
 from raftcoord import Admin, Client, Pub, Queue, Variable
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.protocol.errors import RaftcoordError
-from raftcoord.server.config.peers import expanded
+from raftcoord.server.config.peers import expand_ranges
 
 BIN: Final = Path(sys.executable).parent
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -76,7 +76,7 @@ class Host:
         }
         (self.path(BACKUPS) / "raftcoord").mkdir(parents=True)
         text = (CLUSTER / "replica.example.toml").read_text("utf-8")
-        text = re.sub(r'[^"]*\{[^"]*', lambda found: ",".join(expanded(found[0])), text)
+        text = re.sub(r'[^"]*\{[^"]*', lambda found: ",".join(expand_ranges(found[0])), text)
         # Unlike real hosts, these share a hostname and cannot listen on a wildcard address.
         own = f'name = "r{number}"\nadvertise = "{name}.example.org:7400"\n'
         self.path(SETTINGS).write_text(self.here(own + text), "utf-8")

@@ -31,7 +31,7 @@ from random_operations import (
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Claim, ClaimMany
-from raftcoord.protocol.fullness import Fullness
+from raftcoord.protocol.fullness import QuotaState
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
@@ -89,7 +89,7 @@ class Restore:
 class Fill:
     """The leader says how full the store is."""
 
-    fullness: Fullness
+    fullness: QuotaState
 
 
 Step: TypeAlias = Act | Open | Expire | Pass

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis_profiles import examples
 from machine_harness import Harness, snapshot
 
-from raftcoord.backup.backup_file import BackupError, opened_backup
+from raftcoord.backup.backup_file import BackupError, open_backup
 from raftcoord.cli.app import run
 from raftcoord.machine import Machine
 from raftcoord.objects.kinds import KINDS
@@ -72,7 +72,7 @@ def check(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert (code, error.count("\n")) in ((0, 0), (1, 1)), (out, error)
     assert code == 0 or "use another one" in error
     try:
-        with opened_backup(str(path)) as backup:
+        with open_backup(str(path)) as backup:
             Machine(KINDS).restore(backup.slices())
     except (BackupError, ValueError):
         pass

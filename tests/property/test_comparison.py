@@ -11,7 +11,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from value_strategies import BLOBS, VALUES, unhurried
 
-from raftcoord.objects.variable.packed import Comparison
+from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.protocol.values import pack_value
 
 BEFORE, SINCE = 2, 3  # versions of the cluster
@@ -21,7 +21,7 @@ HOUR = datetime.timezone(datetime.timedelta(hours=1))
 def compare(left: bytes, right: bytes) -> bool:
     """Return what both versions answer, whatever is on which side."""
     answers = {
-        Comparison(version).is_same(*pair)
+        ValueComparator(version).equal(*pair)
         for version in (BEFORE, SINCE)
         for pair in ((left, right), (right, left))
     }

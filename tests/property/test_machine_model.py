@@ -34,14 +34,14 @@ from raftcoord.objects.queue.operations import ALL, RETRY_DELAY_MS_MAX, Get
 from raftcoord.objects.store.operations import Commit
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import Fullness, SetFullness
+from raftcoord.protocol.fullness import QuotaState, SetFullness
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ClientNames, ExpireSessions, OpenSession
 from raftcoord.protocol.versions import THIS_RELEASE
 from raftcoord.testing.raft_checks.probe import size_of_store
 from raftcoord.testing.simulation.kinds import MODELS
 from raftcoord.testing.simulation.kinds.queue_model import Queues
-from raftcoord.testing.simulation.model.store import Answer, Model, Session, Wait, compare
+from raftcoord.testing.simulation.model.store import Model, OperationResult, Session, Wait, compare
 
 QUEUE_NAMES = [b"a", b"b"]
 READ_EVERY = 4  # a step is followed by every fourth of all reads: these take most of the time
@@ -53,8 +53,8 @@ class Comparison:
     def __init__(self) -> None:
         self.machine = Machine(KINDS)
         self.model = Model(MODELS)
-        self.model.version = THIS_RELEASE.newest
-        self.machine.apply(0, [by_leader(RaiseVersion(THIS_RELEASE.newest, THIS_RELEASE.name))])
+        self.model.version = THIS_RELEASE.max_version
+        self.machine.apply(0, [by_leader(RaiseVersion(THIS_RELEASE.max_version, THIS_RELEASE.name))])
         self.player = Player()
         self.last_number = self.floor = self.steps = 0
         self.is_transaction = False
@@ -111,12 +111,12 @@ class Comparison:
 
     # Comparing.
 
-    def _compare_effects(self, effects: list[tuple[Wait, Answer]], completed: list[Any]) -> None:
-        expected: dict[tuple[str, bytes], list[tuple[Wait, Answer]]] = {}
+    def _compare_effects(self, effects: list[tuple[Wait, OperationResult]], completed: list[Any]) -> None:
+        expected: dict[tuple[str, bytes], list[tuple[Wait, OperationResult]]] = {}
         place_of = {}
         for wait, answer in effects:
-            expected.setdefault(wait.place, []).append((wait, answer))
-            place_of[wait.session, wait.sequence] = wait.place
+            expected.setdefault(wait.object_key, []).append((wait, answer))
+            place_of[wait.session, wait.sequence] = wait.object_key
         for session, sequence, code, payload in completed:
             assert (session, sequence) in place_of, "completed a wait that the model leaves waiting"
             wait, answer = expected[place_of[session, sequence]].pop(0)
@@ -144,7 +144,7 @@ class Comparison:
         self._reads_show_what_the_model_holds(questions())
         queues = self.model.of(Queues)
         everyone = list(self.model.sessions)
-        taken = [one for one in queues.taken if one.queue in queues.table.values()]
+        taken = [one for one in queues.deliveries if one.queue in queues.table.values()]
         there = Counter(value for queue in queues.table.values() for value in queue.values)
         there.update(item.value for one in taken for item in one.items)
         there.subtract(
@@ -207,7 +207,7 @@ def test_long_random_runs(seed: int) -> None:
     both = Comparison()
     for step in islice(steps_of_seed(seed), 400):
         if rng.random() < 0.03:
-            both.step(Fill(rng.choice([Fullness.HAS_ROOM, *Fullness])))
+            both.step(Fill(rng.choice([QuotaState.HAS_ROOM, *QuotaState])))
         both.step(Restore() if rng.random() < 0.03 else step)
     both.finish()
 
@@ -217,7 +217,7 @@ def test_what_a_full_store_accepts_leaves_nothing_behind(seed: int) -> None:
     """When all sessions have ended, the store has grown by no value, item or message."""
     both = Comparison()
     is_over = (seed + seed // len(FOCUSES)) % 2  # in the next round, each focus has the other one
-    fullness = Fullness.OVERFULL if is_over else Fullness.FULL
+    fullness = QuotaState.OVERFULL if is_over else QuotaState.FULL
     machine, log = both.machine, steps_of_seed(seed)
 
     def work(count: int) -> int:

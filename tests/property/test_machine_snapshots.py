@@ -119,10 +119,10 @@ def test_old_states_are_kept_only_while_a_snapshot_is_under_way() -> None:
     for slices_written in range(3):
         slices = machine.begin_snapshot()
         player.play(machine, Expire((0,)))
-        assert "saved=1" in repr(machine._context.copies)
+        assert "saved=1" in repr(machine._context.cow)
         list(itertools.islice(slices, slices_written))
         slices.close()
-        assert "saved=None" in repr(machine._context.copies)
+        assert "saved=None" in repr(machine._context.cow)
         player.play(machine, Open(10 + slices_written))
 
 

@@ -27,9 +27,9 @@ from raftcoord.protocol.frames import FrameDecoder, FrameError, decode_payload, 
 from raftcoord.protocol.requests import (
     DECODE_ERRORS,
     operation_converter,
-    refusal_of,
     request_decoder,
     tag_of,
+    validate_operation,
 )
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
 
@@ -152,7 +152,7 @@ def test_any_payload_decodes_to_plain_values_or_is_a_frame_error(payload: bytes)
 @unhurried
 @given(PLAIN | st.lists(PLAIN, max_size=4).flatmap(lambda rest: TAGS.map(lambda tag: [tag, *rest])))
 def test_an_operation_is_taken_or_refused_in_a_short_line(plain: Any) -> None:
-    refusal = refusal_of(plain, REQUESTS)
+    refusal = validate_operation(plain, REQUESTS)
     if refusal is None:
         assert type(operation_converter(REQUESTS)(plain)) in REQUESTS
     else:

@@ -46,7 +46,7 @@ def check(log: list[Step]) -> None:
     machine, player = played(log)
     expected = without_sessions(restored(whole(machine)))
     machine = restored(whole(machine))
-    machine.begin_anew(NUMBER)
+    machine.reset_for_restore(NUMBER)
     assert machine.is_at_rest
     assert machine.counts() == expected.counts()
     assert machine.next_deadline_ms() == expected.next_deadline_ms()

@@ -29,7 +29,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.permissions import Rights, needed_by
+from raftcoord.protocol.permissions import Permissions, required_permissions
 from raftcoord.protocol.sessions import CloseSession, OpenSession
 from raftcoord.protocol.values import pack_name, pack_value
 
@@ -37,7 +37,7 @@ MARK = b"hidden"
 HIDDEN = [pack_name(name) for name in ("hidden/1", ("hidden", "jobs/1"), ("jobs\0", "hidden"))]
 SHOWN = [pack_name(name) for name in ("config/1", "config/2")]
 OWN = [pack_name(name) for name in ("jobs/1", "jobs/2", ("jobs", "1"))]
-SMALL = Rights(reads=("config/",), writes=("jobs/",))
+SMALL = Permissions(reads=("config/",), writes=("jobs/",))
 VALUE = pack_value("hidden value")
 PREFIXES = ["", "jobs/", "config/", "hidden/", "h", "jobs/1", "\0", "../hidden/"]
 
@@ -114,7 +114,7 @@ def tried(seed: int, steps: int = 200, unjudged: type[Operation[Any]] | None = N
             operation = chosen(choose, known)
         except ValueError:
             continue  # its fields do not go together
-        is_permitted = type(operation) is unjudged or SMALL.lack_for(operation) is None
+        is_permitted = type(operation) is unjudged or SMALL.missing_permission(operation) is None
         if not is_permitted or type(operation) is CloseSession:
             continue
         answer = harness.ask(operation) if operation.is_read else None
@@ -163,8 +163,11 @@ def test_a_list_and_a_watch_tell_only_what_their_grant_covers(
     if prefix:
         questions.append(Changes(namespace, prefix, 0))
     for question in questions:
-        (needed,) = needed_by(question)
+        (needed,) = required_permissions(question)
         _, (_, *told) = harness.ask(question)
         found = [each[0] for each in told[-1] or ()] + [each for each in told[:-1] if each]
         for name in found:
-            assert Rights(reads=(needed.grant,)).lack_for(variable.Get(name)) is None, (question, name)
+            assert Permissions(reads=(needed.pattern,)).missing_permission(variable.Get(name)) is None, (
+                question,
+                name,
+            )

@@ -11,7 +11,7 @@ from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.snapshot.store import SnapshotMeta, SnapshotStore
 from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, SNAPSHOTS
 from raftcoord.testing.world.disk import HostDisk, ProcessDisk
-from raftcoord.testing.world.scheduler import Scheduler, stream
+from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 
 SEGMENT_BYTES = 8192
 
@@ -23,10 +23,10 @@ class Host:
 
     def __init__(self, seed: int = 1, *, sync_s: float = 0.01) -> None:
         self.scheduler = Scheduler()
-        self.host_disk = HostDisk(stream(seed, "disk"), sync_s=sync_s)
+        self.host_disk = HostDisk(seeded_rng(seed, "disk"), sync_s=sync_s)
         self.store = self.host_disk.store
-        self.rng = stream(seed, "power")
-        self.store.folders |= {"/data", JOURNAL, SNAPSHOTS}
+        self.rng = seeded_rng(seed, "power")
+        self.store.directories |= {"/data", JOURNAL, SNAPSHOTS}
         self.start()
 
     def start(self) -> None:

@@ -61,10 +61,10 @@ class History:
     def published(self, name: str, *values: str, start: int = 100, gone: int = 0) -> History:
         """Say what the log has of a topic, from an offset on, and how many of that are not kept."""
         newest = Publish(pack_name(name), 1000, 1000, 0, [pack_value(value) for value in values])
-        topic = Topic(newest, messages=[(value, 0) for value in newest.values], gone=gone)
+        topic = Topic(newest, messages=[(value, 0) for value in newest.values], trimmed=gone)
         topic.start.value = start
         self.model.of(Topics).table[pack_name(name)] = topic
-        self.model.of(Topics).ever.setdefault(pack_name(name), []).append(topic)
+        self.model.of(Topics).history.setdefault(pack_name(name), []).append(topic)
         return self
 
     def check(self, *, fair_clocks: bool = False) -> None:

@@ -45,7 +45,7 @@ class Log:
         self.oracle = Oracle()
         self.index = 1
         self.sequence = 0
-        self.oracle.take_no_op(1)
+        self.oracle.apply_no_op(1)
         self.sessions = [self.add(opening(number)).results[0][1] for number in range(sessions)]
 
     def add(
@@ -56,7 +56,7 @@ class Log:
         payload = entry(*commands, now_ms=now_ms)
         applied = self.machine.apply_entry(payload)
         falsify(applied)
-        self.oracle.take(self.index, payload, applied)
+        self.oracle.apply_entry(self.index, payload, applied)
         return applied
 
     def command(self, session: int, operation: Operation[Any], acked: Any = 0) -> Command[Any]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from little_world import new_process, pass_time
 
-from raftcoord.testing.world.link_rules import LinkRules, Pace
+from raftcoord.testing.world.link_rules import LinkRules, LinkSpeed
 from raftcoord.testing.world.network import HostNetwork, SimListener, SimNetwork
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.scheduler import Scheduler
@@ -86,7 +86,7 @@ class Pair:
         bytes_per_s: float = 50e6,
     ) -> None:
         self.scheduler = Scheduler()
-        pace = Pace(LATENCY_S, bytes_per_s=bytes_per_s)
+        pace = LinkSpeed(LATENCY_S, bytes_per_s=bytes_per_s)
         self.rules = LinkRules(random.Random(seed), lambda source, target: pace)
         self.network = SimNetwork(self.scheduler, self.rules, random.Random(seed))
         self.processes = {name: new_process(self.scheduler, name, seed=seed) for name in "ab"}
@@ -151,6 +151,6 @@ class Pair:
     def restart(self, name: str) -> Process:
         """Put a new process on a host; it has power again if it had not."""
         if name in self.network.down_hosts:
-            self.network.power_back(name)
+            self.network.power_restored(name)
         process = self.processes[name] = new_process(self.scheduler, name, seed=2)
         return process

@@ -40,7 +40,7 @@ class View:
     def entry(self, index: int) -> Entry:
         return self.entries[index - self.first_index]
 
-    def matches(self) -> dict[str, int]:
+    def match_indexes(self) -> dict[str, int]:
         return self.counted
 
 
@@ -52,7 +52,7 @@ class Cluster:
         self.views = {name: View(name, entries=[(b"", 1, 0)]) for name in "abc"}
         for view in self.views.values():
             view.term = 0
-            self.checks.recovered(view, 0, None)
+            self.checks.on_recovered(view, 0, None)
             view.term = 1
 
     def write(self, names: str, *entries: tuple[int, int], sync: bool = True, command: bytes = b"") -> None:
@@ -61,11 +61,11 @@ class Cluster:
             view, durable = self.views[name], self.checks.durable[name]
             for index, term in entries:
                 entry = (command or b"%d of %d" % (index, term), index, term)
-                self.checks.entry_added(name, entry, view.entries[-1][2])
+                self.checks.on_entry_added(name, entry, view.entries[-1][2])
                 view.entries.append(entry)
                 durable.pending.append(("add", (index, term)))
             if sync:
-                durable.synced()
+                durable.on_synced()
 
     def truncate(self, name: str, index: int, *, sync: bool = True) -> None:
         """Let a replica drop its entries from an index on."""
@@ -73,20 +73,20 @@ class Cluster:
         view.entries = [entry for entry in view.entries if entry[1] < index]
         durable.pending.append(("truncate", index))
         if sync:
-            durable.synced()
+            durable.on_synced()
 
     def vote(self, name: str, term: int, choice: str | None, *, sync: bool = True) -> None:
         """Let a replica write down term and vote."""
         self.views[name].term = term
         self.checks.durable[name].pending.append(("vote", (term, choice)))
         if sync:
-            self.checks.durable[name].synced()
+            self.checks.durable[name].on_synced()
 
     def look(self, name: str, **now: Any) -> None:
         """Look at a replica, in which something has changed."""
         for what, value in now.items():
             setattr(self.views[name], what, value)
-        self.checks.look_at(self.views[name])
+        self.checks.check_replica(self.views[name])
 
     def lead(self, name: str, term: int, voters: str = "abc") -> None:
         """Let a replica be seen as the leader of a term; these voted for it, or else for another."""
@@ -98,7 +98,7 @@ class Cluster:
         """Let a replica send a message."""
         view = self.views[name]
         envelope = {"term": view.term, "number": 1, "echo": None, "body": {"type": kind, **body}}
-        self.checks.said(view, peer, envelope)
+        self.checks.on_send(view, peer, envelope)
 
     def restart(self, name: str, entries: list[Entry] | None = None, **now: Any) -> None:
         """Let a replica start again with what was durable, or with what the test says."""
@@ -113,7 +113,7 @@ class Cluster:
             entries=kept if entries is None else entries,
             **now,
         )
-        self.checks.recovered(self.views[name], term, vote)
+        self.checks.on_recovered(self.views[name], term, vote)
 
 
 def rejects(invariant: str, function: Callable[..., object], *arguments: Any, **named: Any) -> None:

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
-from raftcoord.testing.simulation.simulation import _undisturbed
+from raftcoord.testing.simulation.simulation import _without_gc_and_logging
 
 _T = TypeVar("_T")
 
@@ -98,10 +98,10 @@ def fault(
 
 
 @contextmanager
-def a_world(one: Scenario, tell: Callable[[float, str, Any], None] | None = None) -> Iterator[JudgedWorld]:
+def a_world(one: Scenario, tell: Callable[[float, str, Any], None] | None = None) -> Iterator[CheckedWorld]:
     """Make a world of which nothing is left afterwards: what is freed later may complain of its end."""
-    with _undisturbed():
-        world = JudgedWorld(one, tell)
+    with _without_gc_and_logging():
+        world = CheckedWorld(one, tell)
         try:
             yield world
         finally:
@@ -110,7 +110,7 @@ def a_world(one: Scenario, tell: Callable[[float, str, Any], None] | None = None
 
 
 def after_run(
-    one: Scenario, look: Callable[[JudgedWorld], _T], tell: Callable[[float, str, Any], None] | None = None
+    one: Scenario, look: Callable[[CheckedWorld], _T], tell: Callable[[float, str, Any], None] | None = None
 ) -> _T:
     """Run a scenario to its end, and return what somebody sees who looks at the world then."""
     with a_world(one, tell) as world:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from raftcoord.testing.world.process import Process, SimClock
-from raftcoord.testing.world.scheduler import Scheduler, stream
+from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 
 START_S = 100.0  # what a process's clock shows when it is made
 
@@ -27,7 +27,7 @@ def new_process(
         name=name,
         number=1,
         clock=SimClock(scheduler, start_s=START_S, rate=rate),
-        rng=stream(seed, name),
+        rng=seeded_rng(seed, name),
         after_iteration=after_iteration,
     )
 

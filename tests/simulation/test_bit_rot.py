@@ -11,7 +11,13 @@ from raftcoord.storage.journal.journal import JournalDamaged
 from raftcoord.storage.journal.recovery import recover
 from raftcoord.storage.journal.synced_mark import SyncedMark
 from raftcoord.storage.snapshot.store import SnapshotDamaged
-from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, SNAPSHOTS, Rot, find_lost_end, find_rot
+from raftcoord.testing.simulation.faults.bit_rot import (
+    JOURNAL,
+    SNAPSHOTS,
+    BitFlip,
+    find_bit_flip,
+    find_lost_tail,
+)
 
 SEEDS = range(60)
 
@@ -26,8 +32,8 @@ def _host() -> Host:
     return host
 
 
-def _rot(host: Host, what: str, seed: int) -> Rot:
-    rot = find_rot(host.store, what, random.Random(seed))
+def _rot(host: Host, what: str, seed: int) -> BitFlip:
+    rot = find_bit_flip(host.store, what, random.Random(seed))
     assert rot is not None
     return rot
 
@@ -35,10 +41,10 @@ def _rot(host: Host, what: str, seed: int) -> Rot:
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
 def test_there_is_no_place_where_nothing_is_promised(what: str) -> None:
     host = Host()
-    assert find_rot(host.store, what, random.Random(1)) is None
+    assert find_bit_flip(host.store, what, random.Random(1)) is None
     fill(host.open_journal(), 1, 1)
     host.store.open(f"{SNAPSHOTS}/write-1.tmp", create=True).pwrite(b"half", 0)
-    assert find_rot(host.store, what, random.Random(1)) is None
+    assert find_bit_flip(host.store, what, random.Random(1)) is None
 
 
 def test_one_bit_flips_and_flips_back() -> None:
@@ -48,13 +54,13 @@ def test_one_bit_flips_and_flips_back() -> None:
         for seed in SEEDS:
             rot = _rot(host, what, seed)
             assert bin(rot.good ^ rot.bad).count("1") == 1
-            assert not rot.is_there(host.store)
-            rot.begin(host.store)
-            assert rot.is_there(host.store)
+            assert not rot.is_present(host.store)
+            rot.inject(host.store)
+            assert rot.is_present(host.store)
             changed = {path for path, data in host.store.contents().items() if data != before[path]}
             assert changed == {rot.path}
             rot.repair(host.store)
-            assert not rot.is_there(host.store)
+            assert not rot.is_present(host.store)
             assert host.store.contents() == before
 
 
@@ -72,7 +78,7 @@ def test_all_of_journal_and_newest_snapshot_are_hit() -> None:
 def test_the_journal_refuses_it_and_forgives_when_it_is_repaired(seed: int) -> None:
     host = _host()
     rot = _rot(host, "journal", seed)
-    rot.begin(host.store)
+    rot.inject(host.store)
     with pytest.raises(JournalDamaged):
         host.open_journal()
     rot.repair(host.store)
@@ -84,7 +90,7 @@ def test_the_journal_refuses_it_and_forgives_when_it_is_repaired(seed: int) -> N
 def test_the_snapshot_store_refuses_it_and_forgives_when_it_is_repaired(seed: int) -> None:
     host = _host()
     rot = _rot(host, "snapshot", seed)
-    rot.begin(host.store)
+    rot.inject(host.store)
     with pytest.raises(SnapshotDamaged):
         host.open_snapshots()
     rot.repair(host.store)
@@ -96,19 +102,19 @@ def test_the_snapshot_store_refuses_it_and_forgives_when_it_is_repaired(seed: in
 @pytest.mark.parametrize("seed", range(5))
 def test_a_lost_end_is_one_that_the_mark_names(seed: int) -> None:
     host, rng = _host(), random.Random(seed)
-    assert find_lost_end(host.store, rng) is None
+    assert find_lost_tail(host.store, rng) is None
     journal = host.open_journal()
-    journal.follow_version(2)
+    journal.set_cluster_version(2)
     fill(journal, 26, 60)
     mark = SyncedMark(host.store, "/data")  # type: ignore[arg-type]
     mark.write(journal.synced)
     host.restart(power=True)
-    lost = find_lost_end(host.store, rng)
+    lost = find_lost_tail(host.store, rng)
     assert lost is not None
     before = host.store.contents()
-    assert not lost.is_there(host.store)
-    lost.begin(host.store)
-    assert lost.is_there(host.store)
+    assert not lost.is_present(host.store)
+    lost.inject(host.store)
+    assert lost.is_present(host.store)
     with pytest.raises(JournalDamaged):
         recover(host.store, JOURNAL, mark.read())  # type: ignore[arg-type]
     lost.repair(host.store)
@@ -117,7 +123,7 @@ def test_a_lost_end_is_one_that_the_mark_names(seed: int) -> None:
 
 def test_small_files_are_hit_and_only_those_with_a_checksum() -> None:
     host = _host()
-    assert find_rot(host.store, "small", random.Random(1)) is None
+    assert find_bit_flip(host.store, "small", random.Random(1)) is None
     host.store.put({"/data/identity": b"abc", "/data/lock": b"", "/data/journal.reserve": b"xyz"})
     assert _rot(host, "small", 1).path == "/data/identity"
 
@@ -125,9 +131,9 @@ def test_small_files_are_hit_and_only_those_with_a_checksum() -> None:
 def test_it_outlives_a_loss_of_power() -> None:
     host = _host()
     rot = _rot(host, "journal", 1)
-    rot.begin(host.store)
+    rot.inject(host.store)
     host.restart(power=True)
-    assert rot.is_there(host.store)
+    assert rot.is_present(host.store)
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
@@ -135,19 +141,19 @@ def test_what_is_written_in_its_place_has_no_rot(what: str) -> None:
     """Also if it has the same byte there: a replica may write a file anew, or blank a part of it."""
     host = _host()
     rot = _rot(host, what, 1)
-    rot.begin(host.store)
-    assert rot.is_there(host.store)
+    rot.inject(host.store)
+    assert rot.is_present(host.store)
     other = bytearray(host.store.files[rot.path].current)
     other[rot.start + (rot.offset == rot.start)] ^= 1
     host.store.put({rot.path: bytes(other)})
     assert other[rot.offset] == rot.bad
-    assert not rot.is_there(host.store)
+    assert not rot.is_present(host.store)
 
 
 def test_a_file_that_is_gone_has_no_rot() -> None:
     host = _host()
     rot = _rot(host, "snapshot", 1)
-    rot.begin(host.store)
+    rot.inject(host.store)
     del host.store.files[rot.path]
-    assert not rot.is_there(host.store)
+    assert not rot.is_present(host.store)
     rot.repair(host.store)

@@ -15,9 +15,9 @@ from raftcoord.machine import Machine
 from raftcoord.objects.semaphore.operations import Status
 from raftcoord.protocol.errors import NotHolder, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
-from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.clients import ClientHost
-from raftcoord.testing.simulation.objects import Belief, Objects
+from raftcoord.testing.simulation.objects import BelievedGrant, ClientObjects
 from raftcoord.testing.simulation.records import Outcome
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step
 from raftcoord.testing.simulation.simulation import simulate
@@ -43,7 +43,7 @@ def _broken(one: Scenario, invariant: str) -> str:
 
 
 def test_all_kinds_of_calls_work() -> None:
-    def look(world: JudgedWorld) -> None:
+    def look(world: CheckedWorld) -> None:
         succeeded = {
             record.kind for record in world.records if record.outcome is Outcome.OK and record.result
         }
@@ -71,15 +71,15 @@ def test_all_kinds_of_calls_work() -> None:
 def test_what_a_client_believes_to_hold(
     kind: str, name: str, what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    believed = ClientHost.beliefs
+    believed = ClientHost.believed_grants
     seen: set[str] = set()
 
-    def beliefs(client: ClientHost) -> Iterator[Belief]:
+    def beliefs(client: ClientHost) -> Iterator[BelievedGrant]:
         for belief in believed(client):
-            seen.add(belief.what)
+            seen.add(belief.description)
             yield belief
 
-    monkeypatch.setattr(ClientHost, "beliefs", beliefs)
+    monkeypatch.setattr(ClientHost, "believed_grants", beliefs)
     holds = Step(kind=kind, name=name, hold_ms=500)
     plan = ClientPlan(threads=((*steps(("put", "q1")), holds), steps(*[("semaphore", "s9")] * 10)))
     one = msgspec.structs.replace(calling(**SLOW), clients=(plan,))
@@ -107,7 +107,7 @@ def test_who_believes_too_long_is_seen(
     with VARIANTS[variant].apply():
         assert "believes in session" in _broken(one, "known when it ends")
         monkeypatch.setattr(
-            JudgedWorld, "_on_expired", lambda world, session: None
+            CheckedWorld, "_on_expired", lambda world, session: None
         )  # and what it holds is seen as well
         assert f"takes itself for a holder of {what}" in _broken(one, "one holder")
 
@@ -117,7 +117,7 @@ def test_who_was_told_of_a_loss_cannot_give_back(kind: str, monkeypatch: pytest.
     name = {"semaphore": "s2", "claim_ack": "q1"}.get(kind, "x")
     one = calling(("put", "q1"), (kind, name), **SLOW)
     assert simulate(one).violation is None
-    monkeypatch.setattr(Objects, "was_told_of_loss", lambda objects, handle: True)
+    monkeypatch.setattr(ClientObjects, "was_notified_of_loss", lambda objects, handle: True)
     _broken(one, "one holder")
 
 
@@ -171,7 +171,7 @@ def test_who_reads_a_topic_goes_on_after_a_restart() -> None:
         ),
     )
 
-    def look(world: JudgedWorld) -> None:
+    def look(world: CheckedWorld) -> None:
         reads = [record for record in world.records if record.kind == "read_topic"]
         assert [record.incarnation for record in reads] == [1, 1, 2, 2]
         offsets = [record.result[0] for record in reads]

@@ -31,4 +31,4 @@ def test_a_replica_whose_state_drifts_is_stopped(monkeypatch: pytest.MonkeyPatch
 def test_replicas_that_are_equal_agree_again_and_again() -> None:
     result = simulate(calling(*[("set", "v1"), ("add", "n1")] * 10, clients=2, verify_every_ms=100))
     assert result.violation is None
-    assert result.happened["agreed"] >= 3
+    assert result.event_counts["agreed"] >= 3

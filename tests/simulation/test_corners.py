@@ -9,34 +9,34 @@ import pytest
 from raftcoord.testing.raft_checks import coverage_marks
 from raftcoord.testing.simulation.scenarios import rare_cases
 from raftcoord.testing.simulation.simulation import simulate
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 REACHED_BY = {
-    coverage_marks.CHANGED: ("long snapshots", rare_cases.LONG_SNAPSHOTS_SHARE),
-    coverage_marks.ROLLED_OVER: ("long snapshots", rare_cases.LONG_SNAPSHOTS_SHARE),
-    coverage_marks.LATE_ANSWER: ("comebacks", rare_cases.COMEBACKS_SHARE),
-    coverage_marks.BY_TIME: ("idle", rare_cases.IDLE_SHARE),
+    coverage_marks.APPLIED_DURING_SNAPSHOT: ("long snapshots", rare_cases.LONG_SNAPSHOTS_SHARE),
+    coverage_marks.ROLLOVER_DURING_SNAPSHOT: ("long snapshots", rare_cases.LONG_SNAPSHOTS_SHARE),
+    coverage_marks.STALE_RESPONSE: ("comebacks", rare_cases.LEADERSHIP_ROUND_TRIPS_SHARE),
+    coverage_marks.TIME_ONLY_ENTRY: ("idle", rare_cases.IDLE_SHARE),
 }
 FIRST_SEEDS = {  # with these the search is short
-    coverage_marks.CHANGED: 98,
-    coverage_marks.ROLLED_OVER: 72,
-    coverage_marks.LATE_ANSWER: 334,
-    coverage_marks.BY_TIME: 292,
+    coverage_marks.APPLIED_DURING_SNAPSHOT: 98,
+    coverage_marks.ROLLOVER_DURING_SNAPSHOT: 72,
+    coverage_marks.STALE_RESPONSE: 334,
+    coverage_marks.TIME_ONLY_ENTRY: 292,
 }
 SEEDS_MAX = 12  # of those that have the extra
 
 
 def test_every_corner_has_seeds_that_are_made_for_it() -> None:
-    assert set(REACHED_BY) == set(coverage_marks.CORNERS)
+    assert set(REACHED_BY) == set(coverage_marks.COVERAGE_MARKS)
 
 
-@pytest.mark.parametrize("corner", coverage_marks.CORNERS)
+@pytest.mark.parametrize("corner", coverage_marks.COVERAGE_MARKS)
 def test_some_seeds_reach_it(corner: str) -> None:
     what, share = REACHED_BY[corner]
-    having = (seed for seed in count(FIRST_SEEDS[corner]) if stream(seed, what).random() < share)
+    having = (seed for seed in count(FIRST_SEEDS[corner]) if seeded_rng(seed, what).random() < share)
     for _ in range(SEEDS_MAX):
         result = simulate(next(having))
         assert result.violation is None
-        if result.corners.get(corner):
+        if result.coverage_marks.get(corner):
             return
     pytest.fail(f"no seed with {what} reaches: {corner}")

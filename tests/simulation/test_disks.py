@@ -12,10 +12,10 @@ from little_disk import Host, fill
 from little_world import finish, pass_time
 
 from raftcoord.storage.data_directory import DataDirectory
-from raftcoord.testing.world.disk import MOMENTS, OPERATION_S, THREAD_START_S
+from raftcoord.testing.world.disk import FAILPOINTS, OPERATION_S, THREAD_START_S
 from raftcoord.testing.world.faulty_disk import PowerFailure
 from raftcoord.testing.world.hosts import SimRng
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 PATH = "/data/file"
 SEEDS = range(40)
@@ -100,7 +100,7 @@ class TestTime:
 
 
 def _open_folder(host: Host) -> None:
-    DataDirectory.open(disk=host.disk, rng=SimRng(stream(1, "rng")), path="/data", name="r1")
+    DataDirectory.open(disk=host.disk, rng=SimRng(seeded_rng(1, "rng")), path="/data", name="r1")
 
 
 def _use_journal(host: Host) -> None:
@@ -155,7 +155,7 @@ class TestMoments:
         work, expected = WORK[what]
         host = Host(sync_s=0)
         seen: set[str] = set()
-        for moment in MOMENTS:
+        for moment in FAILPOINTS:
             host.host_disk.arm(moment, 1, lambda moment=moment: seen.add(moment))  # type: ignore[misc]
         work(host)
         assert seen == expected
@@ -175,10 +175,10 @@ class TestMoments:
 
             host.host_disk.arm(moment, 1, look, after=True)
             work(host)
-            assert [kind for kind, _ in operations] == [MOMENTS[moment][0]]
+            assert [kind for kind, _ in operations] == [FAILPOINTS[moment][0]]
 
     def test_every_moment_occurs_in_some_work(self) -> None:
-        assert set().union(*(moments for _, moments in WORK.values())) == set(MOMENTS)
+        assert set().union(*(moments for _, moments in WORK.values())) == set(FAILPOINTS)
 
     def test_it_is_the_nth_time_and_only_that(self) -> None:
         host = Host()
@@ -234,12 +234,12 @@ class TestDeath:
         host = Host()
         file = host.disk.open(PATH, create=True)
         file.pwrite(b"before", 0)
-        before = (host.store.contents(), set(host.store.folders), set(host.store.locks))
+        before = (host.store.contents(), set(host.store.directories), set(host.store.locks))
         host.process.kill()
         with pytest.raises(OSError) as caught:
             DISK_OPERATIONS[name](host.disk) if name in DISK_OPERATIONS else FILE_OPERATIONS[name](file)
         assert caught.value.errno == errno.EBADF
-        assert (host.store.contents(), host.store.folders, host.store.locks) == before
+        assert (host.store.contents(), host.store.directories, host.store.locks) == before
 
     @pytest.mark.parametrize("name", ["pwrite", "sync"])
     def test_nor_do_they_change_what_can_become_durable(self, name: str) -> None:

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from little_network import BACK, FORTH, LATENCY_S, PORT, Pair, Recorder
 
-from raftcoord.testing.world.link_rules import LinkRules, Pace
+from raftcoord.testing.world.link_rules import LinkRules, LinkSpeed
 from raftcoord.testing.world.network import HostNetwork
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 SEEDS = range(20)
 
@@ -263,7 +263,7 @@ class TestBlocks:
         assert far.data == b"on its way," + b"".join(b"%d," % number for number in range(50)) + b"last"
 
     def test_blocks_add_up(self) -> None:
-        rules = LinkRules(stream(1, "x"), lambda source, target: Pace(1))
+        rules = LinkRules(seeded_rng(1, "x"), lambda source, target: LinkSpeed(1))
         opened: list[tuple[str, str]] = []
         rules.on_open = opened.append
         rules.block([FORTH, BACK])
@@ -290,7 +290,7 @@ class TestBlocks:
 
 
 def test_latency_varies_a_little_and_rarely_much() -> None:
-    rules = LinkRules(stream(1, "x"), lambda source, target: Pace(0.001, bytes_per_s=1000))
+    rules = LinkRules(seeded_rng(1, "x"), lambda source, target: LinkSpeed(0.001, bytes_per_s=1000))
     delays = [rules.delay_s("a", "b") for _ in range(5000)]
     assert 0.001 <= min(delays) < sorted(delays)[4500] <= 0.002
     assert max(delays) > 0.004

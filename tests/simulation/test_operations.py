@@ -37,7 +37,7 @@ def _step(name: str, call: Call, gives_up: bool) -> Step:
         name=name,
         think_ms=10,
         timeout_ms=200,
-        cancel_at_answer=gives_up and call.is_cancelled,
+        cancel_at_answer=gives_up and call.is_cancellable,
         hold_ms=100,
     )
 
@@ -57,13 +57,13 @@ def _plan(theme: Theme) -> ClientPlan:
 
 def test_every_operation_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: set[type[Operation[Any]]] = set()
-    check_answer = Oracle.check_answer
+    check_answer = Oracle.check_response
 
     def watched(oracle: Oracle, key: Any, operation: Operation[Any], *rest: Any) -> None:
         sent.add(type(operation))
         check_answer(oracle, key, operation, *rest)
 
-    monkeypatch.setattr(Oracle, "check_answer", watched)
+    monkeypatch.setattr(Oracle, "check_response", watched)
     one = msgspec.structs.replace(calling(), clients=tuple(map(_plan, THEMES)))
     for scenario in (one, PROFILES["recipes"](2), PROFILES["changes_together"](1)):
         assert simulate(scenario).violation is None

@@ -122,13 +122,13 @@ class TestFences:
 
 def _rejects(log: Log, invariant: str, operation: Operation[Any], code: int, payload: Any, sent: int) -> None:
     with pytest.raises(Violation) as caught:
-        log.oracle.check_answer(log.key, operation, code, payload, sent)
+        log.oracle.check_response(log.key, operation, code, payload, sent)
     assert caught.value.invariant == invariant, caught.value
 
 
 def _accepts(log: Log, operation: Operation[Any], code: int, payload: Any, sent: int, *, shows: int) -> None:
-    log.oracle.check_answer(log.key, operation, code, payload, sent)
-    assert log.oracle.answered_index == shows
+    log.oracle.check_response(log.key, operation, code, payload, sent)
+    assert log.oracle.acknowledged_index == shows
 
 
 class TestWrites:
@@ -183,7 +183,7 @@ class Replicas:
 
     def start(self, name: str) -> None:
         self.machines[name] = Machine(KINDS)
-        self.checks.started(name)
+        self.checks.on_started(name)
 
     def apply(
         self,

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from raftcoord.admin.observer import SILENT_S
+from raftcoord.admin.observer import LEADER_RECHECK_S
 from raftcoord.sync import loop_thread
 from raftcoord.testing.simulation.records import Record
 from raftcoord.testing.simulation.scenarios.directed import DIRECTED
@@ -27,10 +27,10 @@ def test_a_command_that_ends_at_once_leaves_no_session(line: str) -> None:
 
 
 def test_threads_end_with_their_programs() -> None:
-    before, threads = threading.active_count(), loop_thread._holder.threads
+    before, threads = threading.active_count(), loop_thread._process_state.threads
     assert simulate(DIRECTED["interrupted_threads"](1)).violation is None
     assert threading.active_count() == before
-    assert loop_thread._holder.threads is threads
+    assert loop_thread._process_state.threads is threads
 
 
 def test_an_operator_who_is_refused_hears_that_at_once_also_if_the_leader_changes() -> None:
@@ -47,7 +47,7 @@ def test_an_operator_who_is_refused_hears_that_at_once_also_if_the_leader_change
     assert result.violation is None
     calls = [each for each in told if isinstance(each, Record)]
     assert any("a token is needed" in call.result.errors for call in calls)
-    assert max(call.return_at - call.call_at for call in calls) < SILENT_S
+    assert max(call.return_at - call.call_at for call in calls) < LEADER_RECHECK_S
 
 
 def test_an_old_token_counts_for_as_long_as_an_administrator_says() -> None:

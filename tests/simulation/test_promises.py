@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import raftcoord.testing.simulation
-from raftcoord.testing.simulation.checks.invariants import PROMISES
+from raftcoord.testing.simulation.checks.invariants import INVARIANTS
 
 SIMULATION = Path(raftcoord.testing.simulation.__file__).parent
-SOURCES = SIMULATION, SIMULATION.parent / "world"
+SOURCES = SIMULATION, SIMULATION.parent / "world", SIMULATION.parent / "raft_checks"
 
 FAILURES = ("Violation", "caller.fail", "self.fail")
 
@@ -27,7 +27,7 @@ def named(source: str) -> Iterator[str]:
 def test_checks_and_explanations_match() -> None:
     files = [file for folder in SOURCES for file in folder.rglob("*.py")]
     found = {name for file in files for name in named(file.read_text("utf-8"))}
-    assert found == set(PROMISES)
+    assert found == set(INVARIANTS)
 
 
 def test_a_name_is_found_where_it_is_used() -> None:

@@ -9,7 +9,7 @@ import pytest
 from little_replicas import Cluster, View, rejects
 
 from raftcoord.peers import messages as m
-from raftcoord.testing.simulation.checks.disk import check_ends
+from raftcoord.testing.simulation.checks.disk import check_no_torn_tail
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
@@ -107,7 +107,7 @@ class TestNothingGoesBack:
         cluster = Cluster()
         cluster.vote("a", 2, "b")
         view = View("a", 2, term=2, vote=None, entries=[(b"", 1, 0)])
-        rejects(self.NAME, cluster.checks.recovered, view, 2, "b")
+        rejects(self.NAME, cluster.checks.on_recovered, view, 2, "b")
 
     def test_a_snapshot(self) -> None:
         cluster = Cluster()
@@ -148,4 +148,4 @@ def _disk(contents: bytes) -> FaultyDisk:
 def test_a_byte_behind_the_end_is_seen(at: int) -> None:
     contents = bytearray(b"batch" + bytes(95))
     contents[at] = 1
-    rejects("a torn tail is cut", check_ends, "r1", _disk(bytes(contents)), {PATH: 5})
+    rejects("a torn tail is cut", check_no_torn_tail, "r1", _disk(bytes(contents)), {PATH: 5})

@@ -13,7 +13,7 @@ from raftcoord.peers import messages as m
 from raftcoord.testing.simulation.checked_host import config_of, replica_names
 from raftcoord.testing.simulation.faults.mixed_versions import RELEASE_FAULTS
 from raftcoord.testing.simulation.faults.nemesis import ALL_MOMENTS, FAULTS, MESSAGE_MOMENTS
-from raftcoord.testing.simulation.kinds import CALLS, FURTHER, THEMES
+from raftcoord.testing.simulation.kinds import CALLS, EXTRA_CALL_MODULES, THEMES
 from raftcoord.testing.simulation.kinds.variable import COUNTERS
 from raftcoord.testing.simulation.scenarios import generate as tables
 from raftcoord.testing.simulation.scenarios import rare_cases
@@ -21,8 +21,8 @@ from raftcoord.testing.simulation.scenarios.directed import DIRECTED, directed
 from raftcoord.testing.simulation.scenarios.directed_clients import with_one_theme
 from raftcoord.testing.simulation.scenarios.generate import generate, generate_mixed
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, decode, encode
-from raftcoord.testing.simulation.simulation import known
-from raftcoord.testing.world.disk import MOMENTS
+from raftcoord.testing.simulation.simulation import validate_scenario
+from raftcoord.testing.world.disk import FAILPOINTS
 
 SEEDS = 400
 ONLY_DIRECTED = {
@@ -132,7 +132,7 @@ def test_faults_are_in_range(scenarios: list[Scenario]) -> None:
             assert each.last_ms >= 0
             assert each.target in _targets(one, each)
             assert each.options.get("moment", ALL_MOMENTS[0]) in ALL_MOMENTS
-            assert each.kind != "fail_disk" or each.options["moment"] in MOMENTS
+            assert each.kind != "fail_disk" or each.options["moment"] in FAILPOINTS
 
 
 def test_every_kind_of_step_and_fault_comes_up(scenarios: list[Scenario]) -> None:
@@ -143,7 +143,7 @@ def test_every_kind_of_step_and_fault_comes_up(scenarios: list[Scenario]) -> Non
     assert set(calls) == {call.name for theme in THEMES for call in theme.calls}
     assert {each.kind for each in faults} == set(FAULTS) - ONLY_DIRECTED
     assert {each.options["moment"] for each in faults if each.kind == "crash_at"} == set(ALL_MOMENTS)
-    assert {each.options["moment"] for each in faults if each.kind == "fail_disk"} == set(MOMENTS)
+    assert {each.options["moment"] for each in faults if each.kind == "fail_disk"} == set(FAILPOINTS)
     assert {each.options["shape"] for each in faults if each.kind == "partition"} == set(tables._SHAPES)
     assert any(not one.faults for one in scenarios)
 
@@ -205,12 +205,14 @@ def test_some_seeds_have_a_small_scenario_with_one_kind_of_accident() -> None:
     assert generate(small[0]) != generate_mixed(small[0])
     for make in DIRECTED.values():
         assert make(1) != make(2)
-        assert known(make(1)) == make(1)
+        assert validate_scenario(make(1)) == make(1)
         assert [each.at_ms for each in make(1).faults] == sorted(each.at_ms for each in make(1).faults)
 
 
 def test_the_tables_know_the_same_kinds() -> None:
-    assert len(CALLS) == sum(len(each.calls) for each in THEMES) + sum(len(kind.CALLS) for kind in FURTHER)
+    assert len(CALLS) == sum(len(each.calls) for each in THEMES) + sum(
+        len(kind.CALLS) for kind in EXTRA_CALL_MODULES
+    )
     assert len(THEMES) == len({theme.name for theme in THEMES})
     assert set(CALLS) >= {call for theme in THEMES for call in (*theme.changes, *theme.reads)}
     # Which some seeds have besides:
@@ -234,6 +236,13 @@ def test_the_tables_know_the_same_kinds() -> None:
 
 def test_the_moments_of_messages_are_messages() -> None:
     kinds = {moment.removeprefix("send:") for moment in MESSAGE_MOMENTS}
-    rare = {m.PING, m.STALE, m.REPORT, m.FORMED, m.ADDRESSES, m.REMOVED, m.OLDER}
-    rare |= {m.DAMAGED, m.SNAPSHOT_REFUSED, m.STARTS, m.START_STORED, m.READ_INDEX, m.READ_INDEX_REPLY}
+    rare = {m.PING, m.STALE_TERM, m.REPORT, m.BOOTSTRAPPED, m.ADDRESSES, m.REMOVED, m.ROLLED_BACK}
+    rare |= {
+        m.LOG_REPAIRED,
+        m.SNAPSHOT_REFUSED,
+        m.BOOT_IDS,
+        m.BOOT_ID_STORED,
+        m.READ_INDEX,
+        m.READ_INDEX_REPLY,
+    }
     assert kinds == set(m._SCHEMAS) - rare

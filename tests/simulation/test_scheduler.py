@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from raftcoord.testing.world.scheduler import Scheduler, stream
+from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 from raftcoord.testing.world.violation import Violation
 
 
@@ -102,8 +102,8 @@ def test_the_hash_tells_numbers_and_times_apart() -> None:
 
 
 def test_streams_depend_on_seed_and_names_alone() -> None:
-    assert stream(1, "a", 2).random() == stream(1, "a", 2).random()
-    others = {stream(1, "a", 2).random(), stream(1, "a", 3).random(), stream(2, "a", 2).random()}
+    assert seeded_rng(1, "a", 2).random() == seeded_rng(1, "a", 2).random()
+    others = {seeded_rng(1, "a", 2).random(), seeded_rng(1, "a", 3).random(), seeded_rng(2, "a", 2).random()}
     assert len(others) == 3
 
 

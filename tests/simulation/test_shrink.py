@@ -76,7 +76,7 @@ def test_every_smaller_one_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     stand_in = StandIn(monkeypatch, lambda one: "add" in _kinds(one))
     told: list[Scenario] = []
     first = scenario(fault("crash"), rounds=2)
-    shrinker = Shrinker(first, tell=lambda one, result: told.append(one))
+    shrinker = Shrinker(first, on_shrunk=lambda one, result: told.append(one))
     smallest = shrinker.run()
     sizes = [_size(one) for one in (first, *told)]
     assert sizes == sorted(sizes, reverse=True)

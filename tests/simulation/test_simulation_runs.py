@@ -12,7 +12,7 @@ import pytest
 from broken import VARIANTS
 from little_scenarios import after_run, fault, scenario
 
-from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.faults.nemesis import FAULTS, MESSAGE_MOMENTS
 from raftcoord.testing.simulation.kinds import CALLS
 from raftcoord.testing.simulation.records import Outcome
@@ -20,7 +20,7 @@ from raftcoord.testing.simulation.scenarios.generate import generate
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, Step
 from raftcoord.testing.simulation.simulation import Result, simulate
 from raftcoord.testing.simulation.trace import KEPT_LINES, Trace
-from raftcoord.testing.world.disk import MOMENTS
+from raftcoord.testing.world.disk import FAILPOINTS
 
 COMPACTING: dict[str, Any] = {
     "snapshot_log_entries": 8,
@@ -43,7 +43,7 @@ class TestQuiet:
 
     @pytest.mark.parametrize("replicas", [1, 2, 3, 5])
     def test_all_replicas_end_at_one_point(self, replicas: int) -> None:
-        def look(world: JudgedWorld) -> None:
+        def look(world: CheckedWorld) -> None:
             views = [host.view for host in world.replicas.values() if host.view is not None]
             assert len(views) == replicas
             assert len({(view.term, view.commit_index, view.applied_index) for view in views}) == 1
@@ -63,7 +63,7 @@ class TestQuiet:
 
     def test_results_carry_counts(self) -> None:
         result = _held(scenario(fault("crash"), fault("crash", at_ms=900), seed=7))
-        assert (result.seed, result.happened) == (7, {"crash": 2})
+        assert (result.seed, result.event_counts) == (7, {"crash": 2})
         assert result.calls >= 40
         assert result.entries >= 40
         assert result.terms >= 2
@@ -100,8 +100,8 @@ class TestRepetition:
         one = scenario(*self.FAULTS, rounds=4)
         hashes = {
             simulate(one).hash,
-            simulate(one, trace.tell).hash,
-            simulate(one, Trace(lines.append).tell).hash,
+            simulate(one, trace.record).hash,
+            simulate(one, Trace(lines.append).record).hash,
         }
         assert len(hashes) == 1
         assert len(lines) > KEPT_LINES == len(trace.lines())
@@ -178,7 +178,7 @@ class TestFaults:
     @pytest.mark.parametrize("kind", FAULTS)
     def test_one_kind_alone(self, kind: str) -> None:
         result = _held(scenario(ONE_FAULT[kind], spares=1))
-        assert result.happened[kind] == 1
+        assert result.event_counts[kind] == 1
 
     @pytest.mark.parametrize("shape", ["isolate", "halves", "bridge", "ring", "deaf", "mute"])
     def test_every_shape_of_partition(self, shape: str) -> None:
@@ -195,7 +195,7 @@ class TestFaults:
             if kind not in ALONE
         ]
         result = _held(scenario(*faults, spares=1))
-        assert set(ONE_FAULT) - ALONE <= set(result.happened)
+        assert set(ONE_FAULT) - ALONE <= set(result.event_counts)
         assert result.simulated_s < 30
 
     def test_a_power_failure_of_all_while_all_work(self) -> None:
@@ -217,16 +217,16 @@ def test_all_moments_to_die_at_occur_in_a_run_with_snapshots() -> None:
         if isinstance(what, dict):
             sent.add(f"send:{what['body']['type']}")
 
-    def operations(world: JudgedWorld) -> set[tuple[str, str]]:
+    def operations(world: CheckedWorld) -> set[tuple[str, str]]:
         return {each for host in world.replicas.values() for each in host.disk.store.operations}
 
     done = after_run(scenario(*faults, rounds=4, heal_ms=2000, **COMPACTING), operations, tell)
     on_disk = {
         moment
-        for moment, (kind, path) in MOMENTS.items()
+        for moment, (kind, path) in FAILPOINTS.items()
         if any(one[0] == kind and re.search(path, one[1]) for one in done)
     }
-    assert set(MOMENTS) - on_disk == set()
+    assert set(FAILPOINTS) - on_disk == set()
     assert set(MESSAGE_MOMENTS) - sent == set()
 
 

@@ -15,7 +15,7 @@ NAMES = {"r1", "r2", "r3"}
 
 @pytest.fixture(autouse=True)
 def _leaders_are_soon_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slow_disk_transfer, "LEADS_FOR_S", 12.0)
+    monkeypatch.setattr(slow_disk_transfer, "LEADERSHIP_MIN_S", 12.0)
 
 
 def leaders(*faults: Fault) -> list[str]:
@@ -69,5 +69,5 @@ def test_it_hands_over_only_to_a_replica_that_is_there(usual: str) -> None:
 def test_no_leader_hands_over_before_it_has_led_for_a_while(
     usual: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slow_disk_transfer, "LEADS_FOR_S", 3600.0)
+    monkeypatch.setattr(slow_disk_transfer, "LEADERSHIP_MIN_S", 3600.0)
     assert leaders(slow(usual)) == [usual]

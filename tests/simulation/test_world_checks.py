@@ -21,14 +21,18 @@ from raftcoord.server.leader.session_expiry import SessionEntry
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.errors import FatalError
-from raftcoord.testing.raft_checks.read_index import Confirmations, WatchedConnection, WatchedExpiry
+from raftcoord.testing.raft_checks.read_index import (
+    ExpiryCheckingBatcher,
+    QuorumConfirmations,
+    WatchedConnection,
+)
 from raftcoord.testing.simulation import checked_world
-from raftcoord.testing.simulation.checked_host import JudgedHost
-from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.checked_host import CheckedHost
+from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.clients import ClientHost
 from raftcoord.testing.simulation.faults import nemesis
-from raftcoord.testing.simulation.faults.bit_rot import Rot
-from raftcoord.testing.simulation.objects import Belief
+from raftcoord.testing.simulation.faults.bit_rot import BitFlip
+from raftcoord.testing.simulation.objects import BelievedGrant
 from raftcoord.testing.simulation.scenarios.scenario import Scenario
 from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.faulty_disk import FaultyDisk, Inode
@@ -62,24 +66,24 @@ def test_a_run_keeps_nothing_of_its_world_alive(fails: bool, monkeypatch: pytest
     before = {id(each) for each in gc.get_objects()}
     result = simulate(scenario())
     assert (result.violation is not None) == fails
-    left = [each for each in gc.get_objects() if isinstance(each, JudgedWorld | JudgedHost | ClientHost)]
+    left = [each for each in gc.get_objects() if isinstance(each, CheckedWorld | CheckedHost | ClientHost)]
     assert [each for each in left if id(each) not in before] == []
 
 
 def test_replicas_may_stop_when_their_disk_fails() -> None:
     one = scenario(fault("fail_disk", moment="journal_sync"))
-    assert after_run(one, lambda world: sum(host.stopped_by_itself for host in world.replicas.values())) == 1
+    assert after_run(one, lambda world: sum(host.self_stop_count for host in world.replicas.values())) == 1
 
 
 def test_damage_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    unnoticed = Rot("/data/unnoticed", 0, 0, 1, 0, b"\0")
+    unnoticed = BitFlip("/data/unnoticed", 0, 0, 1, 0, b"\0")
 
-    def find_rot(disk: FaultyDisk, *_: Any) -> Rot:
+    def find_rot(disk: FaultyDisk, *_: Any) -> BitFlip:
         disk.files[unnoticed.path] = Inode(unnoticed.path, bytearray(1), bytearray(1))
         return unnoticed
 
     assert simulate(scenario(fault("rot"))).violation is None
-    monkeypatch.setattr(nemesis, "find_rot", find_rot)
+    monkeypatch.setattr(nemesis, "find_bit_flip", find_rot)
     assert "serves from" in _broken(scenario(fault("rot", last_ms=900)), "damage is refused")
 
 
@@ -89,11 +93,11 @@ def test_damage_in_a_file_that_is_not_needed_any_more_is_none() -> None:
     crash = fault("crash_at", "r2", at_ms=150, last_ms=50, moment="segment_remove")
     result = simulate(scenario(rot, crash, seed=2, rounds=3, heal_ms=5000, scrub_every_ms=200))
     assert result.violation is None
-    assert result.happened["crash_at segment_remove"] == result.happened["rot: set aside"] == 1
+    assert result.event_counts["crash_at segment_remove"] == result.event_counts["rot: set aside"] == 1
 
 
 def test_one_holder(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ClientHost, "beliefs", lambda client: [Belief("lock 'l1'", 1)])
+    monkeypatch.setattr(ClientHost, "believed_grants", lambda client: [BelievedGrant("lock 'l1'", 1)])
     assert "takes itself for a holder of lock 'l1' with fence=1" in _broken(scenario(), "one holder")
     assert simulate(scenario(fair_clocks=False)).violation is None
 
@@ -101,7 +105,7 @@ def test_one_holder(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_keep_alive_waits_for_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     one = scenario(fault("partition", shape="isolate"), rounds=3, heal_ms=3000)
     assert simulate(one).violation is None
-    monkeypatch.setattr(Control, "_keep_alive", Control._answer_keep_alive)
+    monkeypatch.setattr(Control, "_handle_keep_alive", Control._finish_keep_alive)
     assert "answers request -" in _broken(one, "confirmed since it was asked")
 
 
@@ -119,11 +123,11 @@ def test_what_is_held_of_an_incomplete_frame_is_counted(monkeypatch: pytest.Monk
 
 
 def test_a_session_has_its_time() -> None:
-    confirmations = Confirmations("r1", 3)
-    confirmations.is_watching, confirmations.heard[7] = True, 0.0
+    confirmations = QuorumConfirmations("r1", 3)
+    confirmations.is_watching, confirmations.last_heard_at[7] = True, 0.0
     entries = {7: SessionEntry(SessionView(7, 2000, "client", b"nonce"), 0.0)}
     batcher = SimpleNamespace(submit=lambda *_, **__: True)
-    expiry = WatchedExpiry(
+    expiry = ExpiryCheckingBatcher(
         batcher, entries, lambda: 1.9, confirmations, lambda check, *values: check(*values)
     )
     with pytest.raises(Violation, match="a session has its time"):
@@ -152,38 +156,38 @@ def test_clients_come_to_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_replicas_settle(monkeypatch: pytest.MonkeyPatch) -> None:
-    start = JudgedHost.start
+    start = CheckedHost.start
 
-    def start_once(host: JudgedHost) -> None:
+    def start_once(host: CheckedHost) -> None:
         if host.incarnation == 0:
             start(host)
 
-    monkeypatch.setattr(JudgedHost, "start", start_once)
+    monkeypatch.setattr(CheckedHost, "start", start_once)
     text = _broken(scenario(fault("crash", "r3"), **SLOW), "liveness")
-    assert "<JudgedHost r3#1 None> None" in text
-    assert "<JudgedHost r1#1 None> None" not in text
+    assert "<CheckedHost r3#1 None> None" in text
+    assert "<CheckedHost r1#1 None> None" not in text
 
 
 def test_a_snapshot_may_take_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    def views(one: JudgedWorld) -> dict[str, Any]:
+    def views(one: CheckedWorld) -> dict[str, Any]:
         return {"r3": SimpleNamespace(received=(7, min(int(100 * one.scheduler.now), 300)))}
 
-    monkeypatch.setattr(JudgedWorld, "_views", views)
+    monkeypatch.setattr(CheckedWorld, "_views", views)
     with a_world(scenario(clients=0)) as one:
-        one._require(lambda: one.scheduler.now > 3.5, 1.0, lambda: "")
+        one._wait_until(lambda: one.scheduler.now > 3.5, 1.0, lambda: "")
         with pytest.raises(Violation, match="after 1 s without faults: no more came"):
-            one._require(lambda: False, 1.0, lambda: "no more came")
+            one._wait_until(lambda: False, 1.0, lambda: "no more came")
 
 
 def test_replicas_start_again_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    start = JudgedHost.start
+    start = CheckedHost.start
 
-    def start_once(host: JudgedHost) -> None:
+    def start_once(host: CheckedHost) -> None:
         if host.incarnation == 0:
             start(host)
 
-    monkeypatch.setattr(JudgedHost, "start", start_once)
-    assert "<JudgedHost r1#1 None> None" in _broken(scenario(**SLOW), "liveness")
+    monkeypatch.setattr(CheckedHost, "start", start_once)
+    assert "<CheckedHost r1#1 None> None" in _broken(scenario(**SLOW), "liveness")
 
 
 def test_the_dead_hold_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -216,12 +220,12 @@ def test_a_run_that_goes_round_in_circles(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_a_crash_that_does_nothing_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(JudgedHost, "crash", lambda host, *, power, down_s: None)
+    monkeypatch.setattr(CheckedHost, "crash", lambda host, *, power, down_s: None)
     _broken(scenario(fault("rot")), "simulation")
 
 
 def test_only_the_bound_of_the_client_itself_must_suffice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checked_world, "ANSWERED_S", -100.0)
+    monkeypatch.setattr(checked_world, "RESPONSE_DEADLINE_S", -100.0)
     far = {"latency_ms": 70, "election_timeout_ms": 1500, "heartbeat_ms": 300}
     calls = [(kind, name) for kind, name in (("update", "n1"), ("set", "v1")) for _ in range(8)]
     one = calling(*calls, **far)

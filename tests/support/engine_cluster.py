@@ -17,8 +17,8 @@ from manual_replica import Values
 from manual_world import Fate
 from msgspec.structs import replace
 
-from raftcoord.machine.snapshot import SnapshotEnded
-from raftcoord.members.membership import Change, once
+from raftcoord.machine.snapshot import SnapshotSuperseded
+from raftcoord.members.membership import MembershipChange, apply_once
 from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import EngineConfig, NotLeaderError
 from raftcoord.runtime import LoopNetwork, Runtime
@@ -37,7 +37,7 @@ class SlowValues(Values):
     def _slices(self, frozen: list[bytes], number: int) -> Iterator[bytes]:
         for value in frozen:
             if number != self._snapshots:
-                raise SnapshotEnded("another snapshot was begun")
+                raise SnapshotSuperseded("another snapshot was begun")
             yield b"\x00" + value
 
 
@@ -124,9 +124,9 @@ class Cluster:
         await newcomer.start()
         return newcomer
 
-    async def change(self, change: Change) -> None:
+    async def change(self, change: MembershipChange) -> None:
         """Have the leader change the members, whoever that is meanwhile."""
-        order = partial(once, order=secrets.token_hex(8), change=change)
+        order = partial(apply_once, request_id=secrets.token_hex(8), change=change)
         while True:
             try:
                 return await (await self.leader()).engine.change_members(order)

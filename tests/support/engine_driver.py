@@ -34,17 +34,17 @@ class EngineUser:
 
     async def start(self) -> None:
         """Start the engine."""
-        await self.engine.start(self.turns.ask)
+        await self.engine.start(self.turns.request_turn)
 
     def propose(self, payload: bytes, answer: Callable[[Fate], object]) -> None:
         """Propose an entry in the next turn; `answer` is told its fate, once."""
         self._new_writes.append((payload, answer))
-        self.turns.ask()
+        self.turns.request_turn()
 
     def read(self, answer: Callable[[bool], object]) -> None:
         """Have `answer` told whether the state machine may be read now."""
         self._new_reads.append(answer)
-        self.turns.ask()
+        self.turns.request_turn()
 
     async def outcome(self, payload: bytes) -> Fate:
         """Propose an entry and return its fate."""

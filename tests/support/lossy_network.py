@@ -37,7 +37,7 @@ class Wire:
         self.writable = network.dice.random() < 0.7
         self.on_writable: Callable[[], None] = lambda: None
 
-    def send(self, frame: bytes, *, others_follow: bool = False) -> None:
+    def send(self, frame: bytes, *, cork: bool = False) -> None:
         requests = self._decoder.feed(frame)
         self._network.sent += requests
         self._network.in_flight += requests
@@ -128,7 +128,7 @@ class Network:
             assert self.is_closing, "the session is lost"
             self.exchange.replace_session(ClientSession(b"n" * 16, 10.0), SessionLost("it was closed"))
         else:
-            self.exchange.on_answer(sequence, code, payload)
+            self.exchange.on_response(sequence, code, payload)
 
     def step(self) -> None:
         """Let something happen."""

@@ -100,7 +100,7 @@ def apply_beside_snapshot(machine: Machine, now_ms: int, *commands: Command[Any]
     """Apply one batch, while a snapshot is written that began before it and must not show it."""
     batch = entry(now_ms, *commands)
     is_comparison = any(isinstance(command.operation, BeginComparison) for command in commands)
-    if is_comparison or machine.store_bytes > WATCHED_BYTES_MAX or not machine._context.copies.is_at_rest:
+    if is_comparison or machine.store_bytes > WATCHED_BYTES_MAX or not machine._context.cow.is_at_rest:
         return machine.apply_entry(batch)
     before, slices = snapshot(machine), machine.begin_snapshot()
     applied = machine.apply_entry(batch)

@@ -129,10 +129,10 @@ class _Links:
     async def stop(self) -> None:
         self.is_open = False
 
-    def seek(self, addresses: Mapping[str, Sequence[str]]) -> None:
+    def set_peers(self, addresses: Mapping[str, Sequence[str]]) -> None:
         """The test decides who is connected."""
 
-    def last_problem(self, peer: str) -> str | None:
+    def last_error(self, peer: str) -> str | None:
         return None
 
 
@@ -187,7 +187,7 @@ class OurReplica:
         await self.user.start()
         await self.engine._transport.stop()
         links = cast(PeerTransport, _Links(self.world, self.name))
-        self.engine._transport = self.engine._participation._transport = links
+        self.engine._transport = self.engine._configuration._transport = links
 
     def crash(self) -> None:
         """End without a word; the disk keeps what reached it."""
@@ -208,7 +208,7 @@ class OurReplica:
 
     def want_tick(self) -> None:
         """Have the engine tick in its next turn, as any message does."""
-        self.world.loop.call_soon(self.engine._want_tick)
+        self.world.loop.call_soon(self.engine._request_tick)
 
     def run(self) -> None:
         """Do what is due now."""
@@ -222,8 +222,8 @@ class OurReplica:
 
     def link_up(self, peer: str) -> None:
         other = self.world[peer]
-        self.engine._recovered.bootstrap.learn(peer, other.engine._recovered.folder.identity, {})
-        self.engine._recovered.lives.stored_by(peer)
+        self.engine._recovered.bootstrap.learn_identity(peer, other.engine._recovered.directory.identity, {})
+        self.engine._recovered.boot_history.record_confirmation(peer)
         self.world.loop.call_soon(self.engine.peer_up, peer, f"{peer} {other._starts}")
         self.world.drain()
 

@@ -7,15 +7,15 @@ from functools import partial
 from autojump_loop import until
 from engine_cluster import Cluster, Member
 
-from raftcoord.members.membership import Change, expecting
+from raftcoord.members.membership import MembershipChange, add_member
 
 
-def add(name: str, member: Member, *, learner: bool = False) -> Change:
-    return partial(expecting, name=name, address=member.address, learner=learner)
+def add(name: str, member: Member, *, learner: bool = False) -> MembershipChange:
+    return partial(add_member, name=name, address=member.address, learner=learner)
 
 
 def voters(member: Member) -> list[str]:
-    return member.engine._recovered.in_force.latest.voters
+    return member.engine._recovered.membership_log.latest.voters
 
 
 async def votes(member: Member) -> None:
@@ -62,7 +62,7 @@ class SteadyLog:
     def match_index(self, peer: str) -> int:
         return self.match[peer]
 
-    def last_answer_at(self, peer: str) -> float:
+    def last_response_at(self, peer: str) -> float:
         return self.heard_at[peer]
 
     def append(self, command: bytes) -> int:

@@ -36,7 +36,7 @@ def empty_membership_log(bootstrap: Bootstrap) -> MembershipLog:
     disk = FaultyDisk()
     disk.make_directory("/journal")
     journal = Journal.open(disk=disk, directory="/journal", segment_bytes=8192, snapshot=None)
-    return MembershipLog(journal, bootstrap.founders, None)
+    return MembershipLog(journal, bootstrap.initial_members, None)
 
 
 class Node:
@@ -74,9 +74,9 @@ class Node:
             bootstrap=self.bootstrap,
             admission=self.admission,
             membership_log=self.membership_log,
-            lives=BootHistory(disk, folder, rng),
+            boot_history=BootHistory(disk, folder, rng),
             rng=rng,
-            contacts=AddressBook(),
+            address_book=AddressBook(),
             certificate=Certificate(NO_FILES, MonotonicClock()),
         )
         self.transport = PeerTransport(
@@ -101,8 +101,8 @@ class Node:
 
         def make(*arguments: Any, **options: Any) -> PeerLink:
             link: Any = new_link(*arguments, **options)
-            take = link._take_profile
-            link._take_profile = lambda packed: replace(take(packed), proves_first=False)
+            take = link._parse_peer_hello
+            link._parse_peer_hello = lambda packed: replace(take(packed), proves_first=False)
             return cast(PeerLink, link)
 
         cast(Any, self.transport)._new_link = make
@@ -110,7 +110,7 @@ class Node:
     def as_second_release(self) -> Node:
         """Say and ask what release 0.2.0 does."""
         handshake: Any = self.handshake
-        make_profile = handshake.make_profile
+        make_profile = handshake.make_hello
 
         def make(*arguments: Any, **options: Any) -> tuple[bytes, int]:
             packed, epoch = make_profile(*arguments, **options)
@@ -118,7 +118,7 @@ class Node:
             del fields["proves_first"]
             return msgpack.packb(fields), epoch
 
-        handshake.make_profile = make
+        handshake.make_hello = make
         self.ignore_blank_profiles()
         return self
 
@@ -152,7 +152,7 @@ class Node:
 
 
 def stale(number: int = 1) -> m.Envelope:
-    return {"term": 1, "number": number, "echo": None, "body": {"type": m.STALE}}
+    return {"term": 1, "number": number, "echo": None, "body": {"type": m.STALE_TERM}}
 
 
 async def open_to(address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -188,10 +188,10 @@ class RawPeer:
         """Exchange profiles, and return the proof that is to follow."""
         self.reader, self.writer = await open_to(address)
         handshake = self.node.handshake
-        blank = handshake.make_blank()
+        blank = handshake.make_anonymous_hello()
         self.writer.write(encode_frame([blank]))
         theirs, _ = await self.frame()
-        profile, self.epoch = handshake.make_profile("a" if self.node.name == "b" else "b")
+        profile, self.epoch = handshake.make_hello("a" if self.node.name == "b" else "b")
         self.writer.write(encode_frame([handshake.proof(b"dialer", blank, theirs)]) + encode_frame([profile]))
         theirs, _ = await self.frame()
         return [handshake.proof(b"dialer", profile, theirs)]

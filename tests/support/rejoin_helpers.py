@@ -29,5 +29,5 @@ async def begins_again(member: Member) -> None:
 async def settled(running: Cluster) -> None:
     """Wait until the log says where all folders are, and nobody changes."""
     leader = await running.leader()
-    now = leader.engine._recovered.in_force
+    now = leader.engine._recovered.membership_log
     await until(lambda: now.latest.is_settled and all(each.folder for each in now.latest.members))

@@ -19,7 +19,7 @@ from raftcoord.protocol.values import pack_name, pack_value
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.tls import client_context
-from raftcoord.server.config.settings import ServerConfig, checked
+from raftcoord.server.config.settings import ServerConfig, validate_config
 from raftcoord.server.replica import ReplicaServer
 
 NAME = pack_name("a name")
@@ -45,7 +45,7 @@ def make_config(folder: Path, **changes: Any) -> ServerConfig:
         "election_timeout_ms": 4000,
         **changes,
     }
-    return checked(msgspec.convert(values, ServerConfig))
+    return validate_config(msgspec.convert(values, ServerConfig))
 
 
 @contextlib.asynccontextmanager

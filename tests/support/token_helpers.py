@@ -11,7 +11,7 @@ from server_harness import (
 )
 
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.tokens import SECRET_BEARER
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 from raftcoord.protocol.values import pack_name
 from raftcoord.server.auth.authenticator import Authenticator
 from raftcoord.server.net.connection import Connection
@@ -27,7 +27,7 @@ def _believing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client is who it says: proofs have tests of their own."""
 
     def authenticate(self: Authenticator, connection: Connection, options: Any) -> bool:
-        connection.bearer = options.get("as", "")
+        connection.principal = options.get("as", "")
         return True
 
     monkeypatch.setattr(Authenticator, "authenticate", authenticate)
@@ -43,7 +43,7 @@ async def connected(server: ReplicaServer, bearer: str, **options: Any) -> tuple
     return client, answer
 
 
-async def administrator(server: ReplicaServer, bearer: str = SECRET_BEARER) -> RawClient:
+async def administrator(server: ReplicaServer, bearer: str = SECRET_PRINCIPAL) -> RawClient:
     client = await RawClient.connect(server)
     assert (await client.hello("observer", {"as": bearer}))[2] == Code.OK
     return client

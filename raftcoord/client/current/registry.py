@@ -26,8 +26,8 @@ from raftcoord.client.addresses import (
     address_from_environment,
     parse_addresses,
 )
-from raftcoord.client.current.scopes import Scope, is_main_program, open_scope, scopes_here
-from raftcoord.client.current.spawn import Where, tell_workers, told_by_parent
+from raftcoord.client.current.scopes import Scope, current_scopes, is_main_program, open_scope
+from raftcoord.client.current.spawn import ClientTarget, inherited_target, share_with_workers
 
 # Between `Client(…)` and the begin of its `with` block, nobody can tell whom the client is for. A thread that
 # would use it in this moment waits for the answer, in steps of the pause.
@@ -65,20 +65,20 @@ class Registry(Generic[_C]):
         make: Callable[[Addresses, str | None], _C],
         restore: Callable[[str, str | None, Learned], _C],
         kind: str,
-        wanted: str = "a Client()",
-        not_wanted: str = "",
+        create_hint: str = "a Client()",
+        other_kind_hint: str = "",
     ) -> None:
         self._make = make
         self._restore = restore
         self._kind = kind
-        self._wanted, self._not_wanted = wanted, not_wanted
+        self._create_hint, self._other_kind_hint = create_hint, other_kind_hint
         self.forget_all()
         forking.call_in_child(self._after_fork)
 
     def forget_all(self) -> None:
         """Start over; closes no client."""
         self._lock = threading.RLock()
-        self._of_program: tuple[_C, ...] = ()  # the newest last
+        self._global_clients: tuple[_C, ...] = ()  # the newest last
         self._scopes: tuple[Scope, ...] = ()  # the newest last
         self._undecided: dict[_C, tuple[int, float]] = {}  # the thread that has made it, and until when
         self._shared: dict[tuple[Addresses, str | None], _C] = {}
@@ -89,8 +89,8 @@ class Registry(Generic[_C]):
     @property
     def clients(self) -> list[_C]:
         """The open clients that can become the current one."""
-        known = (client for clients in self._candidates() for client in clients)
-        return [client for client in dict.fromkeys(known) if not client.closed]
+        candidate = (client for clients in self._candidates() for client in clients)
+        return [client for client in dict.fromkeys(candidate) if not client.closed]
 
     def set_default(self, client: _C) -> None:
         """Make a client the current one of the whole program, unless `enter` follows at once."""
@@ -98,10 +98,10 @@ class Registry(Generic[_C]):
             self._remove(client)
             if not is_main_program():
                 self._undecided[client] = threading.get_ident(), time.monotonic() + _UNDECIDED_S
-            for scope in scopes_here(self._kind)[:1]:
+            for scope in current_scopes(self._kind)[:1]:
                 scope.clients = (*scope.clients, client)
-            self._of_program = (*self._of_program, client)
-        tell_workers(self._kind, self._where)
+            self._global_clients = (*self._global_clients, client)
+        share_with_workers(self._kind, self._current_target)
 
     def enter(self, client: _C) -> bool:
         """Begin the `with` block of a client; return whether it now serves this block only."""
@@ -109,7 +109,9 @@ class Registry(Generic[_C]):
             has_scope = client in self.clients and not is_main_program()
             if has_scope:
                 self._scopes = (*self._scopes, open_scope(self._kind, client))
-                self._of_program = tuple(known for known in self._of_program if known is not client)
+                self._global_clients = tuple(
+                    candidate for candidate in self._global_clients if candidate is not client
+                )
                 for scope in self._scopes:
                     if scope.clients[:1] != (client,):  # else it was opened for this client, maybe elsewhere
                         scope.remove(client)
@@ -125,19 +127,19 @@ class Registry(Generic[_C]):
     def _remove(self, client: _C) -> None:
         """Remove a client, and all that were closed without `forget`."""
         for scope in self._scopes:
-            for known in scope.clients:
-                if known is client or known.closed:
-                    scope.remove(known)
+            for candidate in scope.clients:
+                if candidate is client or candidate.closed:
+                    scope.remove(candidate)
         self._scopes = tuple(scope for scope in self._scopes if scope.clients)
-        others = (known for known in self._of_program if known is not client)
-        self._of_program = tuple(known for known in others if not known.closed)
+        others = (candidate for candidate in self._global_clients if candidate is not client)
+        self._global_clients = tuple(candidate for candidate in others if not candidate.closed)
         self._undecided.pop(client, None)
 
     def _candidates(self) -> Iterator[tuple[_C, ...]]:
         """Iterate over the places in which the current client is looked for; each has its newest last."""
-        for scope in scopes_here(self._kind):
+        for scope in current_scopes(self._kind):
             yield scope.clients
-        yield self._of_program
+        yield self._global_clients
         for scope in self._scopes:
             yield scope.clients
 
@@ -148,18 +150,18 @@ class Registry(Generic[_C]):
                     return client
         return None
 
-    def _chosen(self) -> _C | None:
+    def _select_current(self) -> _C | None:
         """Return the current client, if there is one."""
         while (client := self._newest()) is not None and client in self._undecided:
-            maker, until = self._undecided.get(client, (0, 0.0))
-            if maker == threading.get_ident() or time.monotonic() >= until:
+            creator_thread, deadline = self._undecided.get(client, (0, 0.0))
+            if creator_thread == threading.get_ident() or time.monotonic() >= deadline:
                 break
             time.sleep(_PAUSE_S)
         return client
 
-    def _where(self) -> Where | None:
+    def _current_target(self) -> ClientTarget | None:
         """Return what a worker needs to use the same cluster as the current client; None if there is none."""
-        client = self._chosen()
+        client = self._select_current()
         if client is None or client.addresses is None:  # it was not used yet
             return None
         reduced: Any = client.__reduce__()
@@ -172,23 +174,23 @@ class Registry(Generic[_C]):
         Raises:
             RuntimeError: there is no client and no address.
         """
-        client = self._chosen()
+        client = self._select_current()
         if client is not None:
             return client
-        if (told := told_by_parent(self._kind)) is not None:
-            addresses, namespace, learned = told
+        if (inherited := inherited_target(self._kind)) is not None:
+            addresses, namespace, learned = inherited
             return self._restore(addresses, namespace, Learned(*learned))
         address = address_from_environment()
         if address is None:
             raise RuntimeError(
-                f"no client: create {self._wanted} first, which finds the cluster of `raftcoord up` or "
-                f"starts one, or pass client=, or set {ADDRESS_ENVIRONMENT}=host:port,…. {self._not_wanted}"
+                f"no client: create {self._create_hint} first, which finds the cluster of `raftcoord up` or "
+                f"starts one, or pass client=, or set {ADDRESS_ENVIRONMENT}=host:port,…. {self._other_kind_hint}"
             )
         return self.for_addresses(parse_addresses(address))
 
     def find(self, addresses: Addresses, namespace: str | None = None) -> _C | None:
         """Return the current client if it has these addresses and this namespace, else the shared one."""
-        client = self._chosen()
+        client = self._select_current()
         if (
             client is not None
             and client.namespace == namespace

@@ -2,7 +2,7 @@
 
 A thread that serves one request must not work with the client of another. So what belongs to a block is found
 through the context, which asyncio hands to tasks. Python does not hand it to threads, except in some builds
-from 3.14 on: `follow_threads` does.
+from 3.14 on: `propagate_scopes_to_threads` does.
 
 Invariants:
   1. Threads, jobs of a `ThreadPoolExecutor`, tasks and callbacks are in the scopes of whoever started,
@@ -57,7 +57,7 @@ class Scope:
 
 
 _Scopes: TypeAlias = tuple[Scope, ...]  # the outermost first
-_around: Final[ContextVar[_Scopes]] = ContextVar("raftcoord_scopes", default=())
+_active_scopes: Final[ContextVar[_Scopes]] = ContextVar("raftcoord_scopes", default=())
 
 
 def is_main_program() -> bool:
@@ -65,63 +65,63 @@ def is_main_program() -> bool:
     return threading.current_thread() is threading.main_thread() and _get_running_loop() is None
 
 
-def scopes_here(kind: str) -> _Scopes:
+def current_scopes(kind: str) -> _Scopes:
     """Return the open scopes of one kind around the caller, the innermost first."""
-    around = _around.get()
-    if not around:  # as in most programs
-        return around
-    return tuple(scope for scope in reversed(around) if scope.clients and scope.kind == kind)
+    active = _active_scopes.get()
+    if not active:  # as in most programs
+        return active
+    return tuple(scope for scope in reversed(active) if scope.clients and scope.kind == kind)
 
 
 def open_scope(kind: str, client: object) -> Scope:
     """Open a scope in the current context."""
     scope = Scope(kind, client)
-    _around.set((*(other for other in _around.get() if other.clients), scope))
+    _active_scopes.set((*(other for other in _active_scopes.get() if other.clients), scope))
     return scope
 
 
-def in_these_scopes(function: Callable[_P, _T]) -> Callable[_P, _T]:
+def bind_current_scopes(function: Callable[_P, _T]) -> Callable[_P, _T]:
     """Return a function that runs in the scopes in which this is called."""
-    return functools.partial(_run_in, _around.get(), function)
+    return functools.partial(_run_in_scopes, _active_scopes.get(), function)
 
 
-def _run_in(scopes: _Scopes, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-    before = _around.set(scopes)
+def _run_in_scopes(scopes: _Scopes, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    token = _active_scopes.set(scopes)
     try:
         return function(*args, **kwargs)
     finally:
-        _around.reset(before)
+        _active_scopes.reset(token)
 
 
 @functools.cache  # two threads that come at once may wrap the functions twice, which does no harm
-def follow_threads() -> None:
+def propagate_scopes_to_threads() -> None:
     """Have new threads, and jobs of thread pools, run in the scopes of whoever starts or submits them."""
     from concurrent.futures import ThreadPoolExecutor
 
-    setattr(ThreadPoolExecutor, "submit", _following_submit(ThreadPoolExecutor.submit))  # noqa: B010  # for mypy
+    setattr(ThreadPoolExecutor, "submit", _wrap_submit(ThreadPoolExecutor.submit))  # noqa: B010  # for mypy
     if getattr(sys.flags, "thread_inherit_context", False):
         return
     for kind in (threading.Thread, threading.Timer):
         if "start" in vars(kind):  # other libraries give `Timer` one of its own
-            setattr(kind, "start", _following_start(kind.start))  # noqa: B010
+            setattr(kind, "start", _wrap_start(kind.start))  # noqa: B010
 
 
-def _following_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(submit)
     def submit_in_scopes(pool: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         # Also outside of all scopes: the thread of the pool may have been started in one.
-        return submit(pool, in_these_scopes(function), *args, **kwargs)
+        return submit(pool, bind_current_scopes(function), *args, **kwargs)
 
     return submit_in_scopes
 
 
-def _following_start(start: Callable[[Any], None]) -> Callable[[Any], None]:
+def _wrap_start(start: Callable[[Any], None]) -> Callable[[Any], None]:
     @functools.wraps(start)
     def start_in_scopes(thread: threading.Thread) -> None:
-        if not any(scope.clients for scope in _around.get()):
+        if not any(scope.clients for scope in _active_scopes.get()):
             start(thread)
             return
-        undo = _begin_in(_around.get(), thread)
+        undo = _inject_scopes(_active_scopes.get(), thread)
         try:
             start(thread)
         except BaseException:
@@ -131,7 +131,7 @@ def _following_start(start: Callable[[Any], None]) -> Callable[[Any], None]:
     return start_in_scopes
 
 
-def _begin_in(scopes: _Scopes, thread: threading.Thread) -> Callable[[threading.Thread], None]:
+def _inject_scopes(scopes: _Scopes, thread: threading.Thread) -> Callable[[threading.Thread], None]:
     """Let a thread run in scopes; return how to undo that.
 
     Its `run` is replaced by another method, which other libraries may wrap in turn. The first thing that it
@@ -146,8 +146,8 @@ def _begin_in(scopes: _Scopes, thread: threading.Thread) -> Callable[[threading.
 
     def run(thread: threading.Thread) -> None:
         undo(thread)
-        if not _around.get():  # else the thread was given a context that has scopes
-            _around.set(scopes)
+        if not _active_scopes.get():  # else the thread was given a context that has scopes
+            _active_scopes.set(scopes)
         thread.run()
 
     attributes["run"] = types.MethodType(run, thread)

@@ -14,38 +14,40 @@ import multiprocessing.process
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-Where: TypeAlias = "tuple[str, str | None, tuple[Any, ...]]"  # addresses, namespace, what replicas told
+ClientTarget: TypeAlias = (
+    "tuple[str, str | None, tuple[Any, ...]]"  # addresses, namespace, what replicas told
+)
 _KEY: Final = "raftcoord"
 
 
-class _Current:
+class _LazyTarget:
     """Is pickled as where the current client is."""
 
-    def __init__(self, where: Callable[[], Where | None]) -> None:
-        self.where = where
+    def __init__(self, get_target: Callable[[], ClientTarget | None]) -> None:
+        self.get_target = get_target
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return tuple, (self.where() or (),)
+        return tuple, (self.get_target() or (),)
 
 
-def tell_workers(kind: str, where: Callable[[], Where | None]) -> None:
+def share_with_workers(kind: str, get_target: Callable[[], ClientTarget | None]) -> None:
     """Tell each later worker of this process what a function returns when it starts.
 
     Args:
         kind: of client; a worker is told of one of each kind.
     """
-    _configuration()[f"{_KEY}.{kind}"] = _Current(where)
+    _configuration()[f"{_KEY}.{kind}"] = _LazyTarget(get_target)
 
 
-def told_by_parent(kind: str) -> Where | None:
+def inherited_target(kind: str) -> ClientTarget | None:
     """Return where the current client of the parent was when this worker started.
 
     None if there was none, or if this process is no worker.
     """
     if multiprocessing.process.parent_process() is None:
         return None
-    told: _Current | Where | None = _configuration().get(f"{_KEY}.{kind}")
-    return (told.where() if isinstance(told, _Current) else told) or None
+    inherited: _LazyTarget | ClientTarget | None = _configuration().get(f"{_KEY}.{kind}")
+    return (inherited.get_target() if isinstance(inherited, _LazyTarget) else inherited) or None
 
 
 def _configuration() -> dict[str, Any]:

@@ -19,7 +19,7 @@ import msgspec
 from raftcoord.client import forking
 from raftcoord.client.logs import get_logger
 from raftcoord.protocol.frames import FRAME_BYTES_MAX, FrameDecoder, FrameError, decode_payload
-from raftcoord.runtime.tls import certificate_of
+from raftcoord.runtime.tls import channel_binding
 
 logger = get_logger(__name__)
 
@@ -27,24 +27,22 @@ WRITE_BUFFER_BYTES_MAX: Final = 1024 * 1024  # above this nothing more is sent u
 
 MessageHandler = Callable[[Any], None]
 
-Answer: TypeAlias = tuple[int, int, Any]  # sequence, code, payload
+Response: TypeAlias = tuple[int, int, Any]  # sequence, code, payload
 
 # Almost all payloads are a number, nothing, or a list of values: a decoder that knows what to expect takes a
 # fifth of the time.
-_Single: TypeAlias = int | float | bool | bytes | None
-_decode_usual: Final = msgspec.msgpack.Decoder(
-    tuple[int, int, _Single | list[_Single | list[_Single]]]
-).decode
+_Scalar: TypeAlias = int | float | bool | bytes | None
+_decode_fast: Final = msgspec.msgpack.Decoder(tuple[int, int, _Scalar | list[_Scalar | list[_Scalar]]]).decode
 
 
-def decode_message(payload: bytes) -> Answer | Any:
+def decode_message(payload: bytes) -> Response | Any:
     """Return an answer as a tuple, and the plain value of any other message: that is never a tuple.
 
     Raises:
         FrameError: the payload is not exactly one msgpack value.
     """
     try:
-        return _decode_usual(payload)
+        return _decode_fast(payload)
     except (msgspec.DecodeError, MemoryError):  # a list may claim to have any length
         message = decode_payload(payload)
     if type(message) is list and len(message) == 3 and type(message[0]) is type(message[1]) is int:
@@ -63,7 +61,9 @@ class ClientLink(asyncio.Protocol):
         self.on_message = on_message
         self.frame_bytes_max = FRAME_BYTES_MAX  # bound of the replica
         self.writable = False  # whether more may be sent: the buffers are not full
-        self.heard: bool  # whether bytes have arrived since this was last cleared; the hello's answer sets it
+        self.has_received: (
+            bool  # whether bytes have arrived since this was last cleared; the hello's answer sets it
+        )
         self.on_closed: Callable[[], None] | None = on_closed  # None once it ran
         self.on_writable: Callable[[], None] | None = None
         self.problem: str | None = None  # with what the peer sent
@@ -87,16 +87,16 @@ class ClientLink(asyncio.Protocol):
     @property
     def certificate(self) -> bytes:
         """The hash of the certificate that the replica has shown; empty without TLS."""
-        return b"" if self._transport is None else certificate_of(self._transport)
+        return b"" if self._transport is None else channel_binding(self._transport)
 
-    def send(self, frame: bytes, *, others_follow: bool = False) -> None:
+    def send(self, frame: bytes, *, cork: bool = False) -> None:
         """Send one frame; dropped once closed.
 
         Args:
             others_follow: wait until the next iteration of the loop, so that they all leave in one write.
         """
         if not self._out:
-            if not others_follow:
+            if not cork:
                 if self._transport is not None and self.on_closed is not None:
                     self._transport.write(frame)  # may call pause_writing
                 return
@@ -151,7 +151,7 @@ class ClientLink(asyncio.Protocol):
             self.on_writable()
 
     def data_received(self, data: bytes) -> None:
-        self.heard = True
+        self.has_received = True
         try:
             for message in self._decoder.feed(data):
                 if self.on_closed is None:

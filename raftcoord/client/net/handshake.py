@@ -10,52 +10,61 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Any, Final, Self
 
-from raftcoord.client.net.backoff import TryLimits
+from raftcoord.client.net.backoff import ConnectTimeouts
 from raftcoord.client.net.connection import ClientLink
-from raftcoord.client.net.resolver import Place
+from raftcoord.client.net.resolver import Endpoint
 from raftcoord.client.token_source import TokenSource
-from raftcoord.protocol.authentication import NONCE_BYTES, ClientSide, Credential, NotProven
+from raftcoord.protocol.authentication import (
+    NONCE_BYTES,
+    ClientAuthExchange,
+    Credential,
+    ReplicaNotAuthenticated,
+)
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, encode_frame
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.tls import NO_TLS, TlsError
 
 # These refusals are those of the whole cluster, whichever replica says so: others may lag behind or be down.
-_OF_ALL: Final = (Code.UNAUTHENTICATED, Code.UPGRADE_NEEDED)
+_CLUSTER_REJECTIONS: Final = (Code.UNAUTHENTICATED, Code.UPGRADE_NEEDED)
 # With these, a replica speaks for itself. Another attempt gives the same answer.
-_OF_ITSELF: Final = frozenset({Code.UNSUPPORTED_VERSION, Code.MALFORMED, Code.OTHER_CLUSTER})
+_REPLICA_REJECTIONS: Final = frozenset({Code.UNSUPPORTED_VERSION, Code.MALFORMED, Code.OTHER_CLUSTER})
 _TICKS: Final = 4  # in the limit of a try
-TLS_TAKES: Final = 8  # times as long, when all clients of a leader that has failed come to the next one
-STANDBY_TAKES: Final = 4  # the same without a handshake
+TLS_TIMEOUT_FACTOR: Final = (
+    8  # times as long, when all clients of a leader that has failed come to the next one
+)
+STANDBY_TIMEOUT_FACTOR: Final = 4  # the same without a handshake
 
 
-def final_refusal(codes: Collection[int | None]) -> int | None:
+def permanent_rejection(codes: Collection[int | None]) -> int | None:
     """Return the code with which a cluster refuses a client for good; None if it may still let it in.
 
     Args:
         codes: of the refusals at all its addresses; None where nobody gave a valid answer.
     """
-    for code in _OF_ALL:
+    for code in _CLUSTER_REJECTIONS:
         if code in codes:
             return code
-    refused = [code for code in codes if code in _OF_ITSELF]
+    rejections = [code for code in codes if code in _REPLICA_REJECTIONS]
     # Those that do not answer may be the client's cluster, and come back, unless too few are left to lead.
-    is_final = 2 * len(refused) > len(codes) and _OF_ITSELF.issuperset(code for code in codes if code)
-    return refused[-1] if is_final else None
+    is_final = 2 * len(rejections) > len(codes) and _REPLICA_REJECTIONS.issuperset(
+        code for code in codes if code
+    )
+    return rejections[-1] if is_final else None
 
 
-class _Patience:
+class _SilenceWatchdog:
     """Ends the work under `limit` if nothing came for a while.
 
     Ticks are counted instead of time. If this process stood still or had much to do, the answer waits in its
     socket, and the replica was not silent.
     """
 
-    def __init__(self, limit: asyncio.Timeout, limit_s: float) -> None:
-        self._limit, self._every_s = limit, limit_s / _TICKS
+    def __init__(self, timeout: asyncio.Timeout, timeout_s: float) -> None:
+        self._timeout, self._tick_interval_s = timeout, timeout_s / _TICKS
         self._loop = asyncio.get_running_loop()
         self._ticks_left = _TICKS
-        self._timer = self._loop.call_later(self._every_s, self._tick)
+        self._timer = self._loop.call_later(self._tick_interval_s, self._tick)
 
     def renew(self) -> None:
         """The replica has answered: to begin anew would cost both sides another handshake."""
@@ -70,20 +79,20 @@ class _Patience:
     def _tick(self) -> None:
         self._ticks_left -= 1
         if self._ticks_left:
-            self._timer = self._loop.call_later(self._every_s, self._tick)
+            self._timer = self._loop.call_later(self._tick_interval_s, self._tick)
         else:
-            self._limit.reschedule(self._loop.time())
+            self._timeout.reschedule(self._loop.time())
 
 
-async def say_hello_again(
+async def handshake_on_standby(
     runtime: Runtime,
     connection: ClientLink,
     kind: str,
     options: dict[str, Any],
-    limit_s: float,
-    on_asked: Callable[[], None] = lambda: None,
+    timeout_s: float,
+    on_hello_sent: Callable[[], None] = lambda: None,
 ) -> tuple[ClientLink, Any, float]:
-    """Say another hello on a connection that stands by; as `say_hello`.
+    """Say another hello on a connection that stands by; as `connect_and_handshake`.
 
     Raises:
         TimeoutError: the replica was silent for the limit (seconds).
@@ -92,9 +101,9 @@ async def say_hello_again(
     connection.on_message = replies.put_nowait
     connection.on_closed = lambda: replies.put_nowait(None)
     try:
-        async with asyncio.timeout(None) as limit, _Patience(limit, limit_s):
+        async with asyncio.timeout(None) as timeout, _SilenceWatchdog(timeout, timeout_s):
             sent_at = runtime.clock.now()
-            on_asked()
+            on_hello_sent()
             hello = [MAGIC, PROTOCOL_VERSION, kind, {**options, "proof": connection.proof}]
             connection.send(encode_frame(hello))
             return connection, await replies.get(), sent_at
@@ -103,14 +112,14 @@ async def say_hello_again(
         raise
 
 
-async def say_hello(
+async def connect_and_handshake(
     runtime: Runtime,
-    place: Place,
+    endpoint: Endpoint,
     kind: str,
     options: dict[str, Any],
-    limit_s: float,
+    timeout_s: float,
     credential: Credential | None = None,
-    on_asked: Callable[[], None] = lambda: None,
+    on_hello_sent: Callable[[], None] = lambda: None,
 ) -> tuple[ClientLink, Any, float]:
     """Connect to a replica and say hello; return the connection, the answer and when the hello was sent.
 
@@ -124,87 +133,89 @@ async def say_hello(
         TimeoutError: it was silent for the limit (seconds), connecting included.
         OSError, ValueError: there is nothing to connect to.
     """
-    if place.error is not None:
-        raise place.error
+    if endpoint.error is not None:
+        raise endpoint.error
     replies: asyncio.Queue[Any] = asyncio.Queue()
     connection = ClientLink(
-        place.name, on_message=replies.put_nowait, on_closed=lambda: replies.put_nowait(None)
+        endpoint.name, on_message=replies.put_nowait, on_closed=lambda: replies.put_nowait(None)
     )
-    answered = False
+    is_complete = False
     try:
-        async with asyncio.timeout(None) as limit, _Patience(limit, limit_s) as patience:
+        async with asyncio.timeout(None) as timeout, _SilenceWatchdog(timeout, timeout_s) as watchdog:
             is_encrypted = credential is not None
-            await runtime.network.connect(lambda: connection, place.host, place.port, tls=is_encrypted)
+            await runtime.network.connect(lambda: connection, endpoint.host, endpoint.port, tls=is_encrypted)
             sent_at = runtime.clock.now()
             hello: Any = [MAGIC, PROTOCOL_VERSION, kind, options]
             message = None
             if credential is not None:
-                patience.renew()
+                watchdog.renew()
                 nonce, cluster = runtime.rng.token(NONCE_BYTES), options.get("cluster", "")
-                side = ClientSide(credential, nonce, connection.certificate, cluster)
-                connection.send(encode_frame(side.question))
+                side = ClientAuthExchange(credential, nonce, connection.certificate, cluster)
+                connection.send(encode_frame(side.challenge))
                 message = await replies.get()
-                patience.renew()
+                watchdog.renew()
                 hello, message = _with_proof(hello, side, message)
             if hello is not None:
                 connection.proof = hello[-1].get("proof")
-                on_asked()
+                on_hello_sent()
                 connection.send(encode_frame(hello))
                 message = await replies.get()
-        answered = True
+        is_complete = True
         connection.is_replica = is_hello(message)
         return connection, message, sent_at
     finally:
-        if not answered:
+        if not is_complete:
             connection.close()
 
 
-def _with_proof(hello: list[Any], side: ClientSide, answer: Any) -> tuple[list[Any] | None, Any]:
+def _with_proof(hello: list[Any], side: ClientAuthExchange, response: Any) -> tuple[list[Any] | None, Any]:
     """Return the hello with the proof, or None and how the hello is refused."""
-    if answer is None:
+    if response is None:
         return None, None
     try:
-        return [*hello[:-1], {**hello[-1], "proof": side.answer(answer)}], None
-    except NotProven as error:
+        return [*hello[:-1], {**hello[-1], "proof": side.respond(response)}], None
+    except ReplicaNotAuthenticated as error:
         return None, [MAGIC, PROTOCOL_VERSION, error.code, str(error)]
 
 
-async def try_hello(
-    limits: TryLimits,
+async def try_handshake(
+    timeouts: ConnectTimeouts,
     runtime: Runtime,
-    place: Place,
+    endpoint: Endpoint,
     kind: str,
     options: dict[str, Any],
     token: TokenSource,
-    on_asked: Callable[[], None] = lambda: None,
+    on_hello_sent: Callable[[], None] = lambda: None,
     standby: ClientLink | None = None,
 ) -> tuple[ClientLink, Any, float] | str:
     """Say hello within the limit of this place, and note how that went.
 
-    Return what `say_hello` returns, or the problem if nobody answered.
+    Return what `connect_and_handshake` returns, or the problem if nobody answered.
 
     Args:
         standby: a connection that stands by there; if it is lost, another one is opened.
     """
-    limit_s = first_s = limits.limit_s(place.name)
+    timeout_s = base_timeout_s = timeouts.timeout_s(endpoint.name)
     try:
         credential = token.find()
-        answer: tuple[ClientLink, Any, float] | str | None = None
+        response: tuple[ClientLink, Any, float] | str | None = None
         if standby is not None:
-            limit_s = STANDBY_TAKES * first_s
-            answer = await say_hello_again(runtime, standby, kind, options, limit_s, on_asked)
-        if answer is None or answer[1] is None:
-            limit_s = first_s if credential is None else TLS_TAKES * first_s
-            answer = await say_hello(runtime, place, kind, options, limit_s, credential, on_asked)
+            timeout_s = STANDBY_TIMEOUT_FACTOR * base_timeout_s
+            response = await handshake_on_standby(runtime, standby, kind, options, timeout_s, on_hello_sent)
+        if response is None or response[1] is None:
+            timeout_s = base_timeout_s if credential is None else TLS_TIMEOUT_FACTOR * base_timeout_s
+            response = await connect_and_handshake(
+                runtime, endpoint, kind, options, timeout_s, credential, on_hello_sent
+            )
     except TimeoutError:
-        limits.note_silent(place.name)
-        return f"silent for {limit_s} s"
+        timeouts.note_silent(endpoint.name)
+        return f"silent for {timeout_s} s"
     except TlsError as error:
-        answer = f"{NO_TLS} ({error})"
+        response = f"{NO_TLS} ({error})"
     except (OSError, ValueError) as error:
-        answer = str(error) or type(error).__name__
-    limits.note_answer(place.name)
-    return answer
+        response = str(error) or type(error).__name__
+    timeouts.note_response(endpoint.name)
+    return response
 
 
 def is_hello(message: Any) -> bool:

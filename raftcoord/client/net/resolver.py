@@ -17,14 +17,14 @@ from typing import Any, Final
 from raftcoord.protocol.addresses import join_address, parse_address
 from raftcoord.runtime import Network
 
-MOMENT_S: Final = 0.02
-PATIENCE_S: Final = 0.2  # while no host is known
+LOOKUP_WAIT_S: Final = 0.02
+FIRST_LOOKUP_WAIT_S: Final = 0.2  # while no host is known
 HOSTS_MAX: Final = 200  # hints may name any host
-PLACES_MAX: Final = 20  # for one name
+ENDPOINTS_MAX: Final = 20  # for one name
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Endpoint:
     """Where a replica may listen.
 
     Attributes:
@@ -43,48 +43,48 @@ class Place:
         return self.address if self.name == self.address else f"{self.address} ({self.host})"
 
 
-class HostNames:
+class Resolver:
     """The lookups of one client; belongs to one event loop."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
         self._lookups: dict[str, asyncio.Future[list[str]]] = {}  # under way
-        self._found: dict[str, list[str]] = {}
+        self._cache: dict[str, list[str]] = {}
 
     def __repr__(self) -> str:
-        return f"<HostNames found={self._found} under_way={sorted(self._lookups)}>"
+        return f"<Resolver found={self._cache} under_way={sorted(self._lookups)}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether no lookup is under way."""
         return not self._lookups
 
-    async def places(self, addresses: Iterable[str]) -> list[Place]:
+    async def resolve(self, addresses: Iterable[str]) -> list[Endpoint]:
         """Return every place at which the replicas with these addresses may listen, once, in this order."""
         parsed = {address: parse_address(address) for address in addresses}
         lookups = {host: self._look_up(host) for host, _ in parsed.values()}
         slow = [lookup for lookup in lookups.values() if not lookup.done()]
         if slow:
-            await asyncio.wait(slow, timeout=MOMENT_S)
-        if not any(lookup.done() or host in self._found for host, lookup in lookups.items()):
-            await asyncio.wait(slow, timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
-        places: dict[Place, None] = {}  # two names may stand for one host
+            await asyncio.wait(slow, timeout=LOOKUP_WAIT_S)
+        if not any(lookup.done() or host in self._cache for host, lookup in lookups.items()):
+            await asyncio.wait(slow, timeout=FIRST_LOOKUP_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+        endpoints: dict[Endpoint, None] = {}  # two names may stand for one host
         for address, (host, port) in parsed.items():
             try:
-                found = self._result(host, lookups[host])
+                ips = self._result(host, lookups[host])
             except (OSError, ValueError) as error:
-                places[Place(address, address, host, port, error)] = None
+                endpoints[Endpoint(address, address, host, port, error)] = None
                 continue
-            for ip in found:
-                places.setdefault(Place(join_address(ip, port), address, ip, port))
-        return list(places)
+            for ip in ips:
+                endpoints.setdefault(Endpoint(join_address(ip, port), address, ip, port))
+        return list(endpoints)
 
     def close(self) -> list[asyncio.Future[Any]]:
         """Cancel the lookups under way, and return them."""
-        ending: list[asyncio.Future[Any]] = [*self._lookups.values()]
-        for lookup in ending:
+        lookups: list[asyncio.Future[Any]] = [*self._lookups.values()]
+        for lookup in lookups:
             lookup.cancel()
-        return ending
+        return lookups
 
     def _look_up(self, host: str) -> asyncio.Future[list[str]]:
         lookup = self._lookups.get(host)
@@ -92,20 +92,20 @@ class HostNames:
             lookup = self._network.look_up(host)
             if not lookup.done():
                 self._lookups[host] = lookup
-                lookup.add_done_callback(partial(self._ended, host))
+                lookup.add_done_callback(partial(self._on_lookup_done, host))
         return lookup
 
     def _result(self, host: str, lookup: asyncio.Future[list[str]]) -> list[str]:
         """Return what is known of a host. Raises OSError or UnicodeError if that is nothing."""
-        if lookup.done() and (host not in self._found or lookup.exception() is None):
-            return lookup.result()[:PLACES_MAX]
-        if host in self._found:
-            return self._found[host][:PLACES_MAX]
+        if lookup.done() and (host not in self._cache or lookup.exception() is None):
+            return lookup.result()[:ENDPOINTS_MAX]
+        if host in self._cache:
+            return self._cache[host][:ENDPOINTS_MAX]
         raise OSError(f"the lookup of the name {host!r} is slow; it goes on")
 
-    def _ended(self, host: str, lookup: asyncio.Future[list[str]]) -> None:
+    def _on_lookup_done(self, host: str, lookup: asyncio.Future[list[str]]) -> None:
         del self._lookups[host]
         if not lookup.cancelled() and lookup.exception() is None:
-            if len(self._found) >= HOSTS_MAX:
-                self._found.clear()
-            self._found[host] = lookup.result()
+            if len(self._cache) >= HOSTS_MAX:
+                self._cache.clear()
+            self._cache[host] = lookup.result()

@@ -22,10 +22,10 @@ import msgspec
 
 from raftcoord.client.addresses import KnownReplicas
 from raftcoord.client.logs import get_logger
-from raftcoord.client.net.backoff import TryLimits
+from raftcoord.client.net.backoff import ConnectTimeouts
 from raftcoord.client.net.connection import ClientLink
-from raftcoord.client.net.handshake import is_hello, try_hello
-from raftcoord.client.net.resolver import HostNames, Place
+from raftcoord.client.net.handshake import is_hello, try_handshake
+from raftcoord.client.net.resolver import Endpoint, Resolver
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import STANDBY_SINCE
@@ -36,9 +36,9 @@ logger = get_logger(__name__)
 STANDBY_MAX: Final = 6
 PAUSE_S: Final = 10.0  # on average, before each one that is opened or looked at
 RENEW_AFTER_S: Final = 100.0  # a replica closes them after five minutes, and many a firewall sooner
-AGAIN_AFTER_S: Final = 15.0  # at a place where nobody answers: a replica may be about to start
-REFUSED_FOR_S: Final = 300.0
-PLACES_MAX: Final = 100  # that are remembered
+RETRY_AFTER_S: Final = 15.0  # at a place where nobody answers: a replica may be about to start
+RETRY_AFTER_REJECTION_S: Final = 300.0
+ENDPOINTS_MAX: Final = 100  # that are remembered
 
 
 class _Standby(msgspec.Struct, frozen=True, eq=False):
@@ -59,14 +59,14 @@ class StandbyConnections:
     def __init__(
         self,
         replicas: KnownReplicas,
-        names: HostNames,
+        resolver: Resolver,
         token: TokenSource,
         runtime: Runtime,
         leader: Callable[[], tuple[object, int]],
     ) -> None:
-        self._replicas, self._names, self._token, self._runtime = replicas, names, token, runtime
+        self._replicas, self._resolver, self._token, self._runtime = replicas, resolver, token, runtime
         self._leader = leader
-        self._limits = TryLimits()
+        self._timeouts = ConnectTimeouts()
         self._ready: dict[str, _Standby] = {}  # by the name of their place, as all of these
         self._servers: dict[str, object] = {}  # which replica was there last
         self._not_before: dict[str, float] = {}  # of those that failed
@@ -81,11 +81,11 @@ class StandbyConnections:
     def __contains__(self, name: str) -> bool:
         return name in self._ready
 
-    def begin(self, name: str) -> None:
+    def start(self, name: str) -> None:
         """The leader at a place has attached the session: open connections to others from now on."""
         self._servers[name], _ = self._leader()
         if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._keep())
+            self._task = asyncio.get_running_loop().create_task(self._maintain_loop())
 
     def pause(self) -> list[asyncio.Task[None]]:
         """The client searches the leader: open none meanwhile. Return the task that ends."""
@@ -97,10 +97,10 @@ class StandbyConnections:
 
     def close(self) -> list[asyncio.Task[None]]:
         """Close all; return the task that ends."""
-        ending = self.pause()
+        tasks = self.pause()
         for name in list(self._ready):
             self._close(name)
-        return ending
+        return tasks
 
     def take(self, name: str) -> ClientLink | None:
         """Return the connection to a place, and forget it here."""
@@ -124,27 +124,31 @@ class StandbyConnections:
         if self._ready.get(name) is standby:
             del self._ready[name]
 
-    async def _keep(self) -> None:
+    async def _maintain_loop(self) -> None:
         while True:
             await asyncio.sleep(PAUSE_S * (0.5 + self._runtime.rng.random()))
             server, _ = self._leader()
             for name in [name for name, standby in self._ready.items() if standby.server == server]:
                 self._close(name)  # it leads now, and the session came there another way
-            places = [place for place in await self._names.places(self._replicas.all) if self._is_due(place)]
-            if places:
-                await self._greet(places[int(self._runtime.rng.random() * len(places))])
+            endpoints = [
+                endpoint
+                for endpoint in await self._resolver.resolve(self._replicas.all)
+                if self._needs_handshake(endpoint)
+            ]
+            if endpoints:
+                await self._open_or_refresh(endpoints[int(self._runtime.rng.random() * len(endpoints))])
 
-    def _is_due(self, place: Place) -> bool:
+    def _needs_handshake(self, endpoint: Endpoint) -> bool:
         """Whether a place lacks a connection, or has one that was silent for long."""
         now = self._runtime.clock.now()
-        standby = self._ready.get(place.name)
+        standby = self._ready.get(endpoint.name)
         if standby is not None:
             return now - standby.answered_at > RENEW_AFTER_S
         return (
             self._leader()[1] >= STANDBY_SINCE
             and len(self._ready) < STANDBY_MAX
-            and now >= self._not_before.get(place.name, 0.0)
-            and self._is_free(self._servers.get(place.name))
+            and now >= self._not_before.get(endpoint.name, 0.0)
+            and self._is_free(self._servers.get(endpoint.name))
         )
 
     def _is_free(self, server: object) -> bool:
@@ -156,28 +160,28 @@ class StandbyConnections:
         if (connection := self.take(name)) is not None:
             connection.close()
 
-    async def _greet(self, place: Place) -> None:
+    async def _open_or_refresh(self, endpoint: Endpoint) -> None:
         """Open a connection, or show that this side of it still lives."""
         options = {"cluster": self._replicas.cluster}
-        known = self.take(place.name)
-        answer = await try_hello(
-            self._limits, self._runtime, place, "standby", options, self._token, standby=known
+        existing = self.take(endpoint.name)
+        response = await try_handshake(
+            self._timeouts, self._runtime, endpoint, "standby", options, self._token, standby=existing
         )
-        if len(self._servers) + len(self._not_before) > PLACES_MAX:  # replicas may have moved many times
+        if len(self._servers) + len(self._not_before) > ENDPOINTS_MAX:  # replicas may have moved many times
             self._servers.clear()
             self._not_before.clear()
         now = self._runtime.clock.now()
-        if isinstance(answer, str):
-            self._not_before[place.name] = now + AGAIN_AFTER_S
+        if isinstance(response, str):
+            self._not_before[endpoint.name] = now + RETRY_AFTER_S
             return
-        connection, message, _ = answer
+        connection, message, _ = response
         code, payload = message[2:] if is_hello(message) else (None, None)
         if code != Code.OK or type(payload) is not dict:
-            self._not_before[place.name] = now + REFUSED_FOR_S
+            self._not_before[endpoint.name] = now + RETRY_AFTER_REJECTION_S
             connection.close()
             return
-        server = self._servers[place.name] = payload.get("server")
+        server = self._servers[endpoint.name] = payload.get("server")
         if self._is_free(server):
-            self.keep(place.name, connection)
+            self.keep(endpoint.name, connection)
         else:
             connection.close()

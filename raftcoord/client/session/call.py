@@ -27,7 +27,7 @@ class Unconfirmed(NamedTuple):
     size_bytes: int
 
 
-NONE_LISTED: Final[Mapping[int, Unconfirmed]] = MappingProxyType({})  # the same for all calls
+NO_CONFIRMATIONS: Final[Mapping[int, Unconfirmed]] = MappingProxyType({})  # the same for all calls
 
 
 class State(StrEnum):
@@ -96,9 +96,9 @@ class Call(Struct, eq=False):
     registered: Registered = Registered.NO
     sequence: int = 0
     sends: int = 0
-    refusals: int = 0
-    listed: Mapping[int, Unconfirmed] = NONE_LISTED
-    answer_bytes: int = 0
+    rejections: int = 0
+    piggybacked: Mapping[int, Unconfirmed] = NO_CONFIRMATIONS
+    result_bytes: int = 0
     deadline: float = 0.0
     timer: asyncio.TimerHandle | None = None
 
@@ -127,7 +127,7 @@ class Call(Struct, eq=False):
         """Whether its caller still waits for the result."""
         return self.future is not None and not self.future.done()
 
-    def timeout_error(self, why: Callable[..., str], *, had_session: bool) -> RaftcoordError:
+    def timeout_error(self, reason: Callable[..., str], *, had_session: bool) -> RaftcoordError:
         """Return the exception for the caller of a call that timed out without an answer.
 
         Args:
@@ -137,13 +137,13 @@ class Call(Struct, eq=False):
         operation, gives_back = name_of(type(self.operation)), self.operation.gives_back
         if not self.sequence and not gives_back:
             if had_session:
-                return NoAnswer(f"{operation} timed out before it was sent: {why(was_sent=False)}")
-            return NotConnected(f"{operation} was not sent: {why(was_sent=False)}")
+                return NoAnswer(f"{operation} timed out before it was sent: {reason(was_sent=False)}")
+            return NotConnected(f"{operation} was not sent: {reason(was_sent=False)}")
         if not (self.operation.is_read or self.operation.grants):  # else a late grant is undone
             return OutcomeUnknown(f"{operation} was not answered in time, and may still take effect")
         if self.registered is Registered.YES:  # a leader has said that the call has to wait
             return CallTimeout(f"{operation} was not answered in time")
-        return NoAnswer(f"{operation} was not answered in time: {why(was_sent=True)}")
+        return NoAnswer(f"{operation} was not answered in time: {reason(was_sent=True)}")
 
     def stop_timer(self) -> None:
         if self.timer is not None:

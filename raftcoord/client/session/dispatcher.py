@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 
 from raftcoord.client.logs import get_logger
 from raftcoord.client.net.connection import ClientLink
-from raftcoord.client.ownership import Owner, current_owner, current_starter
+from raftcoord.client.ownership import Owner, current_owner, parent_owner
 from raftcoord.client.session.call import (
     CANCELLED,
     GRANTED,
@@ -38,11 +38,11 @@ from raftcoord.client.session.call import (
     Call,
     Registered,
 )
-from raftcoord.client.session.grant_handoff import Accept, acceptance, receipt
+from raftcoord.client.session.grant_handoff import Accept, current_acceptor, receipt
 from raftcoord.client.session.send_queue import SendQueue
 from raftcoord.client.session.state import ClientSession, SessionState
 from raftcoord.protocol.errors import ClientClosed, Code, LimitReached, RaftcoordError, SessionLost
-from raftcoord.protocol.operation import Answer, Operation, name_of, without_waiting
+from raftcoord.protocol.operation import Operation, ResultT, name_of, without_waiting
 from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm, Return
 from raftcoord.protocol.values import unpack_value
 from raftcoord.runtime import Runtime
@@ -80,13 +80,13 @@ class Dispatcher:
         timeout_s: float,
         runtime: Runtime,
         connect: Callable[[], None],
-        why_unanswered: Callable[..., str],
+        timeout_reason: Callable[..., str],
         end_if_expired: Callable[[], None],
     ) -> None:
-        self.outbox = SendQueue(session, runtime, connect, self._fail)
+        self.send_queue = SendQueue(session, runtime, connect, self._fail)
         self._timeout_s = timeout_s
         self._now = runtime.clock.now
-        self._why_unanswered = why_unanswered
+        self._timeout_reason = timeout_reason
         self._end_if_expired = end_if_expired
         self._loop = asyncio.get_running_loop()
         self._closed = False
@@ -95,40 +95,40 @@ class Dispatcher:
         self._detached_at = float("-inf")
         self.sessions_ended = 0
         # Who lost something with a session: with which one last, as they are counted.
-        self._losers: WeakKeyDictionary[Owner, int] = WeakKeyDictionary()
-        self._went_on = asyncio.Event()  # while closing: a call was answered, registered or taken
+        self._last_loss_by_owner: WeakKeyDictionary[Owner, int] = WeakKeyDictionary()
+        self._progress = asyncio.Event()  # while closing: a call was answered, registered or taken
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._hinted: set[bytes] = set()  # names for which a hint was logged
         self._confirm_handle: asyncio.Handle | None = None
         self._confirm_call: Call | None = None  # the last one that was sent
 
     def __repr__(self) -> str:
-        return f"<Exchange {self.outbox!r}>"
+        return f"<Dispatcher {self.send_queue!r}>"
 
     @property
     def session(self) -> ClientSession:
         """The present session."""
-        return self.outbox.session
+        return self.send_queue.session
 
     @property
     def connection(self) -> ClientLink | None:
         """The present connection."""
-        return self.outbox.connection
+        return self.send_queue.connection
 
     @property
     def _state(self) -> SessionState:
-        return self.outbox.session.state
+        return self.send_queue.session.state
 
     @property
     def is_at_rest(self) -> bool:
         """Whether nothing is to be sent, answered or confirmed."""
-        return self.outbox.is_at_rest and self._state.is_at_rest
+        return self.send_queue.is_at_rest and self._state.is_at_rest
 
     # Starting
 
     async def request(
         self,
-        operation: Operation[Answer],
+        operation: Operation[ResultT],
         timeout_s: float | None,
         session: ClientSession | None = None,
     ) -> tuple[int, Any]:
@@ -156,7 +156,7 @@ class Dispatcher:
             try:
                 code, payload = await call.future
                 if call.state is GRANTED:  # until now, so that a task cancelled meanwhile loses no grant
-                    await self._hand_over(call, payload, ended)
+                    await self._hand_off_grant(call, payload, ended)
             except asyncio.CancelledError:
                 self._abandon(call)
                 raise
@@ -164,7 +164,7 @@ class Dispatcher:
                 if session is not None:
                     raise
                 await asyncio.sleep(0)  # a session that has just expired ends in the next step of the loop
-                if not self.is_made_again(operation, ended):
+                if not self.should_retry(operation, ended):
                     raise
                 call.registered = Registered.NO  # what a leader has said of it ended with the session
                 if deadline is None and not call.wait:
@@ -177,37 +177,37 @@ class Dispatcher:
             if deadline is not None:
                 left_s = deadline - self._loop.time()
                 if left_s <= -grace_s:
-                    raise call.timeout_error(self._why_unanswered, had_session=True)
+                    raise call.timeout_error(self._timeout_reason, had_session=True)
                 timeout_s, is_late = max(left_s, min(left_s + grace_s, grace_s)), left_s < grace_s
 
-    async def _hand_over(self, call: Call, payload: Any, ended: int) -> None:
+    async def _hand_off_grant(self, call: Call, payload: Any, ended: int) -> None:
         """Have the caller accept its grant."""
         if ended != self.sessions_ended and self._has_lost_since(ended):
             self._abandon(call)
             raise SessionLost("the session has ended, and with it what this caller held")
-        if (accept := acceptance()) is not None:
+        if (accept := current_acceptor()) is not None:
             await self._offer(call, accept, payload)
-        self._take(call)
+        self._accept_grant(call)
 
     def _has_lost_since(self, ended: int) -> bool:
         """Whether the caller, or who started its task, lost something since so many sessions had ended."""
-        callers = filter(None, (current_owner(), current_starter()))
-        return any(self._losers.get(caller, 0) > ended for caller in callers)
+        callers = filter(None, (current_owner(), parent_owner()))
+        return any(self._last_loss_by_owner.get(caller, 0) > ended for caller in callers)
 
-    def is_made_again(self, operation: Operation[Any], ended: int) -> bool:
+    def should_retry(self, operation: Operation[Any], ended: int) -> bool:
         """Whether a call that was lost with its session is made again in the next one.
 
         A refusal to wait could be because of the old session, which lives a little longer at the replicas.
         """
         if self._closed or operation.is_read:
             return not self._closed
-        is_wait = operation.grants and operation.waits and acceptance() is None
+        is_wait = operation.grants and operation.waits and current_acceptor() is None
         return is_wait and not self._has_lost_since(ended)
 
     def _start(
         self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None, is_late: bool
     ) -> Call:
-        wait, current, loop = operation.waits, self.outbox.session, self._loop
+        wait, current, loop = operation.waits, self.send_queue.session, self._loop
         if self._closed:
             raise ClientClosed("the client is closed")
         if session is not None and session is not current:
@@ -217,69 +217,69 @@ class Dispatcher:
                 f"{REGISTERED_MAX} calls of this client are waiting already; use several clients"
             )
         call = Call(operation, wait, loop.create_future(), session)
-        self.outbox.add(call)
+        self.send_queue.add(call)
         if timeout_s is not None:
             call.timer = loop.call_later(timeout_s, self._expire, call, is_late)
         elif not (wait and self._had_session):
             call.deadline = self._now() + self._timeout_s
             if self._sweep_timer is None:
-                self._sweep_timer = loop.call_later(self._timeout_s, self._sweep)
+                self._sweep_timer = loop.call_later(self._timeout_s, self._sweep_deadlines)
         return call
 
     def _start_internal(self, operation: Operation[Any], target: Call | None) -> Call:
         """Start a call of the client's own, which is repeated until it is answered."""
         call = Call(operation, operation.waits, target=target)
-        self.outbox.add_own(call)
+        self.send_queue.add_internal(call)
         return call
 
-    def _go_on(self) -> None:
+    def _make_progress(self) -> None:
         """A call was answered, registered, accepted or abandoned: continue what may have waited for that."""
-        outbox = self.outbox
-        if outbox.unsent or outbox.repeats:
-            outbox.pump()
-        if outbox.session.state.to_confirm:
+        send_queue = self.send_queue
+        if send_queue.unsent or send_queue.retries:
+            send_queue.pump()
+        if send_queue.session.state.to_confirm:
             self._confirm_soon()
         if self._closed:
-            self._went_on.set()
+            self._progress.set()
 
     # Connections and sessions
 
     def attach(self, connection: ClientLink) -> None:
         """Continue on a new connection: repeat unanswered calls in order, then send waiting ones."""
         self._had_session = True
-        self.outbox.attach(connection)
+        self.send_queue.attach(connection)
         self._confirm_soon()
 
     def detach(self) -> None:
         """The connection has ended: what was answered on it may be lost."""
-        self.outbox.connection, self._detached_at = None, self._loop.time()
+        self.send_queue.connection, self._detached_at = None, self._loop.time()
         for call in self._state.open_calls():
             if call.sends:
                 call.miss_waiting()
 
     def replace_session(
-        self, session: ClientSession, error: RaftcoordError, losers: Iterable[Owner] = ()
+        self, session: ClientSession, error: RaftcoordError, holders: Iterable[Owner] = ()
     ) -> None:
         """The session is lost: calls that were sent fail with `error`; the next session sends the others.
 
         Args:
             losers: those who held something.
         """
-        lost, self.outbox.session = self.session, session
+        lost, self.send_queue.session = self.session, session
         self.sessions_ended += 1
-        self._losers.update(dict.fromkeys(losers, self.sessions_ended))
-        bound = [call for call in self.outbox.unsent if call.session is lost]
+        self._last_loss_by_owner.update(dict.fromkeys(holders, self.sessions_ended))
+        bound = [call for call in self.send_queue.unsent if call.session is lost]
         for call in bound:
-            del self.outbox.unsent[call]
+            del self.send_queue.unsent[call]
         for call in lost.state.open_calls() + bound:
             self._fail(call, error)
-        self._went_on.set()
+        self._progress.set()
 
     def fail_unsent(self, error: RaftcoordError) -> None:
         """Fail the calls that were never sent. While a session may live, what gives something back stays."""
-        for call in list(self.outbox.unsent):
+        for call in list(self.send_queue.unsent):
             if self._closed or not (self.session.id and call.operation.gives_back):
-                del self.outbox.unsent[call]
+                del self.send_queue.unsent[call]
             self._fail(call, error)
 
     def _fail(self, call: Call, error: RaftcoordError) -> None:
@@ -289,22 +289,22 @@ class Dispatcher:
 
     # Answers
 
-    def on_answer(self, sequence: int, code: int, payload: Any) -> None:
+    def on_response(self, sequence: int, code: int, payload: Any) -> None:
         """Handle the answer to a request; ignore answers that no call expects (any more)."""
-        outbox = self.outbox
-        state = outbox.session.state
+        send_queue = self.send_queue
+        state = send_queue.session.state
         call = state.find(sequence)
-        if call is None or (code and code in _NOT_FINAL and self._goes_on(call, code)):
+        if call is None or (code and code in _NOT_FINAL and self._handle_interim_response(call, code)):
             return
         if call.target is None:
             self._deliver(call, code, payload)
         else:
             state.end(call, code, payload)
-            self._on_target_answer(call, call.target, code, payload)
-        if state.to_confirm or outbox.unsent or outbox.repeats or self._closed:
-            self._go_on()
+            self._on_target_response(call, call.target, code, payload)
+        if state.to_confirm or send_queue.unsent or send_queue.retries or self._closed:
+            self._make_progress()
 
-    def _goes_on(self, call: Call, code: int) -> bool:
+    def _handle_interim_response(self, call: Call, code: int) -> bool:
         """Handle an answer that may not be the last one; return whether another one follows."""
         if code == _LIMIT:
             if not call.operation.gives_back:
@@ -313,13 +313,13 @@ class Dispatcher:
         if code == _WAITING:
             self._state.register(call)
             if call.operation.hint and call.timer is None:
-                call.timer = self._loop.call_later(HINT_AFTER_S, self._hint, call)
+                call.timer = self._loop.call_later(HINT_AFTER_S, self._log_wait_hint, call)
         else:
-            self.outbox.repeat_later(call)
-        self._go_on()
+            self.send_queue.retry_later(call)
+        self._make_progress()
         return True
 
-    def _hint(self, call: Call) -> None:
+    def _log_wait_hint(self, call: Call) -> None:
         """Tell, once for each name, that a program may wait for what never comes."""
         name = getattr(call.operation, "name")  # noqa: B009  # all that have a hint have a name
         if name not in self._hinted and len(self._hinted) < HINTS_MAX:
@@ -327,7 +327,7 @@ class Dispatcher:
             operation, hint = name_of(type(call.operation)), call.operation.hint
             logger.warning("long_wait operation=%s name=%r hint=%r", operation, unpack_value(name), hint)
 
-    def _on_target_answer(self, call: Call, target: Call, code: int, payload: Any) -> None:
+    def _on_target_response(self, call: Call, target: Call, code: int, payload: Any) -> None:
         """Handle the answer to a CANCEL or RETURN, which says how its target ended."""
         if isinstance(call.operation, Return):
             self._state.acknowledge(target)
@@ -344,11 +344,11 @@ class Dispatcher:
         future = call.future
         awaited = future is not None and not future.done()
         if call.operation.grants and (code == _OK or (code == _TOO_LARGE and call.operation.lends)):
-            self.outbox.session.state.grant(call, code, payload)
+            self.send_queue.session.state.grant(call, code, payload)
             if code != _OK or not awaited:  # items that did not fit into a frame are on loan all the same
                 self._undo(call, payload)
         else:
-            self.outbox.session.state.end(call, code, payload)
+            self.send_queue.session.state.end(call, code, payload)
         if awaited:
             assert future is not None
             future.set_result((code, payload))
@@ -357,34 +357,34 @@ class Dispatcher:
         """Let the caller accept a grant on its own event loop; undo the grant if that fails."""
         session = self.session
 
-        def is_there() -> bool:
+        def is_valid() -> bool:
             return session.is_alive(self._now()) and session.state.is_open(call)
 
         try:
-            await accept(payload, is_there)
+            await accept(payload, is_valid)
         except BaseException:
             self._abandon(call)
             raise
 
-    def _take(self, call: Call) -> None:
+    def _accept_grant(self, call: Call) -> None:
         """The caller has accepted its grant: confirm it. If that is a thread, it still has to decide."""
-        session = self.outbox.session
+        session = self.send_queue.session
         is_expired = not session.is_alive(self._now())
         if is_expired:  # not in the task of the caller: a `guard` would take that for a close by itself
             self._loop.call_soon(self._end_if_expired)
         if is_expired or not session.state.is_open(call):
             raise SessionLost("the session ended before the answer was delivered")
-        if (listed := receipt()) is None:
+        if (call_receipt := receipt()) is None:
             self._confirm_grant(call)
         else:
-            listed.add(lambda: self._abandon(call), lambda: self._confirm_grant(call))
-            listed.lends |= call.operation.lends
+            call_receipt.add(lambda: self._abandon(call), lambda: self._confirm_grant(call))
+            call_receipt.lends |= call.operation.lends
 
     def _confirm_grant(self, call: Call) -> None:
-        state = self.outbox.session.state
+        state = self.send_queue.session.state
         if state.is_open(call):
             state.acknowledge(call, took=True)
-            self._go_on()
+            self._make_progress()
 
     # Confirmations
 
@@ -411,16 +411,16 @@ class Dispatcher:
 
     # Deadlines, cancellation, undoing
 
-    def _sweep(self) -> None:
+    def _sweep_deadlines(self) -> None:
         """End the calls whose timeout is the client's own; they are in the order of their deadlines."""
         self._sweep_timer = None
         now = self._now()
         # Only `blocking` and `unsent`: a call without a timeout of its own is never a registered wait.
-        for call in (*self._state.blocking.values(), *self.outbox.unsent):
+        for call in (*self._state.blocking.values(), *self.send_queue.unsent):
             if not call.deadline or not call.is_awaited:
                 continue
             if call.deadline > now:
-                self._sweep_timer = self._loop.call_later(call.deadline - now, self._sweep)
+                self._sweep_timer = self._loop.call_later(call.deadline - now, self._sweep_deadlines)
                 return
             if not (call.wait and self._had_session):  # else it waits for ever by now
                 self._expire(call)
@@ -436,20 +436,20 @@ class Dispatcher:
         call.timer = None
         if not call.is_awaited:
             return
-        out_for_s = 0.0 if self.connection is not None else self._loop.time() - self._detached_at
-        if not call.wait or call.state is CANCELLED or is_late or out_for_s >= CANCEL_GRACE_S:
+        disconnected_s = 0.0 if self.connection is not None else self._loop.time() - self._detached_at
+        if not call.wait or call.state is CANCELLED or is_late or disconnected_s >= CANCEL_GRACE_S:
             self._give_up(call)
             return
         if call.sequence:
             self._cancel(call)
         else:
             call.operation, call.wait = without_waiting(call.operation), False
-        call.timer = self._loop.call_later(CANCEL_GRACE_S - out_for_s, self._expire, call)
+        call.timer = self._loop.call_later(CANCEL_GRACE_S - disconnected_s, self._expire, call)
 
     def _give_up(self, call: Call) -> None:
         """End a call for its caller; a late grant is undone in the background."""
         assert call.future is not None
-        error = call.timeout_error(self._why_unanswered, had_session=self._had_session)
+        error = call.timeout_error(self._timeout_reason, had_session=self._had_session)
         call.future.set_exception(error)
         self._abandon(call)
 
@@ -459,7 +459,7 @@ class Dispatcher:
         if call.operation.gives_back:
             return
         if call.state is UNSENT:
-            self._take_out(call)
+            self._drop_unsent(call)
         elif not self._state.is_open(call):
             return  # done, or its session is lost
         elif call.state is GRANTED:
@@ -469,19 +469,19 @@ class Dispatcher:
             self._cancel(call)
         elif call.state is SENT:
             self._state.acknowledge(call)  # a read: its answer does not matter
-            self._go_on()
+            self._make_progress()
 
-    def _take_out(self, call: Call) -> None:
+    def _drop_unsent(self, call: Call) -> None:
         """Do not send a call whose caller has gone. If others must know, tell them in its place."""
-        instead = call.operation.give_up(0)
-        if instead is None or not self.session.id or call not in self.outbox.unsent:
-            self.outbox.unsent.pop(call, None)
+        replacement = call.operation.abandon(0)
+        if replacement is None or not self.session.id or call not in self.send_queue.unsent:
+            self.send_queue.unsent.pop(call, None)
         else:  # only in this session: later it would meet others than those who know of this caller
-            call.operation, call.wait, call.session = instead, False, self.session
+            call.operation, call.wait, call.session = replacement, False, self.session
 
     def _cancel(self, call: Call) -> None:
         self._state.cancel(call)
-        self._start_internal(call.operation.give_up(call.sequence) or Cancel(call.sequence), call)
+        self._start_internal(call.operation.abandon(call.sequence) or Cancel(call.sequence), call)
 
     def _undo(self, call: Call, payload: Any) -> None:
         """Release the grant of a call whose caller was cancelled or timed out."""
@@ -500,12 +500,12 @@ class Dispatcher:
 
     # Closing
 
-    async def close(self, limit_s: float) -> None:
+    async def close(self, timeout_s: float) -> None:
         """Refuse new calls, wait for those under way, confirm, and end the session; bounded in seconds."""
         self._closed = True
         self.fail_unsent(ClientClosed("the client was closed before the call was sent"))
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(timeout_s):
                 await self._end_session()
         except (TimeoutError, RaftcoordError):
             pass  # if the replicas do not hear of the end, the session ends with its time to live
@@ -513,7 +513,7 @@ class Dispatcher:
             if self.session.id and self.connection is not None and not self._is_ending:
                 # A call under way has held that up. The locks must not stay held because of it.
                 self._start_internal(CloseSession(), None)
-            self.outbox.stop()
+            self.send_queue.stop()
             for handle in filter(None, (self._sweep_timer, self._confirm_handle)):
                 handle.cancel()
 
@@ -523,8 +523,8 @@ class Dispatcher:
             # Older calls may keep the floor below the sequences to confirm.
             if not self._state.blocking and not self._state.has_undecided:
                 self._start_internal(Confirm(), None)
-            self._went_on.clear()
-            await self._went_on.wait()
+            self._progress.clear()
+            await self._progress.wait()
         if self.session.id:
             self._is_ending = True
             waits = self._state.drop_registered()

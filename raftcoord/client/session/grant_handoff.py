@@ -22,13 +22,13 @@ from typing import Any, Final, TypeAlias
 
 from msgspec import Struct
 
-IsThere: TypeAlias = Callable[[], bool]
-Accept: TypeAlias = Callable[[Any, IsThere], Awaitable[None]]
+GrantCheck: TypeAlias = Callable[[], bool]
+Accept: TypeAlias = Callable[[Any, GrantCheck], Awaitable[None]]
 
 _accept: Final[ContextVar[Accept | None]] = ContextVar("accept", default=None)
 
 
-def acceptance() -> Accept | None:
+def current_acceptor() -> Accept | None:
     """Return the function that must accept the grants of this task, or None if the task itself does."""
     return _accept.get()
 
@@ -44,22 +44,22 @@ class Receipt(Struct, eq=False):
 
     is_accepted: bool | None = None
     lends: bool = False
-    _brought: list[tuple[Callable[[], object], Callable[[], object] | None]] = []  # of each
+    _actions: list[tuple[Callable[[], object], Callable[[], object] | None]] = []  # of each
 
     def add(self, undo: Callable[[], object], confirm: Callable[[], object] | None = None) -> None:
         """Call one of these functions once the thread has decided."""
-        self._brought.append((undo, confirm))
+        self._actions.append((undo, confirm))
 
     def settle(self) -> bool:
         """Confirm or undo what the call has brought; return False if the thread has not decided yet."""
-        if self._brought and self.is_accepted is not None:
-            brought, self._brought = self._brought, []
-            for undo, confirm in brought if self.is_accepted else reversed(brought):
+        if self._actions and self.is_accepted is not None:
+            actions, self._actions = self._actions, []
+            for undo, confirm in actions if self.is_accepted else reversed(actions):
                 if not self.is_accepted:
                     undo()
                 elif confirm is not None:
                     confirm()
-        return not self._brought
+        return not self._actions
 
 
 _receipt: Final[ContextVar[Receipt | None]] = ContextVar("receipt", default=None)
@@ -69,8 +69,8 @@ set_receipt: Final = _receipt.set
 
 def undo_unless_accepted(undo: Callable[[], object]) -> None:
     """If a thread waits for this call, and is interrupted before it has the result, call a function."""
-    if (listed := receipt()) is not None:
-        listed.add(undo)
+    if (call_receipt := receipt()) is not None:
+        call_receipt.add(undo)
 
 
 @contextlib.contextmanager

@@ -2,7 +2,7 @@
 
 Invariants:
   1. The session is renewed only by an answered keep-alive, as of the moment when that was sent.
-  2. If a replica owes an answer and sends nothing at all for `silence_limit_s`, the client leaves it. That is
+  2. If a replica owes an answer and sends nothing at all for `silence_timeout_s`, the client leaves it. That is
      early enough to find another one before the session expires. (A paused process keeps its connections
      open.)
   3. On a slow line the limit is twice the time that the hello took. So the client makes progress also if
@@ -21,16 +21,16 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.runtime import Clock
 
-SILENCE_LIMIT_MIN_S: Final = 1.0
+SILENCE_TIMEOUT_MIN_S: Final = 1.0
 KEEP_ALIVES_PER_TTL: Final = 3
 BUSY_PAUSE_S: Final = 0.05
-_TICKS_PER_LIMIT: Final = 4
+_TICKS_PER_TIMEOUT: Final = 4
 _KEEP_ALIVES_OPEN_MAX: Final = 16
 
 
-def silence_limit_s(ttl_s: float) -> float:
+def silence_timeout_s(ttl_s: float) -> float:
     """Return how long a replica may owe an answer, given the time to live of the session (seconds)."""
-    return min(max(SILENCE_LIMIT_MIN_S, ttl_s / 4), ttl_s / KEEP_ALIVES_PER_TTL)
+    return min(max(SILENCE_TIMEOUT_MIN_S, ttl_s / 4), ttl_s / KEEP_ALIVES_PER_TTL)
 
 
 class Heartbeat:
@@ -50,7 +50,7 @@ class Heartbeat:
         self._loop = asyncio.get_running_loop()
         # The hello has renewed the session as of when it was sent.
         hello_s = max(0.0, clock.now() - (session.expires_at - session.ttl_s))
-        self._limit_s = min(max(silence_limit_s(session.ttl_s), 2 * hello_s), session.ttl_s)
+        self._timeout_s = min(max(silence_timeout_s(session.ttl_s), 2 * hello_s), session.ttl_s)
         self._sent_at: dict[int, float] = {}  # keep-alive id -> when it was sent
         self._last_id = 0
         self._quiet_ticks = 0
@@ -67,15 +67,15 @@ class Heartbeat:
 
     @property
     def _tick_every_s(self) -> float:
-        return self._limit_s / _TICKS_PER_LIMIT
+        return self._timeout_s / _TICKS_PER_TIMEOUT
 
     def stop(self) -> None:
         self._keep_alive_timer.cancel()
         self._tick_timer.cancel()
 
-    def on_answer(self, answer_id: int, code: int) -> None:
+    def on_response(self, request_id: int, code: int) -> None:
         """Handle the answer to a keep-alive; ignore one that is not expected (any more)."""
-        sent_at = self._sent_at.pop(answer_id, None)
+        sent_at = self._sent_at.pop(request_id, None)
         if sent_at is None:
             return
         if code == Code.OK:
@@ -96,10 +96,10 @@ class Heartbeat:
         # Ticks are counted instead of time: if this process was paused for a while, the replica's answers
         # wait in the socket, and the replica was not silent.
         self._tick_timer = self._loop.call_later(self._tick_every_s, self._tick)
-        if self._connection.heard or not (self._sent_at or self._session.state.has_unanswered):
+        if self._connection.has_received or not (self._sent_at or self._session.state.has_unanswered):
             self._quiet_ticks = 0
         else:
             self._quiet_ticks += 1
-        self._connection.heard = False
-        if self._quiet_ticks >= _TICKS_PER_LIMIT:
-            self._on_silent(f"silent for {self._limit_s:.2f} s; on a slow line, set a longer session_ttl")
+        self._connection.has_received = False
+        if self._quiet_ticks >= _TICKS_PER_TIMEOUT:
+            self._on_silent(f"silent for {self._timeout_s:.2f} s; on a slow line, set a longer session_ttl")

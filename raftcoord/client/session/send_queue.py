@@ -25,8 +25,8 @@ from raftcoord.runtime import Runtime
 
 IN_FLIGHT_MAX: Final = 1024  # unanswered calls, registered waits aside; further calls wait to be sent
 UNSENT_MAX: Final = 100_000  # calls that wait to be sent; further calls raise Overloaded
-BUSY_PAUSE_FIRST_S: Final = 0.01  # doubled with each further refusal of the same call
-BUSY_PAUSE_LAST_S: Final = 0.5
+BUSY_BACKOFF_INITIAL_S: Final = 0.01  # doubled with each further refusal of the same call
+BUSY_BACKOFF_MAX_S: Final = 0.5
 
 _TOO_LARGE: Final = int(Code.TOO_LARGE)
 
@@ -50,24 +50,26 @@ class SendQueue:
         session: ClientSession,
         runtime: Runtime,
         connect: Callable[[], None],
-        failed: Callable[[Call, RaftcoordError], None],
+        on_failure: Callable[[Call, RaftcoordError], None],
     ) -> None:
         self.session = session
         self.connection: ClientLink | None = None
-        self._runtime, self._connect, self._failed = runtime, connect, failed
+        self._runtime, self._connect, self._on_failure = runtime, connect, on_failure
         self._loop = asyncio.get_running_loop()
-        self.repeats: deque[Call] = deque()
+        self.retries: deque[Call] = deque()
         # An OrderedDict: finding the first key of a dict passes over all keys that were deleted before it.
         self.unsent: OrderedDict[Call, None] = OrderedDict()
-        self._pauses: dict[tuple[Call, object], asyncio.TimerHandle] = {}  # of refused calls, by connection
+        self._retry_timers: dict[
+            tuple[Call, object], asyncio.TimerHandle
+        ] = {}  # of refused calls, by connection
 
     def __repr__(self) -> str:
-        return f"<Outbox unsent={len(self.unsent)} {self.session!r} {self.connection!r}>"
+        return f"<SendQueue unsent={len(self.unsent)} {self.session!r} {self.connection!r}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether nothing waits to be sent."""
-        return not (self.unsent or self.repeats)
+        return not (self.unsent or self.retries)
 
     def add(self, call: Call) -> None:
         """Send a new call, now or as soon as the bounds allow. Raises Overloaded."""
@@ -75,7 +77,7 @@ class SendQueue:
         if (
             connection is not None
             and connection.writable
-            and not (self.repeats or self.unsent)
+            and not (self.retries or self.unsent)
             and len(self.session.state.blocking) < IN_FLIGHT_MAX
         ):
             self._send(call, connection)
@@ -87,7 +89,7 @@ class SendQueue:
                 f"{UNSENT_MAX} calls of this client are waiting to be sent; make fewer at a time"
             )
 
-    def add_own(self, call: Call) -> None:
+    def add_internal(self, call: Call) -> None:
         """Send a call of the client itself at once, or on the next connection."""
         self.session.state.assign(call)
         if self.connection is not None:
@@ -103,21 +105,21 @@ class SendQueue:
             return
         if len(frame) <= connection.frame_bytes_max:
             # While others wait for answers, more calls are likely to come in this iteration of the loop.
-            connection.send(frame, others_follow=len(state.blocking) > 1)
+            connection.send(frame, cork=len(state.blocking) > 1)
         else:  # the replica would close the connection, also after each repetition
             self._drop(call, ValueTooLarge(f"a request of {len(frame)} bytes is over the replicas' limit"))
 
     def _drop(self, call: Call, error: RaftcoordError) -> None:
         """End a call that can never be sent: its sequence must not stay open."""
         self.session.state.end(call, _TOO_LARGE, None)
-        self._failed(call, error)
+        self._on_failure(call, error)
 
     def pump(self) -> None:
         """Send what waits, as far as the bounds allow."""
         connection, state = self.connection, self.session.state
         while connection is not None and connection.writable:
-            if self.repeats:
-                call = self.repeats.popleft()
+            if self.retries:
+                call = self.retries.popleft()
                 if call.state is not SENT or not state.is_open(call):
                     continue  # it was answered or has timed out meanwhile
             elif self.unsent and len(state.blocking) < IN_FLIGHT_MAX:
@@ -130,29 +132,29 @@ class SendQueue:
         """Continue on a new connection: repeat unanswered calls in order, then send waiting ones."""
         self.connection = connection
         connection.on_writable = self.pump
-        self.repeats = deque(self.session.state.repeatable())
+        self.retries = deque(self.session.state.calls_to_resend())
         self.pump()
 
-    def repeat_later(self, call: Call) -> None:
+    def retry_later(self, call: Call) -> None:
         """The replica was too busy for a call: send it again after a pause, which grows each time.
 
         If the call was sent twice on this connection, both are refused, and one repetition is enough.
         """
-        if (call, self.connection) in self._pauses:
+        if (call, self.connection) in self._retry_timers:
             return
-        pause_s = min(BUSY_PAUSE_LAST_S, BUSY_PAUSE_FIRST_S * 2 ** min(call.refusals, 10))
-        call.refusals += 1
-        pause_s *= 0.5 + self._runtime.rng.random()
-        timer = self._loop.call_later(pause_s, self._repeat, call, self.connection)
-        self._pauses[call, self.connection] = timer
+        delay_s = min(BUSY_BACKOFF_MAX_S, BUSY_BACKOFF_INITIAL_S * 2 ** min(call.rejections, 10))
+        call.rejections += 1
+        delay_s *= 0.5 + self._runtime.rng.random()
+        timer = self._loop.call_later(delay_s, self._retry, call, self.connection)
+        self._retry_timers[call, self.connection] = timer
 
-    def _repeat(self, call: Call, connection: ClientLink | None) -> None:
-        del self._pauses[call, connection]
+    def _retry(self, call: Call, connection: ClientLink | None) -> None:
+        del self._retry_timers[call, connection]
         if connection is self.connection:  # else it is repeated already, or will be on the next connection
-            self.repeats.append(call)
+            self.retries.append(call)
             self.pump()
 
     def stop(self) -> None:
         """Repeat nothing any more."""
-        for timer in self._pauses.values():
+        for timer in self._retry_timers.values():
             timer.cancel()

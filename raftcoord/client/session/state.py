@@ -23,7 +23,7 @@ from raftcoord.client.session.call import (
     GRANT,
     GRANTED,
     NEXT_STATE,
-    NONE_LISTED,
+    NO_CONFIRMATIONS,
     SEND,
     SENT,
     UNANSWERED,
@@ -143,14 +143,15 @@ class SessionState:
         # Only on the first send. Of two copies, the one without the list may be applied and answered (the
         # answer of a registered wait comes on any connection): the list would count as taken in, and was not.
         if self.to_confirm and call.is_logged and call.sends == 1:
-            floor, sure = self.floor, call.operation.is_logged
+            floor, is_always_logged = self.floor, call.operation.is_logged
             ready = [
                 sequence
                 for sequence, unconfirmed in self.to_confirm.items()
-                if sequence <= floor and (sure or not unconfirmed.loan)  # loans are not left to chance
+                if sequence <= floor
+                and (is_always_logged or not unconfirmed.loan)  # loans are not left to chance
             ][:LISTED_MAX]
-            call.listed = {sequence: self.to_confirm.pop(sequence) for sequence in ready}
-        return [self.floor, *call.listed] if call.listed else self.floor
+            call.piggybacked = {sequence: self.to_confirm.pop(sequence) for sequence in ready}
+        return [self.floor, *call.piggybacked] if call.piggybacked else self.floor
 
     def register(self, call: Call) -> None:
         """`WAITING` came for a call: the floor may pass it."""
@@ -161,25 +162,25 @@ class SessionState:
     def grant(self, call: Call, code: int, payload: Any) -> None:
         """The final answer of a call came with a grant. The replicas keep it until `acknowledge`."""
         call.on(GRANT)
-        self._note_answer(call, code, payload)
+        self._note_response(call, code, payload)
 
     def end(self, call: Call, code: int, payload: Any) -> None:
         """The final answer of a call came, and the replicas need not keep it."""
-        if call.wait or call.listed or call.registered:
-            self._note_answer(call, code, payload)
+        if call.wait or call.piggybacked or call.registered:
+            self._note_response(call, code, payload)
             self.acknowledge(call)
         else:  # the usual case; the rest would do the same
             call.state = NEXT_STATE[call.state][END]
             self.blocking.pop(call.sequence, None)
 
-    def _note_answer(self, call: Call, code: int, payload: Any) -> None:
+    def _note_response(self, call: Call, code: int, payload: Any) -> None:
         if call.wait and (call.operation.lends or call.registered):
-            call.answer_bytes = _size_of(payload)
-        if call.listed:
+            call.result_bytes = _size_of(payload)
+        if call.piggybacked:
             # The leader may answer some operations without the log. Then the log lacks the confirmations
             # on this call, unless the call had to wait there.
             in_log = call.operation.is_logged or call.registered is Registered.YES
-            self._carried(call, delivered=in_log and code not in _INCONCLUSIVE)
+            self._settle_piggybacked(call, delivered=in_log and code not in _INCONCLUSIVE)
 
     def acknowledge(self, call: Call, *, took: bool = False) -> None:
         """The caller has the answer, or needs none: the replicas may forget it.
@@ -191,7 +192,7 @@ class SessionState:
             self.registered.pop(call.sequence, None)
         loan = took and call.operation.lends
         if loan or (call.wait and call.registered):
-            self.to_confirm[call.sequence] = Unconfirmed(loan, call.answer_bytes)
+            self.to_confirm[call.sequence] = Unconfirmed(loan, call.result_bytes)
 
     def drop_registered(self) -> list[Call]:
         """The session ends, and so do its waits: return them, and expect no answers to them."""
@@ -203,9 +204,9 @@ class SessionState:
         """A CANCEL replaces this call. Another command must carry its confirmations."""
         call.on(CANCEL)
         call.miss_waiting()
-        self._carried(call, delivered=False)
+        self._settle_piggybacked(call, delivered=False)
 
-    def repeatable(self) -> list[Call]:
+    def calls_to_resend(self) -> list[Call]:
         """Return what must be sent again on a new connection, in order."""
         return [call for call in self.open_calls() if call.state is SENT]
 
@@ -214,11 +215,11 @@ class SessionState:
         both = self.blocking | self.registered
         return [both[sequence] for sequence in sorted(both)]
 
-    def _carried(self, call: Call, *, delivered: bool) -> None:
-        if call.listed:
+    def _settle_piggybacked(self, call: Call, *, delivered: bool) -> None:
+        if call.piggybacked:
             if not delivered:
-                self.to_confirm.update(call.listed)
-            call.listed = NONE_LISTED
+                self.to_confirm.update(call.piggybacked)
+            call.piggybacked = NO_CONFIRMATIONS
 
 
 class ClientSession:
@@ -236,7 +237,7 @@ class ClientSession:
         why_lost: the reason, once the session is lost.
     """
 
-    __slots__ = ("expires_at", "id", "lost", "nonce", "state", "ttl_s", "why_lost")
+    __slots__ = ("expires_at", "id", "loss_reason", "lost", "nonce", "state", "ttl_s")
 
     def __init__(self, nonce: bytes, ttl_s: float) -> None:
         self.id = 0
@@ -244,7 +245,7 @@ class ClientSession:
         self.ttl_s = ttl_s
         self.expires_at = 0.0
         self.lost = False
-        self.why_lost = ""
+        self.loss_reason = ""
         self.state = SessionState()
 
     def __repr__(self) -> str:

@@ -31,7 +31,7 @@ class Arrive(WaitOperation[int], tag=160):
     name: Name
     parties: Parties
 
-    def give_up(self, sequence: int) -> Operation[Any]:
+    def abandon(self, sequence: int) -> Operation[Any]:
         return Leave(self.name, sequence) if sequence else Break(self.name)
 
 

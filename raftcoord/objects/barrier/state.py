@@ -15,7 +15,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from raftcoord.machine.context import Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.waiting import Waiter, Waiters, encode_waiters
@@ -55,7 +55,7 @@ class Barriers(ObjectKind[Barrier]):
 
     def _open(self, name: bytes, parties: int) -> Barrier | None:
         """Return the barrier, ready to be changed; None if the table is full."""
-        return self.open_or_add(name, lambda name, mark: Barrier(name, parties, mark))
+        return self.get_or_create(name, lambda name, mark: Barrier(name, parties, mark))
 
     def _arrive(self, session: Session, sequence: int, operation: Arrive) -> Result:
         barrier = self._open(operation.name, operation.parties)
@@ -68,11 +68,11 @@ class Barriers(ObjectKind[Barrier]):
         arrived = len(barrier.waiters)
         if arrived + 1 == barrier.parties:
             for index, waiter in enumerate(list(barrier.waiters.values())):
-                self.context.complete(barrier.waiters, waiter, OK, index)
+                self.context.complete_wait(barrier.waiters, waiter, OK, index)
             self.drop(operation.name)
             return OK, arrived
         if not operation.wait:
-            self._end(barrier)
+            self._mark_broken(barrier)
             return _BROKEN
         return self.register_wait(barrier.waiters, barrier.name, session, sequence, operation)
 
@@ -80,21 +80,21 @@ class Barriers(ObjectKind[Barrier]):
         barrier = self._open(operation.name, 1)
         if barrier is None:
             return TOO_MANY_OBJECTS
-        was_whole = not barrier.is_broken
-        self._end(barrier)
-        return OK, was_whole
+        was_intact = not barrier.is_broken
+        self._mark_broken(barrier)
+        return OK, was_intact
 
     def _leave(self, session: Session, sequence: int, operation: Leave) -> Result:
         # Not a `Cancel` and then a `Break`: between them others may reset the barrier, and meet anew.
-        was_lost = not session.knows(operation.target)
+        was_lost = not session.is_duplicate(operation.target)
         result = self.context.cancel(session, sequence, operation.target)
         if was_lost:
             barrier = self._open(operation.name, 1)
             if barrier is not None:
-                self._end(barrier)
+                self._mark_broken(barrier)
         return result
 
-    def _end(self, barrier: Barrier) -> None:
+    def _mark_broken(self, barrier: Barrier) -> None:
         """Break a barrier that is ready to be changed."""
         barrier.is_broken = True
         self.end_waits(barrier.waiters, _BROKEN)
@@ -104,7 +104,7 @@ class Barriers(ObjectKind[Barrier]):
         if barrier is None:
             return OK, False
         self.context.touch(barrier)
-        self._end(barrier)
+        self._mark_broken(barrier)
         self.drop(operation.name)
         return OK, True
 
@@ -112,9 +112,9 @@ class Barriers(ObjectKind[Barrier]):
         barrier = self.table.get(operation.name)
         return OK, [0, False] if barrier is None else [len(barrier.waiters), barrier.is_broken]
 
-    def view(self, name: bytes) -> View:
+    def view(self, name: bytes) -> ObjectView:
         barrier = self.table[name]
-        return View(barrier.size_bytes, lines=(barrier.waiters,))
+        return ObjectView(barrier.size_bytes, wait_queues=(barrier.waiters,))
 
     def remove_waiter(self, waiter: Waiter) -> None:
         super().remove_waiter(waiter)
@@ -124,10 +124,10 @@ class Barriers(ObjectKind[Barrier]):
         barrier = self.table.get(name)
         if barrier is not None and barrier.is_broken:
             self.context.touch(barrier)
-            self._end(barrier)
+            self._mark_broken(barrier)
 
     def decode(self, fields: list[Any]) -> Barrier:
         name, parties, is_broken, waiters = fields
-        barrier = self.table[name] = Barrier(name, parties, self.context.copies.generation, is_broken)
+        barrier = self.table[name] = Barrier(name, parties, self.context.cow.generation, is_broken)
         self.restore_waiters(barrier.waiters, name, waiters)
         return barrier

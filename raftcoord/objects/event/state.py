@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from raftcoord.machine.context import Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.waiting import Waiters, encode_waiters
@@ -41,7 +41,7 @@ class Events(ObjectKind[Event]):
     """All events."""
 
     tag = "events"
-    answers_whole_lines = True
+    wakes_all_waiters = True
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -52,7 +52,7 @@ class Events(ObjectKind[Event]):
         self.on_read(IsSet, self._is_set)
 
     def _set(self, session: Session, sequence: int, operation: Set) -> Result:
-        event = self.open_or_add(operation.name, Event)
+        event = self.get_or_create(operation.name, Event)
         if event is None:
             return TOO_MANY_OBJECTS
         was_clear = not event.is_set
@@ -81,9 +81,9 @@ class Events(ObjectKind[Event]):
         event = self.table.get(operation.name)
         return OK, event is not None and event.is_set
 
-    def view(self, name: bytes) -> View | None:
+    def view(self, name: bytes) -> ObjectView | None:
         event = self.table[name]
-        return View(event.size_bytes) if event.is_set else None
+        return ObjectView(event.size_bytes) if event.is_set else None
 
     def serve(self, name: bytes) -> None:
         event = self.table.get(name)
@@ -92,6 +92,6 @@ class Events(ObjectKind[Event]):
 
     def decode(self, fields: list[Any]) -> Event:
         name, is_set, waiters = fields
-        event = self.table[name] = Event(name, self.context.copies.generation, is_set)
+        event = self.table[name] = Event(name, self.context.cow.generation, is_set)
         self.restore_waiters(event.waiters, name, waiters)
         return event

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from raftcoord.machine.context import Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.waiting import Waiters, encode_waiters
@@ -28,15 +28,15 @@ class Latch(Struct, eq=False):
     """A named count."""
 
     name: bytes
-    begins_at: int
-    left: int
+    initial_count: int
+    remaining: int
     mark: int
     waiters: Waiters = field(default_factory=OrderedDict)
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
         """Return the latch as plain values."""
-        return [self.name, self.begins_at, self.left, encode_waiters(self.waiters)]
+        return [self.name, self.initial_count, self.remaining, encode_waiters(self.waiters)]
 
 
 class Latches(ObjectKind[Latch]):
@@ -55,29 +55,29 @@ class Latches(ObjectKind[Latch]):
     def _conflict(self, operation: CountDown | Wait | Left) -> Result | None:
         """Return the refusal of an operation that names another count than the latch began with."""
         latch = self.table.get(operation.name)
-        if latch is None or latch.begins_at == operation.begins_at:
+        if latch is None or latch.initial_count == operation.begins_at:
             return None
-        return int(Code.CONFLICT), [latch.begins_at]
+        return int(Code.CONFLICT), [latch.initial_count]
 
     @staticmethod
-    def _beginning_at(count: int) -> Callable[[bytes, int], Latch]:
+    def _latch_factory(count: int) -> Callable[[bytes, int], Latch]:
         return lambda name, mark: Latch(name, count, count, mark)
 
     def _count_down(self, session: Session, sequence: int, operation: CountDown) -> Result:
         conflict = self._conflict(operation)
         if conflict is not None:
             return conflict
-        latch = self.open_or_add(operation.name, self._beginning_at(operation.begins_at))
+        latch = self.get_or_create(operation.name, self._latch_factory(operation.begins_at))
         if latch is None:
             return TOO_MANY_OBJECTS
-        latch.left = max(latch.left - operation.by, 0)
-        if not latch.left:
+        latch.remaining = max(latch.remaining - operation.by, 0)
+        if not latch.remaining:
             self.end_waits(latch.waiters, DONE)
-        return OK, latch.left
+        return OK, latch.remaining
 
     def _wait(self, session: Session, sequence: int, operation: Wait) -> Result:
-        make = self._beginning_at(operation.begins_at)
-        return self._query_wait(operation) or self.wait_for(make, session, sequence, operation)
+        factory = self._latch_factory(operation.begins_at)
+        return self._query_wait(operation) or self.wait_for(factory, session, sequence, operation)
 
     def _delete(self, session: Session, sequence: int, operation: Delete) -> Result:
         latch = self.table.get(operation.name)
@@ -93,25 +93,25 @@ class Latches(ObjectKind[Latch]):
         if conflict is not None:
             return conflict
         latch = self.table.get(operation.name)
-        if latch is not None and not latch.left:
+        if latch is not None and not latch.remaining:
             return DONE
         return None if operation.wait else _UNSET
 
     def _left(self, operation: Left) -> Result:
         latch = self.table.get(operation.name)
-        return self._conflict(operation) or (OK, operation.begins_at if latch is None else latch.left)
+        return self._conflict(operation) or (OK, operation.begins_at if latch is None else latch.remaining)
 
-    def view(self, name: bytes) -> View:
+    def view(self, name: bytes) -> ObjectView:
         latch = self.table[name]
-        return View(latch.size_bytes, lines=(latch.waiters,))
+        return ObjectView(latch.size_bytes, wait_queues=(latch.waiters,))
 
     def serve(self, name: bytes) -> None:
         latch = self.table.get(name)
-        if latch is not None and latch.left == latch.begins_at and not latch.waiters:
+        if latch is not None and latch.remaining == latch.initial_count and not latch.waiters:
             self.drop(name)
 
     def decode(self, fields: list[Any]) -> Latch:
         name, begins_at, left, waiters = fields
-        latch = self.table[name] = Latch(name, begins_at, left, self.context.copies.generation)
+        latch = self.table[name] = Latch(name, begins_at, left, self.context.cow.generation)
         self.restore_waiters(latch.waiters, name, waiters)
         return latch

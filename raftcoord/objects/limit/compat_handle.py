@@ -15,11 +15,11 @@ from raftcoord.protocol.errors import Code, WrongType
 from raftcoord.protocol.operation import TTL_MS_MAX
 
 
-async def acquire(limit: Handle, turns: int, per_ms: int, cost: int, deadline: Deadline) -> bool:
+async def acquire(limit: Handle, permits: int, per_ms: int, cost: int, deadline: Deadline) -> bool:
     """Do what `RateLimit.acquire` does."""
     left_s = deadline.left_s()
     wait_ms_max = TTL_MS_MAX if left_s is None else min(int(left_s * 1000), TTL_MS_MAX)
-    operation = Reserve(limit._key, turns, per_ms, cost, wait_ms_max)
+    operation = Reserve(limit._key, permits, per_ms, cost, wait_ms_max)
     # It never waits in the log: so the answer comes soon, or there is no leader.
     code, payload = await limit._client.request(operation, left_s + CANCEL_GRACE_S if left_s else None)
     if code == Code.HELD:
@@ -29,16 +29,16 @@ async def acquire(limit: Handle, turns: int, per_ms: int, cost: int, deadline: D
     return True
 
 
-async def retry_after(limit: Handle, turns: int, per_ms: int, cost: int, timeout_s: float | None) -> float:
+async def retry_after(limit: Handle, permits: int, per_ms: int, cost: int, timeout_s: float | None) -> float:
     """Do what `RateLimit.retry_after` does."""
-    operation = Reserve(limit._key, turns, per_ms, 0, TTL_MS_MAX)
+    operation = Reserve(limit._key, permits, per_ms, 0, TTL_MS_MAX)
     code, payload = await limit._client.request(operation, timeout_s or None)
     _check(limit, code, payload)
-    return float(max(0.0, payload[0] + cost * per_ms / turns - per_ms) / 1000)
+    return float(max(0.0, payload[0] + cost * per_ms / permits - per_ms) / 1000)
 
 
 def _check(limit: Handle, code: int, payload: object) -> None:
     if code == Code.WRONG_TYPE:
         payload = WrongType(f"{limit._what} uses a variable that has another value")
     if code:
-        limit._refuse(code, payload)
+        limit._raise_for_code(code, payload)

@@ -17,8 +17,8 @@ from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
 # The replicas promised a turn in time, and its answer may take a moment: so much of the timeout, and so long.
-_LATE_SHARE: Final = 0.2
-_LATE_S_MAX: Final = 1.0
+_GRACE_FRACTION: Final = 0.2
+_GRACE_S_MAX: Final = 1.0
 
 
 @public("raftcoord.aio")
@@ -59,7 +59,7 @@ class RateLimit(Handle):
             UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
         """
         cost, deadline = checked_count(cost, self._limit, "cost"), self._deadline(timeout)
-        if not self._client._lacks(Take):
+        if not self._client._is_unsupported(Take):
             try:
                 code, payload = await self._take(cost, deadline.left_s())
             except NoAnswer:
@@ -68,24 +68,24 @@ class RateLimit(Handle):
                 return False
             if code in (Code.OK, Code.HELD):
                 return code == Code.OK
-            if not self._client._lacks(Take):
-                self._refuse(code, payload)
+            if not self._client._is_unsupported(Take):
+                self._raise_for_code(code, payload)
         return await compat_handle.acquire(self, self._limit, self._per_ms, cost, deadline)
 
     def _take(self, cost: int, left_s: float | None) -> Awaitable[tuple[int, Any]]:
         wait_ms_max = TTL_MS_MAX if left_s is None else min(round(left_s * 1000), TTL_MS_MAX)
         operation = Take(self._key, self._limit, self._per_ms, cost, wait_ms_max, wait=wait_ms_max > 0)
-        late_s = min(_LATE_SHARE * left_s, _LATE_S_MAX) if left_s else 0.0
-        return self._client.request(operation, left_s + late_s if left_s else None)
+        grace_s = min(_GRACE_FRACTION * left_s, _GRACE_S_MAX) if left_s else 0.0
+        return self._client.request(operation, left_s + grace_s if left_s else None)
 
     async def retry_after(self, cost: int = 1, timeout: Timeout = None) -> float:
         """Return in how many seconds `acquire` would have its turn. Takes nothing."""
         cost, timeout_s = checked_count(cost, self._limit, "cost"), self._seconds(timeout)
-        if not self._client._lacks(Take):
+        if not self._client._is_unsupported(Take):
             operation = Until(self._key, self._limit, self._per_ms, cost)
             code, payload = await self._client.request(operation, timeout_s or None)
             if not code:
                 return float(payload / 1000)
-            if not self._client._lacks(Take):
-                self._refuse(code, payload)
+            if not self._client._is_unsupported(Take):
+                self._raise_for_code(code, payload)
         return await compat_handle.retry_after(self, self._limit, self._per_ms, cost, timeout_s)

@@ -26,7 +26,7 @@ from raftcoord.protocol.operation import (
     WriteOperation,
 )
 
-Turns: TypeAlias = Annotated[int, Meta(ge=1, le=LIMIT_MAX)]
+Permits: TypeAlias = Annotated[int, Meta(ge=1, le=LIMIT_MAX)]
 Period: TypeAlias = Annotated[int, Meta(ge=1, le=TTL_MS_MAX)]  # milliseconds
 
 
@@ -42,17 +42,17 @@ class Take(WaitOperation[int], tag=208):
     grants: ClassVar[bool] = True
     since: ClassVar[int] = 3
     name: Name
-    limit: Turns
+    limit: Permits
     per_ms: Period
-    cost: Turns
+    cost: Permits
     wait_ms_max: Duration
 
     def __post_init__(self) -> None:
         if self.cost > self.limit:
             raise ValueError("the cost is above the limit: no turn would ever come")
 
-    def undo(self, sequence: int, answer: int) -> Operation[Any]:
-        return GiveBack(self.name, self.cost, answer)
+    def undo(self, sequence: int, result: int) -> Operation[Any]:
+        return GiveBack(self.name, self.cost, result)
 
 
 class GiveBack(WriteOperation[None], tag=209):
@@ -63,7 +63,7 @@ class GiveBack(WriteOperation[None], tag=209):
     gives_back: ClassVar[bool] = True
     since: ClassVar[int] = 3
     name: Name
-    cost: Turns
+    cost: Permits
     taken_until_us: Counter  # the answer of `limit_take`
 
 
@@ -74,6 +74,6 @@ class Until(ReadOperation[int], tag=210):
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 3
     name: Name
-    limit: Turns
+    limit: Permits
     per_ms: Period
-    cost: Turns
+    cost: Permits

@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 from msgspec import Struct, field
 
 from raftcoord.machine.context import TOO_MANY_WAITERS, Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import DONE, OK, UPGRADE_NEEDED, WAITING, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.waiting import Waiter, Waiters, encode_waiters
@@ -32,8 +32,8 @@ from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
 
-_LATE_US: Final = 100_000
-_FORGET_EVERY_MS: Final = 5000  # so many limits that are not used any more end in one batch
+_LATENESS_TOLERANCE_US: Final = 100_000
+_IDLE_SWEEP_INTERVAL_MS: Final = 5000  # so many limits that are not used any more end in one batch
 
 _Options: TypeAlias = Take | Reserve | Until
 
@@ -51,39 +51,41 @@ class RateLimit(Struct, eq=False):
     limit: int
     per_ms: int
     mark: int
-    free_us: int = 0
-    wanted: int = 0
-    told: int = 0
+    full_at_us: int = 0
+    queued_permits: int = 0
+    reservations: int = 0
     waiters: Waiters = field(default_factory=OrderedDict)
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
         """Return the limit as plain values."""
-        return [self.name, self.limit, self.per_ms, self.free_us, encode_waiters(self.waiters)]
+        return [self.name, self.limit, self.per_ms, self.full_at_us, encode_waiters(self.waiters)]
 
-    def lasts_us(self, turns: int) -> int:
+    def refill_us(self, permits: int) -> int:
         """Return how long it takes until so many turns flow off."""
-        return turns * self.per_ms * 1000 // self.limit
+        return permits * self.per_ms * 1000 // self.limit
 
-    def turn_us(self, cost: int) -> int:
+    def available_at_us(self, cost: int) -> int:
         """Return when there is room for a call, if none is in line before it."""
-        return self.free_us + self.lasts_us(min(cost, self.limit)) - self.per_ms * 1000
+        return self.full_at_us + self.refill_us(min(cost, self.limit)) - self.per_ms * 1000
 
     def wait_ms(self, cost: int, now_us: int) -> int:
         """Return in how many milliseconds a call has its turn if all in line get theirs."""
-        turn_us = max(now_us, self.free_us) + self.lasts_us(self.wanted + cost) - self.per_ms * 1000
-        return max(0, -((now_us - turn_us) // 1000))
+        available_at_us = (
+            max(now_us, self.full_at_us) + self.refill_us(self.queued_permits + cost) - self.per_ms * 1000
+        )
+        return max(0, -((now_us - available_at_us) // 1000))
 
     def take(self, cost: int, from_us: int) -> int:
         """Take turns, and return when nothing will be taken any more."""
-        self.free_us = max(from_us, self.free_us) + self.lasts_us(min(cost, self.limit))
-        return self.free_us
+        self.full_at_us = max(from_us, self.full_at_us) + self.refill_us(min(cost, self.limit))
+        return self.full_at_us
 
-    def change(self, limit: int, per_ms: int, now_us: int) -> None:
+    def reconfigure(self, limit: int, per_ms: int, now_us: int) -> None:
         """Have other options from now on."""
-        taken_us = max(0, self.free_us - now_us)
+        taken_us = max(0, self.full_at_us - now_us)
         taken_us = -(-taken_us * self.limit * per_ms // (self.per_ms * limit))
-        self.free_us = now_us + min(taken_us, per_ms * 1000)
+        self.full_at_us = now_us + min(taken_us, per_ms * 1000)
         self.limit, self.per_ms = limit, per_ms
 
 
@@ -106,8 +108,12 @@ class RateLimits(ObjectKind[RateLimit]):
     # Operations.
 
     def _take(self, session: Session, sequence: int, operation: Take) -> Result:
-        known = self.table.get(operation.name)
-        if operation.wait and known is not None and not self._may_join(len(known.waiters) - known.told):
+        existing = self.table.get(operation.name)
+        if (
+            operation.wait
+            and existing is not None
+            and not self._can_enqueue(len(existing.waiters) - existing.reservations)
+        ):
             return TOO_MANY_WAITERS  # before its options change anything
         limit = self._open(operation)
         if limit is None:
@@ -119,38 +125,38 @@ class RateLimits(ObjectKind[RateLimit]):
         elif not operation.wait or wait_ms > operation.wait_ms_max:
             result = int(Code.HELD), min(wait_ms, SEQUENCE_MAX)
         else:
-            began_ms, result = self.context.wait_begins_ms, WAITING
-            waiter = Waiter(self, limit.name, session.id, sequence, operation, began_ms)
-            self.context.register(limit.waiters, waiter)
-            limit.wanted += operation.cost
-        self._settle(limit)
+            started_ms, result = self.context.wait_start_ms, WAITING
+            waiter = Waiter(self, limit.name, session.id, sequence, operation, started_ms)
+            self.context.enqueue_waiter(limit.waiters, waiter)
+            limit.queued_permits += operation.cost
+        self._reschedule_or_drop(limit)
         return result
 
-    def _may_join(self, length: int) -> bool:
+    def _can_enqueue(self, length: int) -> bool:
         """Whether another call fits behind so many that get their answer in the same way."""
-        return self.context.may_join(range(length))
+        return self.context.can_enqueue(range(length))
 
     def _open(self, options: _Options) -> RateLimit | None:
         """Return the limit, ready to be changed, with these options; None if there is no room for it."""
-        turns, per_ms, is_new = options.limit, options.per_ms, options.name not in self.table
-        limit = self.open_or_add(options.name, lambda name, mark: RateLimit(name, turns, per_ms, mark))
+        permits, per_ms, is_new = options.limit, options.per_ms, options.name not in self.table
+        limit = self.get_or_create(options.name, lambda name, mark: RateLimit(name, permits, per_ms, mark))
         if limit is None:
             return None
         if is_new:
-            limit.free_us = self.context.kinds["variables"].take_over_limit(limit.name)
+            limit.full_at_us = self.context.kinds["variables"].migrate_legacy_limit(limit.name)
             return limit
-        self._serve_line(limit)  # a batch expires so many objects only: turns may be overdue
-        if (limit.limit, limit.per_ms) != (turns, per_ms):
-            limit.change(turns, per_ms, self._now_us)
-            self._serve_line(limit)
+        self._serve_waiters(limit)  # a batch expires so many objects only: turns may be overdue
+        if (limit.limit, limit.per_ms) != (permits, per_ms):
+            limit.reconfigure(permits, per_ms, self._now_us)
+            self._serve_waiters(limit)
         return limit
 
     def _give_back(self, session: Session, sequence: int, operation: GiveBack) -> Result:
         limit = self.table.get(operation.name)
         if limit is not None:
             self.context.touch(limit)
-            left_us = max(0, min(operation.taken_until_us, limit.free_us) - self._now_us)
-            limit.free_us -= min(limit.lasts_us(min(operation.cost, limit.limit)), left_us)
+            left_us = max(0, min(operation.taken_until_us, limit.full_at_us) - self._now_us)
+            limit.full_at_us -= min(limit.refill_us(min(operation.cost, limit.limit)), left_us)
             self.serve(operation.name)
         return DONE
 
@@ -166,19 +172,21 @@ class RateLimits(ObjectKind[RateLimit]):
         wait_ms = limit.wait_ms(cost, now_us)
         result = OK, [wait_ms, 0]
         if not cost:
-            taken_us = max(now_us, limit.free_us) + limit.lasts_us(limit.wanted) - now_us
+            taken_us = max(now_us, limit.full_at_us) + limit.refill_us(limit.queued_permits) - now_us
             result = OK, [min(-(-taken_us // 1000), SEQUENCE_MAX), 0]
-        elif wait_ms > operation.wait_ms_max or not self._may_join(limit.told):
+        elif wait_ms > operation.wait_ms_max or not self._can_enqueue(limit.reservations):
             result = int(Code.HELD), min(wait_ms, SEQUENCE_MAX)
         elif not wait_ms:
             limit.take(cost, now_us)
         else:
-            place = Waiter(self, limit.name, session.id, sequence, operation, self.context.wait_begins_ms)
-            limit.waiters[session.id, sequence] = place
-            limit.wanted += cost
-            limit.told += 1
-            self.context.grow(limit, place.size_bytes)
-        self._settle(limit)
+            reservation = Waiter(
+                self, limit.name, session.id, sequence, operation, self.context.wait_start_ms
+            )
+            limit.waiters[session.id, sequence] = reservation
+            limit.queued_permits += cost
+            limit.reservations += 1
+            self.context.grow(limit, reservation.size_bytes)
+        self._reschedule_or_drop(limit)
         return result
 
     # Queries.
@@ -187,51 +195,51 @@ class RateLimits(ObjectKind[RateLimit]):
         if self.context.version < operation.since:
             return UPGRADE_NEEDED
         now_us = max(self.context.now_ms, self.context.clock()) * 1000
-        known = self.table.get(operation.name)
+        existing = self.table.get(operation.name)
         limit = RateLimit(operation.name, operation.limit, operation.per_ms, 0)
-        if known is None:
-            limit.free_us = self.context.kinds["variables"].limit_taken_until_us(operation.name)
+        if existing is None:
+            limit.full_at_us = self.context.kinds["variables"].legacy_limit_until_us(operation.name)
         else:
-            limit.limit, limit.per_ms = known.limit, known.per_ms
-            limit.free_us, limit.wanted = known.free_us, known.wanted
-            limit.change(operation.limit, operation.per_ms, now_us)
+            limit.limit, limit.per_ms = existing.limit, existing.per_ms
+            limit.full_at_us, limit.queued_permits = existing.full_at_us, existing.queued_permits
+            limit.reconfigure(operation.limit, operation.per_ms, now_us)
         return OK, min(limit.wait_ms(operation.cost, now_us), SEQUENCE_MAX)
 
-    def view(self, name: bytes) -> View:
+    def view(self, name: bytes) -> ObjectView:
         limit = self.table[name]
-        return View(limit.size_bytes, lines=(limit.waiters,))
+        return ObjectView(limit.size_bytes, wait_queues=(limit.waiters,))
 
     # Waiting and time.
 
     def remove_waiter(self, waiter: Waiter) -> None:
         super().remove_waiter(waiter)
-        self.table[waiter.name].wanted -= _cost(waiter)
+        self.table[waiter.name].queued_permits -= _cost(waiter)
 
     def serve(self, name: bytes) -> None:
         limit = self.table.get(name)
         if limit is not None:
-            self._serve_line(limit)
-            self._settle(limit)
+            self._serve_waiters(limit)
+            self._reschedule_or_drop(limit)
 
-    def _serve_line(self, limit: RateLimit) -> None:
+    def _serve_waiters(self, limit: RateLimit) -> None:
         while limit.waiters:
             key, waiter = next(iter(limit.waiters.items()))
-            if limit.turn_us(_cost(waiter)) > self._now_us:
+            if limit.available_at_us(_cost(waiter)) > self._now_us:
                 return
             self.context.touch(limit)
-            limit.wanted -= _cost(waiter)
-            until_us = limit.take(_cost(waiter), self._now_us - _LATE_US)
+            limit.queued_permits -= _cost(waiter)
+            until_us = limit.take(_cost(waiter), self._now_us - _LATENESS_TOLERANCE_US)
             if isinstance(waiter.operation, Reserve):
                 del limit.waiters[key]
-                limit.told -= 1
+                limit.reservations -= 1
                 self.context.grow(limit, -waiter.size_bytes)
             else:
-                self.context.complete(limit.waiters, waiter, OK, until_us)
+                self.context.complete_wait(limit.waiters, waiter, OK, until_us)
 
-    def _settle(self, limit: RateLimit) -> None:
+    def _reschedule_or_drop(self, limit: RateLimit) -> None:
         """Set when the limit changes next; drop it if that is never."""
         due_ms = _due_ms(limit)
-        if limit.waiters or limit.free_us > self._now_us:
+        if limit.waiters or limit.full_at_us > self._now_us:
             self.context.deadlines.set(self, limit.name, due_ms, 0)
         else:
             self.context.deadlines.clear(self, limit.name)
@@ -243,18 +251,18 @@ class RateLimits(ObjectKind[RateLimit]):
     # Snapshots.
 
     def decode(self, fields: list[Any]) -> RateLimit:
-        name, turns, per_ms, free_us, waiters = fields
-        limit = RateLimit(name, turns, per_ms, self.context.copies.generation, free_us)
+        name, permits, per_ms, free_us, waiters = fields
+        limit = RateLimit(name, permits, per_ms, self.context.cow.generation, free_us)
         self.table[name] = limit
-        for session, sequence, plain, *began_ms in waiters:
+        for session, sequence, plain, *started_ms in waiters:
             operation = self.decode_operation(plain)
-            waiter = Waiter(self, name, session, sequence, operation, *began_ms)
+            waiter = Waiter(self, name, session, sequence, operation, *started_ms)
             if isinstance(operation, Reserve):
                 limit.waiters[session, sequence] = waiter
-                limit.told += 1
+                limit.reservations += 1
             else:
-                self.context.register(limit.waiters, waiter)
-            limit.wanted += _cost(waiter)
+                self.context.enqueue_waiter(limit.waiters, waiter)
+            limit.queued_permits += _cost(waiter)
         self.context.deadlines.set(self, name, _due_ms(limit), 0)
         return limit
 
@@ -267,6 +275,6 @@ def _cost(waiter: Waiter) -> int:
 def _due_ms(limit: RateLimit) -> int:
     """Return when the first call in line has its turn; without one, some time after the limit is free."""
     for waiter in limit.waiters.values():
-        return -(-limit.turn_us(_cost(waiter)) // 1000)
-    free_ms = -(-limit.free_us // 1000)
-    return -(-free_ms // _FORGET_EVERY_MS) * _FORGET_EVERY_MS
+        return -(-limit.available_at_us(_cost(waiter)) // 1000)
+    free_ms = -(-limit.full_at_us // 1000)
+    return -(-free_ms // _IDLE_SWEEP_INTERVAL_MS) * _IDLE_SWEEP_INTERVAL_MS

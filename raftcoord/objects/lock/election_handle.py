@@ -10,14 +10,14 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from raftcoord.client.client import Client
-from raftcoord.client.holdings import Hold, hold_of
+from raftcoord.client.holdings import Hold, new_hold
 from raftcoord.client.lease_handle import acquires
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking
-from raftcoord.objects.lock.announcement_handle import UNTIL_THE_SESSION_ENDS_S, Announcement
+from raftcoord.objects.lock.announcement_handle import SESSION_BOUND_TIMEOUT_S, Announcement
 from raftcoord.objects.lock.handle import Lock
 from raftcoord.objects.lock.operations import Acquire, Grant, Release
-from raftcoord.objects.store.operations import Find, entry_of
+from raftcoord.objects.store.operations import Find, find_entry
 from raftcoord.protocol.errors import (
     CallTimeout,
     ClientClosed,
@@ -75,19 +75,19 @@ class Election(Lock):
         if not blocking or deadline.timeout_s == 0:
             request = without_waiting(request)
         while True:
-            granted = await self._ask(request, blocking, timeout)
+            granted = await self._request_grant(request, blocking, timeout)
             if granted is None:
                 return False
-            hold = hold_of(self._client, granted[0])
-            exchange = hold.core.exchange
-            ended = exchange.sessions_ended
+            hold = new_hold(self._client, granted[0])
+            dispatcher = hold.core.dispatcher
+            ended = dispatcher.sessions_ended
             try:
                 await self._announce(hold)
                 break
             except SessionLost:
                 # Its caller does not know yet that it led, and so loses nothing. It stands again, like a lock
                 # whose session ends a moment earlier.
-                if not exchange.is_made_again(request, ended):
+                if not dispatcher.should_retry(request, ended):
                     raise
             try:
                 timeout = deadline.left_s()
@@ -99,18 +99,18 @@ class Election(Lock):
         return True
 
     async def _announce(self, hold: Hold) -> None:
-        """Say who leads, or begin to try that. Raises: as `Announcement.begin`."""
+        """Say who leads, or begin to try that. Raises: as `Announcement.wait_started`."""
         background = hold.core.background
         announcement = Announcement(self, hold, self._blob, has_value=self._value is not None)
-        known = {fence: one for fence, one in self._announcements.items() if not one.is_over}
-        self._announcements = {**known, hold.fence: announcement}
+        live = {fence: other for fence, other in self._announcements.items() if not other.is_session_lost}
+        self._announcements = {**live, hold.fence: announcement}
         try:
-            await announcement.begin()
+            await announcement.wait_started()
         except SessionLost:
             raise
         except (Exception, asyncio.CancelledError):
             # In a task of its own, because this one may have been cancelled.
-            background.start(self._leave(hold))
+            background.start(self._retract_and_release(hold))
             await asyncio.sleep(0)
             raise
         undo_unless_accepted(lambda: background.start(self._retract(hold)))
@@ -119,13 +119,13 @@ class Election(Lock):
         if (announcement := self._announcements.pop(hold.fence, None)) is not None:
             await announcement.retract()
 
-    async def _leave(self, hold: Hold) -> None:
+    async def _retract_and_release(self, hold: Hold) -> None:
         """Remove the value, and then release the lock: the next leader has a value of its own."""
         await self._retract(hold)
         release = Release(hold.fence)
-        code, payload = await self._client.request(release, UNTIL_THE_SESSION_ENDS_S, session=hold.session)
+        code, payload = await self._client.request(release, SESSION_BOUND_TIMEOUT_S, session=hold.session)
         if code:
-            self._refuse(code, payload)
+            self._raise_for_code(code, payload)
 
     async def resign(self, timeout: Timeout = None) -> None:
         """Lead no more: the next candidate leads. A block may resign before its end. Raises: as `release`."""
@@ -140,27 +140,29 @@ class Election(Lock):
             entries = await self._call(Find([self._key]), self._seconds(timeout) or None)
         except UnsupportedVersion:
             return None  # a cluster without this operation has no elections either
-        lock, said = (entry_of(kind, entries) for kind in ("locks", "variables"))
-        if lock is None or said is None or not lock.holders:
+        lock, announced = (find_entry(kind, entries) for kind in ("locks", "variables"))
+        if lock is None or announced is None or not lock.holders:
             return None
         leader, name = lock.holders[0]
-        if not said.holders:
+        if not announced.holders:
             return name
-        value = None if said.value is None else unpack_value(said.value)
-        return None if said.holders[0][0] != leader else name if value is None else value
+        value = None if announced.value is None else unpack_value(announced.value)
+        return None if announced.holders[0][0] != leader else name if value is None else value
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
         if (hold or self._holdings.newest()) in tuple(self._holdings):  # else it has resigned in the block
             await super()._exit(hold, error)
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
-        timeout_s = self._seconds_to_release(timeout)
+        timeout_s = self._release_timeout_s(timeout)
         hold = self._holdings.remove(hold)
-        leaving = hold.core.background.start(self._leave(hold))  # also if this task is cancelled
-        await asyncio.wait({leaving}, timeout=timeout_s or self._client._timeout_s)
-        if not leaving.done():
+        release_task = hold.core.background.start(
+            self._retract_and_release(hold)
+        )  # also if this task is cancelled
+        await asyncio.wait({release_task}, timeout=timeout_s or self._client._timeout_s)
+        if not release_task.done():
             raise OutcomeUnknown(f"{self._what}: the release was not answered in time, and is repeated")
         try:
-            leaving.result()
+            release_task.result()
         except (SessionLost, ClientClosed, asyncio.CancelledError):
             raise self._holdings.lost_error(hold) from None

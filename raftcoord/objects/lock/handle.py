@@ -12,7 +12,7 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.client.handle import checked_count
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import Block, Guard, LeaseBlock, LeaseHandle, acquires
-from raftcoord.client.ownership import Owner, current_owner, for_its_caller, is_running
+from raftcoord.client.ownership import Owner, current_owner, is_running, owned_by_caller
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, check_blocking, parse_timeout
 from raftcoord.objects.lock.operations import NAMES_MAX, Acquire, Release, Status, Waiters
@@ -53,13 +53,13 @@ class Lock(LeaseBlock):
                 lock. Otherwise the call goes on in the next session.
             NoAnswer: the call does not wait, and no leader answered within the client's timeout.
         """
-        granted = await self._ask(Acquire([self._key]), blocking, timeout)
+        granted = await self._request_grant(Acquire([self._key]), blocking, timeout)
         if granted is None:
             return False
         self._holdings.forget_lost_before(self._remember(granted[0]))
         return True
 
-    @for_its_caller
+    @owned_by_caller
     async def release(self, timeout: Timeout = None) -> None:
         """Release the lock. The handle does not hold it from the moment of the call, even if that times out.
 
@@ -90,7 +90,7 @@ class Lock(LeaseBlock):
         return await clients_of(self._client, [self._key], sessions, deadline)
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
-        await self._give_back(hold, Release, timeout)
+        await self._release_hold(hold, Release, timeout)
 
     @property
     def _hold(self) -> Hold | None:
@@ -112,20 +112,20 @@ async def clients_of(
     Raises:
         CallTimeout: the answer took too long.
     """
-    known: dict[int, str] = {}
-    may_see = False
+    names: dict[int, str] = {}
+    can_list = False
     if sessions and (client.cluster_version or _FIRST_VERSION) >= Find.since:
         code, entries = await client.request(Find(list(locks)), deadline.left_s() or None)
-        may_see = not code
-        for entry in entries if may_see else ():
-            known.update((*entry[_HOLDERS], *entry[_WAITERS]))
-    others = [session for session in dict.fromkeys(sessions) if session not in known]
+        can_list = not code
+        for entry in entries if can_list else ():
+            names.update((*entry[_HOLDERS], *entry[_WAITERS]))
+    unnamed = [session for session in dict.fromkeys(sessions) if session not in names]
     try:
-        known.update(await client_infos(client, others, deadline))
+        names.update(await client_infos(client, unnamed, deadline))
     except AccessDenied:
-        if not may_see:
+        if not can_list:
             raise  # else these sessions have just ended, or wait far behind
-    return [ClientInfo(session, known.get(session, "")) for session in sessions]
+    return [ClientInfo(session, names.get(session, "")) for session in sessions]
 
 
 @public("raftcoord.aio")
@@ -167,15 +167,15 @@ class RLock(Lock):
                 return False
             hold = self._own_hold()
             self._depth_by_hold = {
-                known: depth for known, depth in self._depth_by_hold.items() if known in self._holdings
+                held: depth for held, depth in self._depth_by_hold.items() if held in self._holdings
             }
         elif not hold.is_alive():
             raise self._holdings.lost_error(hold)
         self._depth_by_hold[hold] = self._depth_by_hold.get(hold, 0) + 1
-        undo_unless_accepted(lambda: self._go_up(hold))
+        undo_unless_accepted(lambda: self._decrement_depth(hold))
         return True
 
-    @for_its_caller
+    @owned_by_caller
     async def release(self, timeout: Timeout = None) -> None:
         """Go one level up; on the outermost level, release the lock. Raises: as `Lock.release`."""
         await self._release(None, timeout)
@@ -189,19 +189,19 @@ class RLock(Lock):
         return hold.fence
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
-        self._seconds_to_release(timeout)  # which may raise
+        self._release_timeout_s(timeout)  # which may raise
         hold = hold or self._hold_to_release()
         if hold not in self._depth_by_hold:
             raise self._not_held()
-        if self._go_up(hold) == 0:
+        if self._decrement_depth(hold) == 0:
             await super()._release(hold, timeout)
         elif not hold.is_alive():
             raise self._holdings.lost_error(hold)
 
-    def _levels(self, owner: Owner) -> int:
+    def _hold_count(self, owner: Owner) -> int:
         return sum(depth for hold, depth in tuple(self._depth_by_hold.items()) if hold.owner is owner)
 
-    def _go_up(self, hold: Hold) -> int:
+    def _decrement_depth(self, hold: Hold) -> int:
         """Leave one level, and return how many are left."""
         depth = self._depth_by_hold.pop(hold, 1) - 1
         if depth:
@@ -210,9 +210,9 @@ class RLock(Lock):
 
     def _hold_to_release(self) -> Hold:
         """Return that of this task, or the only one whose task has ended: a clean-up may be one itself."""
-        left = [hold for hold in self._holdings if not is_running(hold.owner)]
-        if self._holdings.newest_of(current_owner()) is None and len(left) == 1:
-            return left[0]
+        orphaned = [hold for hold in self._holdings if not is_running(hold.owner)]
+        if self._holdings.newest_of(current_owner()) is None and len(orphaned) == 1:
+            return orphaned[0]
         return self._own_hold()
 
     def _own_hold(self) -> Hold:
@@ -288,14 +288,14 @@ class MultiLock(LeaseBlock):
         Raises: as `Lock.acquire`.
         """
         count = check_num_locks(num_locks, len(self._name_by_key))
-        granted = await self._ask(Acquire(list(self._name_by_key), count), blocking, timeout)
+        granted = await self._request_grant(Acquire(list(self._name_by_key), count), blocking, timeout)
         if granted is None:
             return False
         fence, keys = granted
         self._remember(fence, tuple(self._name_by_key[key] for key in keys))
         return True
 
-    @for_its_caller
+    @owned_by_caller
     async def release(self, timeout: Timeout = None) -> None:
         """Release all locks that this task got from its last `acquire`. Raises: as `Lock.release`."""
         await self._release(None, timeout)
@@ -319,7 +319,7 @@ class MultiLock(LeaseBlock):
         return {name: info for (name, _), info in zip(held, infos, strict=True)}
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
-        await self._give_back(hold, Release, timeout)
+        await self._release_hold(hold, Release, timeout)
 
 
 def check_names(names: Iterable[Name]) -> dict[bytes, Name]:
@@ -374,7 +374,7 @@ class RWLock(LeaseHandle):
         """Acquire the lock alone; otherwise like `Lock.acquire`."""
         return await self._acquire(False, blocking, timeout) is not None
 
-    @for_its_caller
+    @owned_by_caller
     async def release(self, timeout: Timeout = None) -> None:
         """Release what this task acquired last, for reading or writing. Raises: as `Lock.release`."""
         await self._release(None, timeout)
@@ -424,12 +424,12 @@ class RWLock(LeaseHandle):
     async def _enter(self, shared: bool, timeout: Timeout) -> Hold:
         hold = await self._acquire(shared, True, timeout)
         if hold is None:
-            raise self._late_error("was not acquired", timeout)
+            raise self._timeout_error("was not acquired", timeout)
         return hold
 
     async def _acquire(self, shared: bool, blocking: bool, timeout: Timeout) -> Hold | None:
-        granted = await self._ask(Acquire([self._key], shared=shared), blocking, timeout)
+        granted = await self._request_grant(Acquire([self._key], shared=shared), blocking, timeout)
         return None if granted is None else self._remember(granted[0])
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
-        await self._give_back(hold, Release, timeout)
+        await self._release_hold(hold, Release, timeout)

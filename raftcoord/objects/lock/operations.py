@@ -37,8 +37,8 @@ class Acquire(WaitOperation[Grant], tag=48):
         if self.count > length:
             raise ValueError("count is larger than the number of names")
 
-    def undo(self, sequence: int, answer: Grant) -> Release:
-        return Release(answer[0])
+    def undo(self, sequence: int, result: Grant) -> Release:
+        return Release(result[0])
 
 
 class Release(WriteOperation[None], tag=49):

@@ -26,13 +26,13 @@ from typing import Any, Final
 from msgspec import Struct
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, TOO_MANY_WAITERS, Context
-from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import DONE, HELD, NOT_HOLDER, OK, WAITING, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.sizes import OBJECT_BYTES, PLACE_BYTES, size_of
-from raftcoord.machine.snapshot import Stored
+from raftcoord.machine.sizes import OBJECT_BYTES, SLOT_BYTES, size_of
+from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.table import Table
-from raftcoord.machine.waiting import Waiter, Waiters, all_of
+from raftcoord.machine.waiting import Waiter, Waiters, list_waiters
 from raftcoord.objects.lock.operations import Acquire, Release, Status
 from raftcoord.objects.lock.operations import Waiters as ListWaiters
 from raftcoord.protocol.operation import HOLDERS_MAX
@@ -62,9 +62,9 @@ class Request(Waiter):
     __slots__ = ("count", "mark", "names", "offered", "order", "shared")
 
     def __init__(
-        self, kind: Locks, session: int, sequence: int, operation: Acquire, mark: int, began_ms: int = 0
+        self, kind: Locks, session: int, sequence: int, operation: Acquire, mark: int, started_ms: int = 0
     ) -> None:
-        super().__init__(kind, _NO_NAME, session, sequence, operation, began_ms)
+        super().__init__(kind, _NO_NAME, session, sequence, operation, started_ms)
         self.names, self.count, self.shared = operation.names, operation.count, operation.shared
         self.mark = mark
         self.size_bytes = OBJECT_BYTES + size_of(operation)  # a request is stored as an object
@@ -73,25 +73,25 @@ class Request(Waiter):
 
     def fields(self) -> list[Any]:
         """Return the request as plain values."""
-        return [_REQUEST, *self.stored]
+        return [_REQUEST, *self.encoded]
 
 
 # Shared by all locks for which no request ever waited: most never need a line of their own.
-_NO_LINE: Final[OrderedDict[int, Request]] = OrderedDict()
+_EMPTY_WAIT_QUEUE: Final[OrderedDict[int, Request]] = OrderedDict()
 
 
 class Lock:
     """One lock: its holders, its line, and the request to which it is offered."""
 
-    __slots__ = ("holders", "line", "offered_to")
+    __slots__ = ("holders", "offered_to", "wait_queue")
 
     def __init__(self) -> None:
         self.holders: dict[int, Grant] = {}  # by fence
-        self.line = _NO_LINE  # by order
+        self.wait_queue = _EMPTY_WAIT_QUEUE  # by order
         self.offered_to: Request | None = None
 
     def __repr__(self) -> str:
-        return f"<Lock holders={list(self.holders)} line={len(self.line)}>"
+        return f"<Lock holders={list(self.holders)} line={len(self.wait_queue)}>"
 
     def is_free_for(self, shared: bool) -> bool:
         """Whether no holder conflicts with a request."""
@@ -120,10 +120,10 @@ class Locks(ObjectKind[Any]):
     # Operations.
 
     def _acquire(self, session: Session, sequence: int, operation: Acquire) -> Result:
-        if not self.context.may_hold(session):
+        if not self.context.can_hold(session):
             return TOO_MANY_HOLDS
         names, shared = operation.names, operation.shared
-        free = [name for name in names if name not in self.table or (shared and self._is_shared(name))]
+        free = [name for name in names if name not in self.table or (shared and self._can_share(name))]
         is_granted = len(free) >= operation.count
         if is_granted:
             names = free[: operation.count]
@@ -134,44 +134,44 @@ class Locks(ObjectKind[Any]):
             return TOO_MANY_OBJECTS
         if is_granted:
             return OK, self._grant(session, names, shared)
-        if not all(self.context.may_join(lock.line) for lock in locks):
+        if not all(self.context.can_enqueue(lock.wait_queue) for lock in locks):
             return TOO_MANY_WAITERS
-        mark, began_ms = self.context.copies.generation, self.context.wait_begins_ms
-        self._stand_in_line(Request(self, session.id, sequence, operation, mark, began_ms))
+        mark, started_ms = self.context.cow.generation, self.context.wait_start_ms
+        self._enqueue(Request(self, session.id, sequence, operation, mark, started_ms))
         return WAITING
 
-    def _is_shared(self, name: bytes) -> bool:
+    def _can_share(self, name: bytes) -> bool:
         """Whether a new request may share this lock, which is in the table."""
         lock = self.table[name]
-        return not lock.line and lock.is_free_for(shared=True)
+        return not lock.wait_queue and lock.is_free_for(shared=True)
 
-    def _stand_in_line(self, request: Request) -> None:
-        self.context.register(self._requests, request)
+    def _enqueue(self, request: Request) -> None:
+        self.context.enqueue_waiter(self._requests, request)
         self._last_order += 1
         request.order = self._last_order
         for name in request.names:
-            lock = self._lock(name)
-            if lock.line is _NO_LINE:
-                lock.line = OrderedDict()
-            lock.line[request.order] = request
+            lock = self._get_or_create_lock(name)
+            if lock.wait_queue is _EMPTY_WAIT_QUEUE:
+                lock.wait_queue = OrderedDict()
+            lock.wait_queue[request.order] = request
             self._offer(name, lock)
 
-    def _lock(self, name: bytes) -> Lock:
+    def _get_or_create_lock(self, name: bytes) -> Lock:
         lock = self.table.get(name)
         if lock is None:
             lock = self.table[name] = Lock()
         return lock
 
     def _grant(self, session: Session, names: list[bytes], shared: bool) -> list[Any]:
-        fence = self.context.hold(session, self, _NO_NAME)
-        grant = self._put_grant(Grant(fence, session.id, names, shared, self.context.copies.generation))
+        fence = self.context.add_hold(session, self, _NO_NAME)
+        grant = self._put_grant(Grant(fence, session.id, names, shared, self.context.cow.generation))
         self.context.grow(grant, OBJECT_BYTES + size_of(names))
         return [fence, names]
 
     def _put_grant(self, grant: Grant) -> Grant:
         self._grants[grant.fence] = grant
         for name in grant.names:
-            self._lock(name).holders[grant.fence] = grant
+            self._get_or_create_lock(name).holders[grant.fence] = grant
         return grant
 
     def _release(self, session: Session, sequence: int, operation: Release) -> Result:
@@ -197,28 +197,28 @@ class Locks(ObjectKind[Any]):
             return OK, None
         grants = lock.holders.values()
         holders = [[grant.session, grant.fence] for grant in grants]
-        return OK, [next(iter(grants)).shared, holders, len(lock.line)]
+        return OK, [next(iter(grants)).shared, holders, len(lock.wait_queue)]
 
     def _waiters(self, operation: ListWaiters) -> Result:
         lock = self.table.get(operation.name)
-        return OK, [] if lock is None else [request.session for request in lock.line.values()]
+        return OK, [] if lock is None else [request.session for request in lock.wait_queue.values()]
 
-    def view(self, name: bytes) -> View:
+    def view(self, name: bytes) -> ObjectView:
         lock = self.table[name]
         grants = list(islice(lock.holders.values(), HOLDERS_SHOWN_MAX))
         size_bytes = grants[0].size_bytes * len(lock.holders) if grants else 0
         newest = next(reversed(lock.holders), 0)
-        return View(size_bytes, newest, [grant.session for grant in grants], (lock.line,))
+        return ObjectView(size_bytes, newest, [grant.session for grant in grants], (lock.wait_queue,))
 
     # Serving.
 
     def _offer(self, name: bytes, lock: Lock) -> None:
         """Offer a lock to the first request in its line, if no holder conflicts. Drop an unused lock."""
-        if not lock.line:
+        if not lock.wait_queue:
             if not lock.holders:
                 del self.table[name]
             return
-        request = next(iter(lock.line.values()))
+        request = next(iter(lock.wait_queue.values()))
         if lock.offered_to is not request and lock.is_free_for(request.shared):
             lock.offered_to = request
             request.offered += 1
@@ -235,15 +235,15 @@ class Locks(ObjectKind[Any]):
                 offered = [name for name in offered if self.table[name].offered_to is request]
             session = self.context.sessions[request.session]
             payload = self._grant(session, offered[: request.count], request.shared)
-            self._leave_lines(request)
-            size_bytes = 2 * PLACE_BYTES + self._grants[payload[0]].size_bytes - OBJECT_BYTES
-            self.context.complete(self._requests, request, OK, payload, size_bytes)
+            self._dequeue(request)
+            size_bytes = 2 * SLOT_BYTES + self._grants[payload[0]].size_bytes - OBJECT_BYTES
+            self.context.complete_wait(self._requests, request, OK, payload, size_bytes)
 
-    def _leave_lines(self, request: Request) -> None:
+    def _dequeue(self, request: Request) -> None:
         """Remove a request from every line, and offer the locks to the next requests."""
         for name in request.names:
             lock = self.table[name]
-            del lock.line[request.order]
+            del lock.wait_queue[request.order]
             if lock.offered_to is request:
                 lock.offered_to = None
             self._offer(name, lock)
@@ -251,32 +251,32 @@ class Locks(ObjectKind[Any]):
     def remove_waiter(self, waiter: Waiter) -> None:
         assert isinstance(waiter, Request)
         del self._requests[waiter.session, waiter.sequence]
-        self._leave_lines(waiter)
+        self._dequeue(waiter)
 
     def release(self, sessions: Sequence[Session], holds: Sequence[tuple[int, bytes]]) -> Iterable[bytes]:
         for fence, _ in holds:
             self._free(fence)
         return [_NO_NAME] if holds else []
 
-    def objects_in(self, fence: int) -> int:
+    def count_held_objects(self, fence: int) -> int:
         return len(self._grants[fence].names)
 
     # Snapshots.
 
-    def stored(self) -> list[Stored]:
-        requests = [waiter for waiter in all_of(self._requests) if isinstance(waiter, Request)]
+    def snapshot_objects(self) -> list[SnapshotObject]:
+        requests = [waiter for waiter in list_waiters(self._requests) if isinstance(waiter, Request)]
         return [*self._grants.values(), *requests]
 
-    def decode(self, fields: list[Any]) -> Stored:
-        mark = self.context.copies.generation
+    def decode(self, fields: list[Any]) -> SnapshotObject:
+        mark = self.context.cow.generation
         if fields[0] == _GRANT:
             _, fence, session_id, names, shared = fields
             self.context.restore_hold(session_id, fence, self, _NO_NAME)
             return self._put_grant(Grant(fence, session_id, names, shared, mark))
-        _, session_id, sequence, plain, *began_ms = fields
+        _, session_id, sequence, plain, *started_ms = fields
         operation = self.decode_operation(plain)
         if not isinstance(operation, Acquire):
             raise ValueError(f"not a request for locks: {operation!r:.80}")
-        request = Request(self, session_id, sequence, operation, mark, *began_ms)
-        self._stand_in_line(request)
+        request = Request(self, session_id, sequence, operation, mark, *started_ms)
+        self._enqueue(request)
         return request

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, NoReturn
 
 from raftcoord.client.callbacks import check_function
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Errors, Handle, LateTexts, checked_count
+from raftcoord.client.handle import Errors, Handle, TimeoutMessages, checked_count
 from raftcoord.client.holdings import Hold, Holdings
 from raftcoord.client.lease_handle import Guard, LeaseHandle
 from raftcoord.client.logs import get_logger
@@ -29,10 +29,10 @@ from raftcoord.objects.queue.operations import (
     ClaimMany,
     Nack,
     TimedOptions,
-    timed,
+    as_timed_options,
 )
 from raftcoord.objects.queue.operations import Claim as ClaimItem
-from raftcoord.objects.queue.options_handle import NamedOptions
+from raftcoord.objects.queue.options_handle import DeclaredOptions
 from raftcoord.protocol.errors import (
     CallTimeout,
     Code,
@@ -54,33 +54,35 @@ class Source(NamedTuple):
 
     name: Name
     key: bytes
-    named: NamedOptions
+    options: DeclaredOptions
     unpack: Callable[[bytes], Any]
 
 
-async def ask(handle: Handle, sources: Sequence[Source], count: int, timeout: Timeout) -> list[Claimed]:
+async def request_claims(
+    handle: Handle, sources: Sequence[Source], count: int, timeout: Timeout
+) -> list[Claimed]:
     """Claim items of these queues; each must be given to a `Claim` before anything else is awaited."""
-    options = [timed(source.named.__enter__()) for source in sources]
+    options = [as_timed_options(source.options.__enter__()) for source in sources]
     operation = ClaimMany([source.key for source in sources], count, options if any(options) else [])
-    answer = await handle._call(operation, timeout)
+    result = await handle._call(operation, timeout)
     for source, _ in zip(sources, operation.options, strict=False):
-        source.named.__exit__(None)
-    return answer
+        source.options.__exit__(None)
+    return result
 
 
-def what_of(sources: Sequence[Source]) -> str:
+def describe_queues(sources: Sequence[Source]) -> str:
     """Return what messages call these queues."""
     if len(sources) == 1:
         return f"queue {sources[0].name!r:.200}"
     return f"the group of queue {sources[0].name!r:.200} and {len(sources) - 1} more"
 
 
-def judge(sources: Sequence[Source], code: int, payload: Any) -> None:
+def check_options_conflict(sources: Sequence[Source], code: int, payload: Any) -> None:
     """Learn from an answer that is not OK. Raises InconsistentOptions if the options are the reason."""
     if code == Code.CONFLICT and len(sources) > 1:
         sources = [sources[payload[2]]]
     for source in sources:
-        source.named.judge(what_of((source,)), code, payload)
+        source.options.check_conflict(describe_queues((source,)), code, payload)
 
 
 async def claim_many(
@@ -94,9 +96,9 @@ async def claim_many(
     if on_lost is not None:
         check_function(on_lost, "on_lost")  # later, the items would be held by nobody
     claims: list[Claim[Any]] = []
-    for claimed in await ask(handle, sources, checked_count(count, CLAIMED_MAX, "count"), timeout):
+    for claimed in await request_claims(handle, sources, checked_count(count, CLAIMED_MAX, "count"), timeout):
         claim: Claim[Any] = Claim(handle.client, (sources[claimed[0]],), timeout, on_lost)
-        claim._got(*claimed[1:])
+        claim._set_item(*claimed[1:])
         claims.append(claim)
     return claims
 
@@ -109,7 +111,9 @@ class Claim(LeaseHandle, Generic[T]):
     """
 
     KIND: ClassVar[str] = "queue"
-    LATE: ClassVar[LateTexts] = dict.fromkeys((ClaimItem, ClaimLabelled, ClaimMany), "stayed empty")
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = dict.fromkeys(
+        (ClaimItem, ClaimLabelled, ClaimMany), "stayed empty"
+    )
     ERRORS: ClassVar[Errors] = {Code.NOT_HOLDER: (QueueClosed, "was closed, and its claims are void")}
 
     def __init__(
@@ -121,21 +125,21 @@ class Claim(LeaseHandle, Generic[T]):
     ) -> None:
         # Not the constructor of the base: the queue has checked and packed its name already.
         self._client, self._timeout, self._on_lost = client, timeout, on_lost
-        self._belong_to(sources)
+        self._bind_sources(sources)
         self._loop: ClaimLoop[T] | None = None  # which waits for the acknowledgement, if its block does not
         self._item: tuple[bytes, int, bytes | None] | None = None
         self._hold: Hold | None = None
-        self._is_beginning = False
-        self.refusal: int | None = None  # the last code other than OK; in an outage there is none
+        self._is_acquiring = False
+        self.last_error_code: int | None = None  # the last code other than OK; in an outage there is none
 
-    def _belong_to(self, sources: Sequence[Source]) -> None:
+    def _bind_sources(self, sources: Sequence[Source]) -> None:
         self._sources = sources
         self._name, self._key, _, self._unpack = sources[0]
         self._holdings = Holdings(f"a claim of {self._what}", self._on_lost)  # not the queue is lost
 
     @property
     def _what(self) -> str:
-        return what_of(self._sources)
+        return describe_queues(self._sources)
 
     def __repr__(self) -> str:
         state = "not taken" if self._hold is None else f"fence={self._hold.fence}"
@@ -195,7 +199,7 @@ class Claim(LeaseHandle, Generic[T]):
         await self._end(lambda fence: Nack(self._key, fence, delay_ms), timeout)
 
     def __await__(self) -> Generator[Any, None, Claim[T]]:
-        yield from self._begin().__await__()
+        yield from self._acquire_item().__await__()
         return self
 
     async def __aenter__(self) -> Claim[T]:
@@ -215,7 +219,7 @@ class Claim(LeaseHandle, Generic[T]):
         return Guard(self, self._enter)
 
     async def _enter(self) -> Hold:
-        await self._begin()
+        await self._acquire_item()
         return self._holdings.current(self._hold)  # raises if the claim has ended: nobody holds the item
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
@@ -227,36 +231,36 @@ class Claim(LeaseHandle, Generic[T]):
             raise RuntimeError("the claim has no item yet: await it, or enter it with `async with`")
         return self._item
 
-    async def _begin(self) -> None:
+    async def _acquire_item(self) -> None:
         if self._item is not None:
             return
-        if self._is_beginning:
+        if self._is_acquiring:
             raise RuntimeError("another task awaits this claim already: make a claim for each task")
-        self._is_beginning = True
+        self._is_acquiring = True
         try:
-            self._got(*await self._take())
+            self._set_item(*await self._take())
         finally:
-            self._is_beginning = False
+            self._is_acquiring = False
 
-    def _got(self, fence: int, blob: bytes, deliveries: int, headers: bytes | None = None) -> None:
+    def _set_item(self, fence: int, blob: bytes, deliveries: int, headers: bytes | None = None) -> None:
         self._hold = self._remember(fence)
         self._item = blob, deliveries, headers
         undo_unless_accepted(self._forget_item)
 
     async def _take(self) -> tuple[Any, ...]:
-        named = self._sources[0].named
-        if len(self._sources) > 1 or isinstance(named.yielding, TimedOptions):
-            (claimed,) = await ask(self, self._sources, 1, self._timeout)
-            self._belong_to((self._sources[claimed[0]],))
+        declared = self._sources[0].options
+        if len(self._sources) > 1 or isinstance(declared.as_defaults, TimedOptions):
+            (claimed,) = await request_claims(self, self._sources, 1, self._timeout)
+            self._bind_sources((self._sources[claimed[0]],))
             return claimed[1:]
         deadline = self._deadline(self._timeout)
-        with named as options:
+        with declared as options:
             version = self._client.cluster_version
             if version is None or version >= ITEM_HEADERS_SINCE:
                 try:
                     return await self._call(ClaimLabelled(self._key, options), deadline.left_s())
                 except UnsupportedVersion:  # then no item has headers
-                    self.refusal = None
+                    self.last_error_code = None
             return await self._call(ClaimItem(self._key, options), deadline.left_s())
 
     def _forget_item(self) -> None:
@@ -265,7 +269,7 @@ class Claim(LeaseHandle, Generic[T]):
     async def _end(self, operation_for: Callable[[int], Operation[None]], timeout: Timeout) -> None:
         self._content()
         assert self._hold is not None
-        await self._give_back(self._hold, operation_for, timeout)
+        await self._release_hold(self._hold, operation_for, timeout)
 
     async def _release_after(self, hold: Hold | None, error: BaseException | None) -> None:
         if error is not None:
@@ -273,12 +277,12 @@ class Claim(LeaseHandle, Generic[T]):
         elif self._loop is None:
             await self.ack()
         else:
-            await self._loop.begin_ack(self)
+            await self._loop.start_ack(self)
 
-    def _refuse(self, code: int, payload: Any) -> NoReturn:
-        self.refusal = code
-        judge(self._sources, code, payload)
-        super()._refuse(code, payload)
+    def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
+        self.last_error_code = code
+        check_options_conflict(self._sources, code, payload)
+        super()._raise_for_code(code, payload)
 
 
 class ClaimLoop(Generic[T]):
@@ -322,7 +326,7 @@ class ClaimLoop(Generic[T]):
         return claim
 
     async def _wait(self) -> Claim[T] | None:
-        if self._last is not None and self._last.refusal == Code.NOT_HOLDER:
+        if self._last is not None and self._last.last_error_code == Code.NOT_HOLDER:
             return None  # the queue was closed while its client worked; another wait would be for a new queue
         deadline = self._handle._deadline(self._timeout)
         while True:
@@ -330,14 +334,14 @@ class ClaimLoop(Generic[T]):
             try:
                 return await claim
             except (CallTimeout, QueueClosed):
-                if claim.refusal is None:  # then nobody knows whether there are items
+                if claim.last_error_code is None:  # then nobody knows whether there are items
                     raise
                 return None
             except SessionLost:  # while it waited: there was no item to lose
                 if self._handle.client.closed:
                     raise
 
-    async def begin_ack(self, claim: Claim[T]) -> None:
+    async def start_ack(self, claim: Claim[T]) -> None:
         """Send the acknowledgement of a claim, and do not wait for the answer."""
         task = self._handle.client.core.background.start(self._ack(claim))
         self._acks.add(task)

@@ -6,10 +6,16 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, ClassVar, Generic, NoReturn
 
 from raftcoord.client.client import Client
-from raftcoord.client.handle import Handle, LateTexts
+from raftcoord.client.handle import Handle, TimeoutMessages
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_values import T
-from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop, claim_many, judge, what_of
+from raftcoord.objects.queue.claim_handle import (
+    Claim,
+    ClaimLoop,
+    check_options_conflict,
+    claim_many,
+    describe_queues,
+)
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import GROUP_QUEUES_MAX, ClaimMany
 from raftcoord.protocol.public import public
@@ -31,39 +37,43 @@ class QueueGroup(Handle, Generic[T]):
     """
 
     KIND: ClassVar[str] = "queue"
-    LATE: ClassVar[LateTexts] = {ClaimMany: "stayed empty"}
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {ClaimMany: "stayed empty"}
 
     def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
         if isinstance(queues, str | bytes) or not isinstance(queues, Iterable):
             raise TypeError(f"give several queues, such as a list, not a single {type(queues).__qualname__}")
-        self._given = list(queues)
-        if not 1 <= len(self._given) <= GROUP_QUEUES_MAX:
-            raise ValueError(f"a group has 1 to {GROUP_QUEUES_MAX} queues, not {len(self._given)}")
-        given: list[Any] = [getattr(one, "_aio", one) for one in self._given]  # that of threads has one
+        self._queue_arguments = list(queues)
+        if not 1 <= len(self._queue_arguments) <= GROUP_QUEUES_MAX:
+            raise ValueError(f"a group has 1 to {GROUP_QUEUES_MAX} queues, not {len(self._queue_arguments)}")
+        given: list[Any] = [
+            getattr(entry, "_aio", entry) for entry in self._queue_arguments
+        ]  # that of threads has one
         if None in given:
             raise TypeError("a group takes queues or their names, and None is neither")
         super().__init__(given[0].name if isinstance(given[0], Queue) else given[0], client)
-        own = [one if isinstance(one, Queue) else Queue(one, client=self._client) for one in given]
-        for queue in own:
+        handles = [
+            entry if isinstance(entry, Queue) else Queue(entry, client=self._client) for entry in given
+        ]
+        for queue in handles:
             if queue.client is not self._client:
                 raise ValueError(f"{queue._what} belongs to another client than the group: give both client=")
-        self._sources = tuple(queue._sources[0] for queue in own)
-        if len({source.key for source in self._sources}) < len(own):
+        self._sources = tuple(queue._sources[0] for queue in handles)
+        if len({source.key for source in self._sources}) < len(handles):
             raise ValueError("a group has each queue once")
 
     def __repr__(self) -> str:
         return f"<aio.QueueGroup {self.names!r:.200} {self._client!r}>"
 
     def _options(self) -> dict[str, Any]:
-        return {"queues": self._given}
+        return {"queues": self._queue_arguments}
 
     @property
     def _what(self) -> str:
-        return what_of(self._sources)
+        return describe_queues(self._sources)
 
-    def _refuse(self, code: int, payload: Any) -> NoReturn:
-        judge(self._sources, code, payload)
-        super()._refuse(code, payload)
+    def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
+        check_options_conflict(self._sources, code, payload)
+        super()._raise_for_code(code, payload)
 
     @property
     def names(self) -> list[Name]:

@@ -19,36 +19,36 @@ from raftcoord.machine.context import TOO_MANY_HOLDS, TOO_MANY_WAITERS
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind
 from raftcoord.machine.outcome import OK, WAITING, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.sizes import PLACE_BYTES
+from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.waiting import Waiter, Waiters
 from raftcoord.objects.queue.items import Claim
 from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, Options
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.operation import ANSWER_BYTES_MAX
+from raftcoord.protocol.operation import RESULT_BYTES_MAX
 
-PLACES_MAX: Final = 12_000  # of all waits for several queues together; see `places_of`
-_PLACE_BYTES: Final = 3 * PLACE_BYTES  # in another line than the first: [session, sequence] in a list
-_TOO_MANY_PLACES: Final[Result] = (int(Code.LIMIT), "too many calls wait for several queues")
+PLACES_MAX: Final = 12_000  # of all waits for several queues together; see `resolve_addresses`
+_WAITER_REF_BYTES: Final = 3 * SLOT_BYTES  # in another line than the first: [session, sequence] in a list
+_TOO_MANY_GROUP_WAITS: Final[Result] = (int(Code.LIMIT), "too many calls wait for several queues")
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
 
 
-def places_of(operation: Any) -> int:
+def slot_cost(operation: Any) -> int:
     """Return what a wait counts for: its queues and four more, as it costs to end it; 0 with one queue."""
     return len(operation.names) + 4 if len(operation.names) > 1 else 0
 
 
-class Rules(Protocol):
+class QueueOperations(Protocol):
     """What is done with one queue; see `Queues`."""
 
-    def refusal(self, name: bytes, named: Options | None, count: int) -> Result | None: ...
-    def use(self, name: bytes, named: Options | None) -> Queue: ...
-    def has_claim(self, queue: Queue) -> bool: ...
-    def hand_out(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]: ...
+    def check_request(self, name: bytes, declared: Options | None, count: int) -> Result | None: ...
+    def open_and_mark_used(self, name: bytes, declared: Options | None) -> Queue: ...
+    def can_claim(self, queue: Queue) -> bool: ...
+    def grant_claim(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]: ...
     def can_serve_getter(self, queue: Queue) -> bool: ...
     def serve_getter(self, queue: Queue) -> None: ...
     def serve_putter(self, queue: Queue) -> bool: ...
-    def settle(self, queue: Queue) -> None: ...
+    def drop_or_mark_idle(self, queue: Queue) -> None: ...
 
 
 class Groups:
@@ -59,78 +59,82 @@ class Groups:
         changed: amid a command: the queues that are still to be settled.
     """
 
-    def __init__(self, kind: ObjectKind[Queue], queues: Rules) -> None:
+    def __init__(self, kind: ObjectKind[Queue], queues: QueueOperations) -> None:
         self._kind, self._queues, self._context, self._table = kind, queues, kind.context, kind.table
-        self.places = 0
+        self.slots_used = 0
         self.changed: dict[Queue, None] = {}
         self._to_serve: list[Queue] = []
         self._to_restore: list[tuple[Waiters, tuple[int, int]]] = []
 
     def __repr__(self) -> str:
-        return f"<Groups places={self.places}>"
+        return f"<Groups places={self.slots_used}>"
 
     def claim(self, session: Session, sequence: int, operation: ClaimMany) -> Result:
-        found = list(map(self._table.get, operation.names))
+        existing = list(map(self._table.get, operation.names))
         ready = [
-            (place, queue)
-            for place, queue in enumerate(found)
-            if queue is not None and not queue.getters and self._queues.has_claim(queue)
+            (index, queue)
+            for index, queue in enumerate(existing)
+            if queue is not None and not queue.getters and self._queues.can_claim(queue)
         ]
         waits = operation.wait and not ready
-        refusal = self._refusal(session, operation, found, waits=waits)
-        if refusal is not None:
-            return refusal
-        for name, queue, named in zip_longest(operation.names, found, operation.options[: len(found)]):
-            if waits or named is not None or (queue is not None and queue.idle_since_ms is not None):
-                self._change(self._queues.use(name, named))
+        rejection = self._check_claim(session, operation, existing, waits=waits)
+        if rejection is not None:
+            return rejection
+        for name, queue, declared in zip_longest(
+            operation.names, existing, operation.options[: len(existing)]
+        ):
+            if waits or declared is not None or (queue is not None and queue.idle_since_ms is not None):
+                self._mark_changed(self._queues.open_and_mark_used(name, declared))
         result = _EMPTY
         if ready:
-            answer = self.hand_out(ready, session, sequence, operation.count)
-            for place in dict.fromkeys(claimed[0] for claimed in answer):
-                self._change(self._table[operation.names[place]])
-            result = OK, answer
+            claimed_items = self.grant_claim(ready, session, sequence, operation.count)
+            for index in dict.fromkeys(claimed[0] for claimed in claimed_items):
+                self._mark_changed(self._table[operation.names[index]])
+            result = OK, claimed_items
         elif waits:
             result = self._register(session, sequence, operation)
         self.serve()
         return result
 
-    def _refusal(
-        self, session: Session, operation: ClaimMany, found: list[Queue | None], *, waits: bool
+    def _check_claim(
+        self, session: Session, operation: ClaimMany, existing: list[Queue | None], *, waits: bool
     ) -> Result | None:
-        if not self._context.may_hold(session):
+        if not self._context.can_hold(session):
             return TOO_MANY_HOLDS
-        if not self._kind.has_room_for(found.count(None)):
+        if not self._kind.has_room_for(existing.count(None)):
             return TOO_MANY_OBJECTS
-        for place, (name, named) in enumerate(zip(operation.names, operation.options, strict=False)):
-            refusal = None if named is None else self._queues.refusal(name, named, 1)
-            if refusal is not None:
-                return refusal[0], [*refusal[1], place]
-        if waits and not all(queue is None or self._context.may_join(queue.getters) for queue in found):
+        for index, (name, declared) in enumerate(zip(operation.names, operation.options, strict=False)):
+            rejection = None if declared is None else self._queues.check_request(name, declared, 1)
+            if rejection is not None:
+                return rejection[0], [*rejection[1], index]
+        if waits and not all(queue is None or self._context.can_enqueue(queue.getters) for queue in existing):
             return TOO_MANY_WAITERS
-        return _TOO_MANY_PLACES if waits and self.places + places_of(operation) > PLACES_MAX else None
+        return (
+            _TOO_MANY_GROUP_WAITS if waits and self.slots_used + slot_cost(operation) > PLACES_MAX else None
+        )
 
-    def hand_out(
+    def grant_claim(
         self, ready: list[tuple[int, Queue]], session: Session, sequence: int, count: int
     ) -> list[Any]:
         """Claim the first items of these queues, each with its place among the names; return the answer."""
-        if count > 1 and not self._context.may_hold(session, CLAIMED_MAX):
+        if count > 1 and not self._context.can_hold(session, CLAIMED_MAX):
             count = 1  # for which the session had room when it asked
-        heads = [(-queue.items.priority, place, queue) for place, queue in ready]
+        heads = [(-queue.items.priority, index, queue) for index, queue in ready]
         heapq.heapify(heads)
-        answer: list[Any] = []
+        claimed_items: list[Any] = []
         size_bytes = 0
-        while heads and size_bytes <= ANSWER_BYTES_MAX:
-            _, place, queue = heapq.heappop(heads)
+        while heads and size_bytes <= RESULT_BYTES_MAX:
+            _, index, queue = heapq.heappop(heads)
             self._context.touch(queue)
-            fence, claim = self._queues.hand_out(queue, session, sequence)
+            fence, claim = self._queues.grant_claim(queue, session, sequence)
             value, headers = claim.content.value, claim.headers
-            answer.append([place, fence, value, claim.deliveries, headers])
+            claimed_items.append([index, fence, value, claim.deliveries, headers])
             size_bytes += len(value) + len(headers or b"")
-            if len(answer) == count:
+            if len(claimed_items) == count:
                 break
-            if self._queues.has_claim(queue):
-                heapq.heappush(heads, (-queue.items.priority, place, queue))
-        return answer
+            if self._queues.can_claim(queue):
+                heapq.heappush(heads, (-queue.items.priority, index, queue))
+        return claimed_items
 
     # Waiting.
 
@@ -140,39 +144,39 @@ class Groups:
         waiter, key = session.waits[sequence], (session.id, sequence)
         for queue in others:
             queue.getters[key] = waiter
-            self._context.grow(queue, _PLACE_BYTES)
-        self.places += places_of(operation)
+            self._context.grow(queue, _WAITER_REF_BYTES)
+        self.slots_used += slot_cost(operation)
         return WAITING
 
-    def leave(self, waiter: Waiter) -> Waiters:
+    def dequeue(self, waiter: Waiter) -> Waiters:
         """Remove a wait from the lines of its other queues; return that of its first one."""
         assert isinstance(waiter.operation, ClaimMany)
         first, *others = map(self._table.__getitem__, waiter.operation.names)
         key = waiter.session, waiter.sequence
         for queue in others:
-            self._change(queue)
+            self._mark_changed(queue)
             del queue.getters[key]
-            queue.size_bytes -= _PLACE_BYTES
-        self._context.store_bytes -= len(others) * _PLACE_BYTES
-        self.places -= places_of(waiter.operation)
-        self._change(first)
+            queue.size_bytes -= _WAITER_REF_BYTES
+        self._context.store_bytes -= len(others) * _WAITER_REF_BYTES
+        self.slots_used -= slot_cost(waiter.operation)
+        self._mark_changed(first)
         return first.getters
 
     # Serving.
 
-    def _change(self, queue: Queue) -> None:
+    def _mark_changed(self, queue: Queue) -> None:
         if queue not in self.changed:
             self._context.touch(queue)
             self.changed[queue] = None
         if queue.putters or queue.options.maxsize or (queue.getters and queue.items):
             self._to_serve.append(queue)
 
-    def note(self, names: Iterable[bytes]) -> None:
+    def mark_changed(self, names: Iterable[bytes]) -> None:
         """These queues have changed, and are served next: together, if a wait may be for several of them."""
-        if self.places or self.changed:
+        if self.slots_used or self.changed:
             for queue in map(self._table.get, names):
                 if queue is not None:
-                    self._change(queue)
+                    self._mark_changed(queue)
 
     def serve(self) -> None:
         """Serve the waits of all queues that have changed, and settle these."""
@@ -189,7 +193,7 @@ class Groups:
                 heapq.heappush(with_putters, queue.name)
         changed, self.changed = self.changed, {}
         for queue in changed:
-            queues.settle(queue)
+            queues.drop_or_mark_idle(queue)
 
     def _serve_first(self, queue: Queue) -> None:
         """Serve the first getter of a queue, unless older ones in its other queues must be served before."""
@@ -198,19 +202,19 @@ class Groups:
         if not isinstance(operation, ClaimMany) or len(operation.names) == 1:
             self._queues.serve_getter(queue)
             return
-        ready, before = [], []
-        for place, other in enumerate(map(self._table.__getitem__, operation.names)):
+        ready, blocked = [], []
+        for index, other in enumerate(map(self._table.__getitem__, operation.names)):
             if other.items and self._queues.can_serve_getter(other):
                 if other.first_getter is waiter:
-                    ready.append((place, other))
+                    ready.append((index, other))
                 else:
-                    before.append(other)
-        for other in before:
-            self._change(other)
-        if not before:
+                    blocked.append(other)
+        for other in blocked:
+            self._mark_changed(other)
+        if not blocked:
             session = self._context.sessions[waiter.session]
-            answer = self.hand_out(ready, session, waiter.sequence, operation.count)
-            self._context.complete(self.leave(waiter), waiter, OK, answer)
+            claimed_items = self.grant_claim(ready, session, waiter.sequence, operation.count)
+            self._context.complete_wait(self.dequeue(waiter), waiter, OK, claimed_items)
 
     # Snapshots.
 
@@ -224,9 +228,9 @@ class Groups:
                 queue.getters[session, sequence] = stored
                 self._to_restore.append((queue.getters, (session, sequence)))
 
-    def restored(self) -> None:
+    def on_restored(self) -> None:
         """All queues are there: put the waits into the lines of their other queues."""
         for getters, (session, sequence) in self._to_restore:
             getters[session, sequence] = self._context.sessions[session].waits[sequence]
         waits = {getters[key] for getters, key in self._to_restore}
-        self.places, self._to_restore = sum(places_of(waiter.operation) for waiter in waits), []
+        self.slots_used, self._to_restore = sum(slot_cost(waiter.operation) for waiter in waits), []

@@ -9,13 +9,13 @@ from types import UnionType
 from typing import Any, ClassVar, Final, Literal, NoReturn, overload
 
 from raftcoord.client.client import Client
-from raftcoord.client.handle import LateTexts, each_of
+from raftcoord.client.handle import TimeoutMessages, each_of
 from raftcoord.client.logs import get_logger
 from raftcoord.client.timeouts import Timeout
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import T, unpack_all, unpack_item
 from raftcoord.objects.queue.claim_handle import Claim, ClaimLoop, Source, claim_many
-from raftcoord.objects.queue.listed_handle import NOT_LISTED, ItemPage, QueueItem, page_of
+from raftcoord.objects.queue.listed_handle import LISTING_UNSUPPORTED, ItemPage, QueueItem, decode_page
 from raftcoord.objects.queue.operations import (
     ALL,
     CLEARED_MAX,
@@ -37,10 +37,10 @@ from raftcoord.objects.queue.operations import (
     Unfinished,
 )
 from raftcoord.objects.queue.options_handle import (
-    NamedOptions,
-    getting,
-    options_of,
-    putting,
+    DeclaredOptions,
+    get_operation,
+    parse_options,
+    put_operation,
     with_dead_letters,
 )
 from raftcoord.protocol.errors import (
@@ -51,7 +51,7 @@ from raftcoord.protocol.errors import (
     ValueTooLarge,
 )
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
-from raftcoord.protocol.operation import ANSWER_BYTES_MAX, BATCH_ITEMS_MAX
+from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import VALUE_BYTES_MAX, Name, pack_value
 
@@ -93,7 +93,7 @@ class Queue(TypedHandle[T]):
     """
 
     KIND: ClassVar[str] = "queue"
-    LATE: ClassVar[LateTexts] = {
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {
         **dict.fromkeys((Put, PutLabelled, PutTimed), "stayed full"),
         **dict.fromkeys((Get, GetTimed), "had too few items"),
         ClaimMany: "stayed empty",
@@ -111,7 +111,7 @@ class Queue(TypedHandle[T]):
         unused_ttl: Timeout = None,
         type: type[T] | UnionType | None = None,
     ) -> None:
-        options = options_of(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
+        options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
         if dead_letter is not None and deliveries_max == 0:
             raise ValueError(
                 "dead_letter gets the items that were delivered deliveries_max times: give both, such as "
@@ -126,8 +126,8 @@ class Queue(TypedHandle[T]):
         }
         super().__init__(name, client, type=type)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
-        self._named = NamedOptions(options, self._client, self._key)
-        self._sources = (Source(self._name, self._key, self._named, self._unpack_now),)
+        self._declared_options = DeclaredOptions(options, self._client, self._key)
+        self._sources = (Source(self._name, self._key, self._declared_options, self._unpack_now),)
 
     def _options(self) -> dict[str, Any]:
         return {**super()._options(), **self._arguments}
@@ -138,9 +138,9 @@ class Queue(TypedHandle[T]):
         maxsize: int | None = self._arguments["maxsize"]
         return maxsize
 
-    def _refuse(self, code: int, payload: Any) -> NoReturn:
-        self._named.judge(self._what, code, payload)
-        super()._refuse(code, payload)
+    def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
+        self._declared_options.check_conflict(self._what, code, payload)
+        super()._raise_for_code(code, payload)
 
     async def configure(
         self,
@@ -164,7 +164,7 @@ class Queue(TypedHandle[T]):
             CallTimeout: the call timed out, and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        options = options_of(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
+        options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
         options = with_dead_letters(options, dead_letter, self._client, self._key)
         if isinstance(options, TimedOptions):
             await self._call(ConfigureTimed(self._key, options), timeout)
@@ -174,7 +174,7 @@ class Queue(TypedHandle[T]):
         for argument, value in zip(self._arguments, given, strict=True):
             if value is not None:
                 self._arguments[argument] = value
-        self._named.change(options)
+        self._declared_options.update(options)
 
     async def put(
         self,
@@ -213,8 +213,8 @@ class Queue(TypedHandle[T]):
             OutcomeUnknown: the call timed out after it was sent; the item may be in the queue.
             QueueClosed: the queue was closed while the call waited.
         """
-        with self._named as options:
-            operation = putting(
+        with self._declared_options as options:
+            operation = put_operation(
                 self._key,
                 [self._pack(value)],
                 options,
@@ -244,8 +244,8 @@ class Queue(TypedHandle[T]):
             ValueTooLarge: more than 10 000 items, more than fit into the queue, or 8 MiB together.
         """
         blobs = pack_items(values, self._pack)
-        with self._named as options:
-            operation = putting(
+        with self._declared_options as options:
+            operation = put_operation(
                 self._key, blobs, options, delay=delay, priority=priority, headers=headers, ttl=ttl
             )
             if blobs:
@@ -275,12 +275,12 @@ class Queue(TypedHandle[T]):
         count = item_count(batch)
         if count == ALL:
             return await self._drain(timeout)
-        with self._named as options:
+        with self._declared_options as options:
             try:
-                blobs = await self._call(getting(self._key, count, options), timeout)
-            except CallTimeout as late:
+                blobs = await self._call(get_operation(self._key, count, options), timeout)
+            except CallTimeout as error:
                 if batch is False and type(timeout) is int and timeout > 1:
-                    late.add_note(f"{timeout} is the timeout: get(batch={timeout}) takes {timeout} items.")
+                    error.add_note(f"{timeout} is the timeout: get(batch={timeout}) takes {timeout} items.")
                 raise
         return unpack_item(self._unpack, blobs[0]) if batch is False else unpack_all(self._unpack, blobs)
 
@@ -290,11 +290,11 @@ class Queue(TypedHandle[T]):
         Raises:
             queue.Empty: there is none.
         """
-        with self._named as options:
-            operation = getting(self._key, 1, options, wait=False)
+        with self._declared_options as options:
+            operation = get_operation(self._key, 1, options, wait=False)
             code, payload = await self._client.request(operation, None)
             if code and code != Code.EMPTY:
-                self._refuse(code, payload)
+                self._raise_for_code(code, payload)
         if code:
             raise Empty
         return unpack_item(self._unpack, payload[0])
@@ -314,7 +314,7 @@ class Queue(TypedHandle[T]):
         while await self._call(Unfinished(self._key), deadline.left_s()):
             left_s = deadline.left_s()
             if left_s == 0:
-                raise self._late_error("has items that are not done", timeout)
+                raise self._timeout_error("has items that are not done", timeout)
             await asyncio.sleep(pause_s if left_s is None else min(pause_s, left_s))
             pause_s = min(2 * pause_s, _JOIN_PAUSE_S_MAX)
 
@@ -324,8 +324,8 @@ class Queue(TypedHandle[T]):
         items: list[bytes] = []
         while True:
             try:
-                with self._named as options:
-                    operation = getting(self._key, ALL, options, wait=False)
+                with self._declared_options as options:
+                    operation = get_operation(self._key, ALL, options, wait=False)
                     blobs = await self._call(operation, deadline.left_s())
             except RaftcoordError as error:
                 if not items:
@@ -333,7 +333,7 @@ class Queue(TypedHandle[T]):
                 logger.warning("drain_incomplete queue=%r items=%d error=%r", self._name, len(items), error)
                 break  # they have left the queue, and an exception would lose them
             items += blobs
-            if not is_part(blobs):
+            if not may_have_more(blobs):
                 break
         return unpack_all(self._unpack, items)
 
@@ -442,8 +442,8 @@ class Queue(TypedHandle[T]):
         page = await self._page(None, timeout, delayed=delayed)
         for item in page.items:
             yield item
-        while page.place is not None:
-            page = await self._page(page.place, timeout, delayed=delayed)
+        while page.cursor is not None:
+            page = await self._page(page.cursor, timeout, delayed=delayed)
             for item in page.items:
                 yield item
 
@@ -452,10 +452,10 @@ class Queue(TypedHandle[T]):
     ) -> ItemPage[T]:
         """Return the items that follow a place."""
         try:
-            answer = await self._call(Items(self._key, items_max, place, bool(delayed)), timeout)
+            result = await self._call(Items(self._key, items_max, place, bool(delayed)), timeout)
         except UnsupportedVersion:
-            raise UnsupportedVersion(f"{self._what} {NOT_LISTED}") from None
-        return page_of(answer, self._unpack_now)
+            raise UnsupportedVersion(f"{self._what} {LISTING_UNSUPPORTED}") from None
+        return decode_page(result, self._unpack_now)
 
     async def dead_letters(self, timeout: Timeout = None) -> Queue[T] | None:
         """Return the queue with the items that this one could not deliver; None if they are dropped.
@@ -464,12 +464,12 @@ class Queue(TypedHandle[T]):
             CallTimeout: no replica answered in time.
             UnsupportedVersion: the replicas run an older release.
         """
-        from raftcoord.objects.store.names_handle import info_of
-        from raftcoord.objects.store.operations import Find, entry_of
+        from raftcoord.objects.store.names_handle import to_object_info
+        from raftcoord.objects.store.operations import Find, find_entry
 
-        entry = entry_of("queues", await self._call(Find([self._key]), timeout))
+        entry = find_entry("queues", await self._call(Find([self._key]), timeout))
         if entry is not None and entry.dead_letters is not None:
-            name = info_of(entry, self._client.namespace).dead_letters
+            name = to_object_info(entry, self._client.namespace).dead_letters
             found = Queue[T](name, client=self._client, type=self._type)
             if found._key != entry.dead_letters:
                 raise ValueError(f"{found._what} is in another namespace than this client")
@@ -485,10 +485,10 @@ class Queue(TypedHandle[T]):
         await self._call(Close(self._key), timeout)
 
 
-def is_part(blobs: list[bytes]) -> bool:
+def may_have_more(blobs: list[bytes]) -> bool:
     """Whether there may be more items than a `get` of all has returned."""
     # With fewer bytes, one more item of the largest size would have fitted.
-    return len(blobs) >= BATCH_ITEMS_MAX or sum(map(len, blobs)) >= ANSWER_BYTES_MAX - VALUE_BYTES_MAX
+    return len(blobs) >= BATCH_ITEMS_MAX or sum(map(len, blobs)) >= RESULT_BYTES_MAX - VALUE_BYTES_MAX
 
 
 def item_count(batch: bool | int) -> int:

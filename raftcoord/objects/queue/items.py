@@ -7,15 +7,15 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from raftcoord.machine.sizes import PLACE_BYTES
+from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.sizes import size_of as size_of_field
 from raftcoord.machine.waiting import Kind
 
-_BEFORE_ALL: Final = -(2**61)  # as a position
-_LOAN_BYTES: Final = PLACE_BYTES + size_of_field([0, "queues", [b"", 0, 0, []]])
+_LEGACY_POSITION_BASE: Final = -(2**61)  # as a position
+_LOAN_BYTES: Final = SLOT_BYTES + size_of_field([0, "queues", [b"", 0, 0, []]])
 
 
-class Tracked(NamedTuple):
+class TrackedItem(NamedTuple):
     """An item with a key, or one that came back from a claim."""
 
     value: bytes
@@ -23,8 +23,8 @@ class Tracked(NamedTuple):
     key: bytes | None
 
 
-class Labelled(NamedTuple):
-    """An item with what only clusters of version 2 have; the first fields are those of `Tracked`."""
+class LabelledItem(NamedTuple):
+    """An item with what only clusters of version 2 have; the first fields are those of `TrackedItem`."""
 
     value: bytes
     deliveries: int
@@ -34,10 +34,10 @@ class Labelled(NamedTuple):
     once_for_ms: int
 
 
-Unplaced: TypeAlias = "bytes | Tracked | Labelled"  # nearly all of them are plain values
+BareItem: TypeAlias = "bytes | TrackedItem | LabelledItem"  # nearly all of them are plain values
 
 
-class Placed(NamedTuple):
+class PositionedItem(NamedTuple):
     """An item with its place in the line (see `line.py`); only clusters of version 3 have these.
 
     Attributes:
@@ -46,19 +46,19 @@ class Placed(NamedTuple):
 
     position: int
     number: int
-    item: Unplaced
+    item: BareItem
     expires_ms: int = 0
 
 
-Item: TypeAlias = "Unplaced | Placed"
+Item: TypeAlias = "BareItem | PositionedItem"
 
 
-def unplaced(item: Item) -> Unplaced:
+def without_position(item: Item) -> BareItem:
     """Return an item without its place."""
-    return item.item if isinstance(item, Placed) else item
+    return item.item if isinstance(item, PositionedItem) else item
 
 
-def with_places(items: Sequence[Item], number: int, position: int | None) -> list[Placed]:
+def with_positions(items: Sequence[Item], number: int, position: int | None) -> list[PositionedItem]:
     """Return items that were away, each with its place.
 
     Args:
@@ -66,17 +66,21 @@ def with_places(items: Sequence[Item], number: int, position: int | None) -> lis
         position: of the first one, if they stood next to each other in a plain line.
     """
     if position is not None:
-        return [Placed(position + index, 0, unplaced(item)) for index, item in enumerate(items)]
+        return [
+            PositionedItem(position + index, 0, without_position(item)) for index, item in enumerate(items)
+        ]
     return [
-        item if isinstance(item, Placed) else Placed(_BEFORE_ALL + number, index, item)
+        item
+        if isinstance(item, PositionedItem)
+        else PositionedItem(_LEGACY_POSITION_BASE + number, index, item)
         for index, item in enumerate(items)
     ]
 
 
 def priority_of(item: Item) -> int:
     """Return the priority of an item; 0 for most."""
-    item = item.item if isinstance(item, Placed) else item
-    return item.priority if isinstance(item, Labelled) else 0
+    item = item.item if isinstance(item, PositionedItem) else item
+    return item.priority if isinstance(item, LabelledItem) else 0
 
 
 def item_of(
@@ -86,17 +90,21 @@ def item_of(
     priority: int = 0,
     headers: bytes | None = None,
     once_for_ms: int = 0,
-) -> Unplaced:
+) -> BareItem:
     """Return an item in its shortest form."""
     if priority or headers is not None or once_for_ms:
-        return Labelled(value, deliveries, key, priority, headers, once_for_ms)
-    return Tracked(value, deliveries, key) if deliveries or key is not None else value
+        return LabelledItem(value, deliveries, key, priority, headers, once_for_ms)
+    return TrackedItem(value, deliveries, key) if deliveries or key is not None else value
 
 
 def value_of(item: Item) -> bytes:
     """Return what was put."""
     return (
-        item if isinstance(item, bytes) else value_of(item.item) if isinstance(item, Placed) else item.value
+        item
+        if isinstance(item, bytes)
+        else value_of(item.item)
+        if isinstance(item, PositionedItem)
+        else item.value
     )
 
 
@@ -109,16 +117,16 @@ def stored_bytes(items: Iterable[Item]) -> int:
     """Return what items take of the store."""
     size_bytes = 0
     for item in items:
-        size_bytes += PLACE_BYTES + (len(item) if isinstance(item, bytes) else _parts_bytes(item))
+        size_bytes += SLOT_BYTES + (len(item) if isinstance(item, bytes) else _parts_bytes(item))
     return size_bytes
 
 
-def _parts_bytes(item: Tracked | Labelled | Placed) -> int:
-    if isinstance(item, Placed):
+def _parts_bytes(item: TrackedItem | LabelledItem | PositionedItem) -> int:
+    if isinstance(item, PositionedItem):
         inner = item.item
-        return PLACE_BYTES * len(item) + (len(inner) if isinstance(inner, bytes) else _parts_bytes(inner))
-    size_bytes = PLACE_BYTES * len(item) + len(item.value) + len(item.key or b"")
-    return size_bytes + len(item.headers or b"") if isinstance(item, Labelled) else size_bytes
+        return SLOT_BYTES * len(item) + (len(inner) if isinstance(inner, bytes) else _parts_bytes(inner))
+    size_bytes = SLOT_BYTES * len(item) + len(item.value) + len(item.key or b"")
+    return size_bytes + len(item.headers or b"") if isinstance(item, LabelledItem) else size_bytes
 
 
 def encode_items(items: Iterable[Item]) -> list[Any]:
@@ -128,22 +136,24 @@ def encode_items(items: Iterable[Item]) -> list[Any]:
 
 def decode_items(encoded: Iterable[Any]) -> list[Item]:
     """Return the items of these plain values."""
-    return [item if isinstance(item, bytes) else _decoded_item(item) for item in encoded]
+    return [item if isinstance(item, bytes) else _decode_item(item) for item in encoded]
 
 
-def _decoded_item(parts: Sequence[Any]) -> Item:
+def _decode_item(parts: Sequence[Any]) -> Item:
     if isinstance(parts[0], bytes):
-        return _decoded(parts)
+        return _decode_parts(parts)
     position, number, item, expires_ms = parts
-    return Placed(position, number, item if isinstance(item, bytes) else _decoded(item), expires_ms)
+    return PositionedItem(
+        position, number, item if isinstance(item, bytes) else _decode_parts(item), expires_ms
+    )
 
 
-def _decoded(parts: Iterable[Any]) -> Tracked | Labelled:
+def _decode_parts(parts: Iterable[Any]) -> TrackedItem | LabelledItem:
     value, deliveries, key, *labels = parts
-    return Labelled(value, deliveries, key, *labels) if labels else Tracked(value, deliveries, key)
+    return LabelledItem(value, deliveries, key, *labels) if labels else TrackedItem(value, deliveries, key)
 
 
-class Delayed(NamedTuple):
+class DelayedItem(NamedTuple):
     """An item that waits for its time. Its first two fields order it among others, and no two have the same.
 
     Attributes:
@@ -153,50 +163,50 @@ class Delayed(NamedTuple):
 
     due_ms: int
     number: int
-    returns: bool
+    is_redelivery: bool
     item: Item
 
     @property
     def stored_bytes(self) -> int:
         """What it takes of the store."""
-        return 4 * PLACE_BYTES + stored_bytes((self.item,))
+        return 4 * SLOT_BYTES + stored_bytes((self.item,))
 
 
-def decode_delayed(encoded: Iterable[Any]) -> list[Delayed]:
+def decode_delayed(encoded: Iterable[Any]) -> list[DelayedItem]:
     """Return the delayed items of these plain values."""
-    return [Delayed(*fields, *decode_items((item,))) for *fields, item in encoded]
+    return [DelayedItem(*fields, *decode_items((item,))) for *fields, item in encoded]
 
 
 class Loan:
     """Items that a session was sent and has not confirmed.
 
     `birth` names the queue's incarnation, `number` counts the loans, claims and delays of that queue.
-    `position` is as for `with_places`.
+    `position` is as for `with_positions`.
     """
 
-    __slots__ = ("birth", "items", "kind", "number", "position", "queue", "size_bytes")
+    __slots__ = ("incarnation", "items", "kind", "number", "position", "queue", "size_bytes")
 
     def __init__(
         self,
         kind: Kind,
         queue: bytes,
-        birth: int,
+        incarnation: int,
         number: int,
         items: list[Item],
         position: int | None = None,
     ) -> None:
         self.kind, self.position = kind, position
-        self.queue, self.birth, self.number, self.items = queue, birth, number, items
+        self.queue, self.incarnation, self.number, self.items = queue, incarnation, number, items
         self.size_bytes = (
-            _LOAN_BYTES + len(queue) + stored_bytes(items) + (0 if position is None else PLACE_BYTES)
+            _LOAN_BYTES + len(queue) + stored_bytes(items) + (0 if position is None else SLOT_BYTES)
         )
 
     def __repr__(self) -> str:
-        return f"<Loan {self.number} of {self.queue!r} birth={self.birth} items={len(self.items)}>"
+        return f"<Loan {self.number} of {self.queue!r} birth={self.incarnation} items={len(self.items)}>"
 
     def fields(self) -> list[Any]:
         """Return the loan as plain values."""
-        fields = [self.queue, self.birth, self.number, encode_items(self.items)]
+        fields = [self.queue, self.incarnation, self.number, encode_items(self.items)]
         return fields if self.position is None else [*fields, self.position]
 
 
@@ -212,17 +222,17 @@ class Claim(Struct, eq=False):
     session: int
     sequence: int
     number: int
-    content: Tracked | Labelled
+    content: TrackedItem | LabelledItem
     place: tuple[int, int, int] | None = None
 
     @classmethod
-    def begun(cls, session: int, sequence: int, number: int, item: Item, position: int | None) -> Claim:
-        """Return the claim that begins with the next delivery of an item; `position` as for `with_places`."""
+    def from_item(cls, session: int, sequence: int, number: int, item: Item, position: int | None) -> Claim:
+        """Return the claim that begins with the next delivery of an item; `position` as for `with_positions`."""
         place = None if position is None else (position, 0, 0)
-        if isinstance(item, Placed):
+        if isinstance(item, PositionedItem):
             place, item = (item.position, item.number, item.expires_ms), item.item
         if isinstance(item, bytes):
-            return cls(session, sequence, number, Tracked(item, 1, None), place)
+            return cls(session, sequence, number, TrackedItem(item, 1, None), place)
         return cls(session, sequence, number, item._replace(deliveries=item.deliveries + 1), place)
 
     @property
@@ -232,23 +242,25 @@ class Claim(Struct, eq=False):
 
     @property
     def headers(self) -> bytes | None:
-        return self.content.headers if isinstance(self.content, Labelled) else None
+        return self.content.headers if isinstance(self.content, LabelledItem) else None
 
     def item(self, deliveries: int) -> Item:
         """Return the item with its number of deliveries."""
         value, _, *others = self.content
         item = item_of(value, deliveries, *others)
-        return item if self.place is None else Placed(self.place[0], self.place[1], item, self.place[2])
+        return (
+            item if self.place is None else PositionedItem(self.place[0], self.place[1], item, self.place[2])
+        )
 
     def dead_letter(self) -> Item:
         """Return the item as it goes to the dead letters: without its key."""
-        priority = self.content.priority if isinstance(self.content, Labelled) else 0
+        priority = self.content.priority if isinstance(self.content, LabelledItem) else 0
         return item_of(self.content.value, priority=priority, headers=self.headers)
 
     @property
     def stored_bytes(self) -> int:
         """What the claim takes of the store: its fence and its fields."""
-        return (5 if self.place is None else 9) * PLACE_BYTES + _parts_bytes(self.content)
+        return (5 if self.place is None else 9) * SLOT_BYTES + _parts_bytes(self.content)
 
     def fields(self) -> list[Any]:
         """Return the claim as plain values."""
@@ -265,4 +277,4 @@ class Claim(Struct, eq=False):
         """Return the claim with these fields."""
         session, sequence, number, *content = fields
         place = tuple(content.pop()) if isinstance(content[-1], list | tuple) else None
-        return cls(session, sequence, number, _decoded(content), place)
+        return cls(session, sequence, number, _decode_parts(content), place)

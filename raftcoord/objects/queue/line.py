@@ -1,7 +1,7 @@
 """The items of a queue that can be taken now, in their order. The rules are in `state.py`.
 
 Each priority has a lane. Most items stand in its `deque`, where their positions follow from that of the head.
-An item that may leave from the middle, or has returned there, says its place itself (`Placed`).
+An item that may leave from the middle, or has returned there, says its place itself (`PositionedItem`).
 
 Invariants:
   1. The items of a lane are in the order of (position, number); in the `deque` the number is 0.
@@ -19,22 +19,22 @@ from typing import TypeAlias
 
 from msgspec import Struct, field
 
-from raftcoord.machine.sorted_list import Run
-from raftcoord.objects.queue.items import Item, Placed, Unplaced, priority_of
+from raftcoord.machine.sorted_list import SortedList
+from raftcoord.objects.queue.items import BareItem, Item, PositionedItem, priority_of
 
-Spot: TypeAlias = tuple[int, int]  # position, number
+SortKey: TypeAlias = tuple[int, int]  # position, number
 
 
 class _Lane(Struct, eq=False):
     """The items of one priority."""
 
     priority: int
-    plain: deque[Unplaced] = field(default_factory=deque)
-    placed: dict[Spot, Placed] = {}
-    spots: Run[Spot] | tuple[()] = ()  # of those
+    plain: deque[BareItem] = field(default_factory=deque)
+    positioned: dict[SortKey, PositionedItem] = {}
+    sort_keys: SortedList[SortKey] | tuple[()] = ()  # of those
 
 
-class Line:
+class ReadyItems:
     """Items by priority, and within one in the order in which they came.
 
     Attributes:
@@ -46,12 +46,12 @@ class Line:
 
     def __init__(self) -> None:
         self._lanes = [_Lane(0)]  # the highest first; only that of priority 0 may be empty
-        self._expiries: Run[tuple[int, int, Spot]] | tuple[()] = ()  # time, priority
+        self._expiries: SortedList[tuple[int, int, SortKey]] | tuple[()] = ()  # time, priority
         self.length = 0
         self.heads: list[int] = []
 
     def __repr__(self) -> str:
-        return f"<Line items={self.length} heads={self.heads}>"
+        return f"<ReadyItems items={self.length} heads={self.heads}>"
 
     def __len__(self) -> int:
         return self.length
@@ -59,32 +59,34 @@ class Line:
     def __iter__(self) -> Iterator[Item]:
         if self.is_plain:
             return iter(self._lanes[0].plain)
-        return chain.from_iterable(map(self._in_order, self._lanes))
+        return chain.from_iterable(map(self._iter_lane, self._lanes))
 
-    def _in_order(self, lane: _Lane) -> Iterator[Item]:
-        if not lane.placed:
+    def _iter_lane(self, lane: _Lane) -> Iterator[Item]:
+        if not lane.positioned:
             return iter(lane.plain)
-        return (item for _, item in self._merged(lane, lane.plain, self.head(lane.priority), lane.spots))
+        return (
+            item for _, item in self._merge_lane(lane, lane.plain, self.head(lane.priority), lane.sort_keys)
+        )
 
     @staticmethod
-    def _merged(
-        lane: _Lane, plain: Iterable[Item], first: int, spots: Iterable[Spot]
-    ) -> Iterator[tuple[Spot, Item]]:
+    def _merge_lane(
+        lane: _Lane, plain: Iterable[Item], first: int, sort_keys: Iterable[SortKey]
+    ) -> Iterator[tuple[SortKey, Item]]:
         numbered = (((position, 0), item) for position, item in enumerate(plain, first))
-        return heapq.merge(numbered, ((spot, lane.placed[spot]) for spot in spots))
+        return heapq.merge(numbered, ((sort_key, lane.positioned[sort_key]) for sort_key in sort_keys))
 
     def stored(self) -> list[Item]:
         """Return the items for a snapshot: `extend` makes the same line of them."""
         items: list[Item] = []
         for lane in self._lanes:
             items += lane.plain
-            items += map(lane.placed.__getitem__, lane.spots)
+            items += map(lane.positioned.__getitem__, lane.sort_keys)
         return items
 
     @property
     def is_plain(self) -> bool:
         """Whether no item has a priority, or says its place."""
-        return len(self._lanes) == 1 and not self._lanes[0].placed
+        return len(self._lanes) == 1 and not self._lanes[0].positioned
 
     @property
     def priority(self) -> int:
@@ -103,12 +105,12 @@ class Line:
 
     def _lane(self, priority: int) -> _Lane:
         """Return the lane of a priority, for an item that is there or comes."""
-        for place, lane in enumerate(self._lanes):
+        for index, lane in enumerate(self._lanes):
             if lane.priority < priority:
-                self._lanes.insert(place, _Lane(priority))
+                self._lanes.insert(index, _Lane(priority))
             if lane.priority <= priority:
                 break
-        return self._lanes[place]
+        return self._lanes[index]
 
     # Items that come.
 
@@ -122,29 +124,29 @@ class Line:
         for item in items:
             lane = self._lane(priority_of(item))
             self.length += 1
-            if not isinstance(item, Placed):
+            if not isinstance(item, PositionedItem):
                 lane.plain.append(item)
                 continue
-            spot = item.position, item.number
-            lane.placed[spot] = item
-            lane.spots = lane.spots or Run()
-            lane.spots.add(spot)
+            sort_key = item.position, item.number
+            lane.positioned[sort_key] = item
+            lane.sort_keys = lane.sort_keys or SortedList()
+            lane.sort_keys.add(sort_key)
             if item.expires_ms:
-                self._expiries = self._expiries or Run()
-                self._expiries.add((item.expires_ms, lane.priority, spot))
+                self._expiries = self._expiries or SortedList()
+                self._expiries.add((item.expires_ms, lane.priority, sort_key))
 
     def last_position(self, priority: int) -> int:
         """Return the position for an item at the end of a priority; it needs a number above all others."""
         length = next((len(lane.plain) for lane in self._lanes if lane.priority == priority), 0)
         return self.head(priority) + length - 1
 
-    def push_front(self, items: Sequence[Unplaced]) -> None:
+    def push_front(self, items: Sequence[BareItem]) -> None:
         """Put items at the heads of their priorities, where they return before version 3."""
         for item in reversed(items):
             self._lane(priority_of(item)).plain.appendleft(item)
         self.length += len(items)
 
-    def undo_take(self, items: Sequence[Unplaced]) -> None:
+    def undo_take(self, items: Sequence[BareItem]) -> None:
         """Put back the items without a priority that stood just before the head."""
         self._lanes[-1].plain.extendleft(reversed(items))
         self.length += len(items)
@@ -152,87 +154,93 @@ class Line:
 
     # Items that go.
 
-    def take(self, count: int, *, has_places: bool) -> tuple[list[Item], list[Item], int | None]:
+    def take(self, count: int, *, has_positions: bool) -> tuple[list[Item], list[Item], int | None]:
         """Remove the first items; return them as they stood here, and as they are while they are away.
 
         With `has_places` they say their places then, unless the line is plain: then the third result is
         the position of the first.
         """
         lane = self._lanes[0]
-        if lane.priority or lane.placed:
-            pairs = [self._take_first(has_places) for _ in range(count)]
-            return [stood for stood, _ in pairs], [away for _, away in pairs], None
+        if lane.priority or lane.positioned:
+            pairs = [self._take_first(has_positions) for _ in range(count)]
+            return [queued for queued, _ in pairs], [taken for _, taken in pairs], None
         take, heads = lane.plain.popleft, self.heads
         items: list[Item] = [take()] if count == 1 else [take() for _ in range(count)]
         self.length -= count
-        if not has_places:
+        if not has_positions:
             return items, items, None
         if not heads:
             heads.append(0)
         heads[0] += count
         return items, items, heads[0] - count
 
-    def _take_first(self, has_places: bool) -> tuple[Item, Item]:
+    def _take_first(self, has_positions: bool) -> tuple[Item, Item]:
         lane = self._lanes[0]
         head = self.head(lane.priority)
-        if lane.spots and (not lane.plain or lane.spots.first[0] < head):
-            placed = self._remove(lane, lane.spots.first)
-            return placed, placed
+        if lane.sort_keys and (not lane.plain or lane.sort_keys.first[0] < head):
+            positioned = self._remove(lane, lane.sort_keys.first)
+            return positioned, positioned
         item = lane.plain.popleft()
-        self._left(lane)
-        if not has_places:
+        self._on_removed(lane)
+        if not has_positions:
             return item, item
         self._move_head(lane.priority, 1)
-        return item, Placed(head, 0, item)
+        return item, PositionedItem(head, 0, item)
 
     @property
     def expires_ms(self) -> int | None:
         """When the next item expires; None for never."""
         return self._expiries.first[0] if self._expiries else None
 
-    def take_expired(self) -> Placed:
+    def take_expired(self) -> PositionedItem:
         """Remove the item that expires first."""
         assert self._expiries
-        _, priority, spot = self._expiries.first
-        return self._remove(self._lane(priority), spot)
+        _, priority, sort_key = self._expiries.first
+        return self._remove(self._lane(priority), sort_key)
 
-    def _remove(self, lane: _Lane, spot: Spot) -> Placed:
-        assert lane.spots
-        item = lane.placed.pop(spot)
-        lane.spots.discard(spot)
+    def _remove(self, lane: _Lane, sort_key: SortKey) -> PositionedItem:
+        assert lane.sort_keys
+        item = lane.positioned.pop(sort_key)
+        lane.sort_keys.discard(sort_key)
         if self._expiries and item.expires_ms:
-            self._expiries.discard((item.expires_ms, lane.priority, spot))
-        self._left(lane)
+            self._expiries.discard((item.expires_ms, lane.priority, sort_key))
+        self._on_removed(lane)
         return item
 
-    def _left(self, lane: _Lane) -> None:
+    def _on_removed(self, lane: _Lane) -> None:
         self.length -= 1
-        if lane.priority and not (lane.plain or lane.placed):
+        if lane.priority and not (lane.plain or lane.positioned):
             self._lanes.remove(lane)
 
     # Pages.
 
-    def behind(self, priority: int, spot: Spot | None, count: int) -> Iterator[tuple[int, Spot, Item]]:
+    def items_after(
+        self, priority: int, sort_key: SortKey | None, count: int
+    ) -> Iterator[tuple[int, SortKey, Item]]:
         """Yield so many items or more with their priorities and spots, from behind a spot of a priority."""
         for lane in self._lanes:
             if lane.priority > priority:
                 continue
             head, start = self.head(lane.priority), 0
-            spots: Iterable[Spot] = lane.spots
-            if spot is not None and lane.priority == priority:
-                start = min(max(0, spot[0] + 1 - head), len(lane.plain))
-                spots = lane.spots.values_from((spot[0], spot[1] + 1)) if lane.spots else ()
-            for found, item in self._merged(lane, _part(lane.plain, start, count), head + start, spots):
-                yield lane.priority, found, item
+            sort_keys: Iterable[SortKey] = lane.sort_keys
+            if sort_key is not None and lane.priority == priority:
+                start = min(max(0, sort_key[0] + 1 - head), len(lane.plain))
+                sort_keys = (
+                    lane.sort_keys.values_from((sort_key[0], sort_key[1] + 1)) if lane.sort_keys else ()
+                )
+            for found_key, item in self._merge_lane(
+                lane, _slice_deque(lane.plain, start, count), head + start, sort_keys
+            ):
+                yield lane.priority, found_key, item
 
 
-def _part(line: deque[Unplaced], start: int, count: int) -> list[Unplaced]:
+def _slice_deque(items: deque[BareItem], start: int, count: int) -> list[BareItem]:
     """Return items from the middle of a line.
 
     To turn the line takes a tenth of the time that it takes to step over the items.
     """
-    line.rotate(-start)
+    items.rotate(-start)
     try:
-        return list(islice(line, min(count, len(line) - start)))
+        return list(islice(items, min(count, len(items) - start)))
     finally:
-        line.rotate(start)
+        items.rotate(start)

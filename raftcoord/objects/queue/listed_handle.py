@@ -10,7 +10,7 @@ from raftcoord.objects.queue.operations import ListedItem, Place
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
 
-NOT_LISTED: Final = "cannot be listed: the cluster needs version 3: run `raftcoord upgrade`"
+LISTING_UNSUPPORTED: Final = "cannot be listed: the cluster needs version 3: run `raftcoord upgrade`"
 
 
 @public("raftcoord")
@@ -58,11 +58,11 @@ class ItemPage(NamedTuple, Generic[T]):
     """Some items of a queue, and where the next ones follow; None if these are the last."""
 
     items: list[QueueItem[T]]
-    place: Place | None
+    cursor: Place | None
 
 
-def page_of(answer: Any, unpack: Callable[[bytes], T]) -> ItemPage[T]:
+def decode_page(result: Any, unpack: Callable[[bytes], T]) -> ItemPage[T]:
     """Return the page in an answer to `Items`."""
-    place, listed = answer
-    items = [QueueItem(ListedItem(*one), unpack) for one in listed]
-    return ItemPage(items, None if place is None else Place(*place))
+    cursor, listed = result
+    items = [QueueItem(ListedItem(*fields), unpack) for fields in listed]
+    return ItemPage(items, None if cursor is None else Place(*cursor))

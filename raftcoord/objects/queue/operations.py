@@ -66,7 +66,7 @@ PAGE_ITEMS_MAX: Final = 1000
 GROUP_QUEUES_MAX: Final = 256
 CLAIMED_MAX: Final = 1000  # items of one answer
 CLEARED_MAX: Final = 5000  # items of one operation
-_DOUBLINGS: Final = 40  # so many take any delay over that
+_BACKOFF_DOUBLINGS: Final = 40  # so many take any delay over that
 
 Maxsize: TypeAlias = Annotated[int, Meta(ge=0, le=MAXSIZE_MAX)]
 Headers: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=HEADERS_BYTES_MAX)]
@@ -90,39 +90,42 @@ class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     dead_letters: Name | None = None
     yields: bool = False
 
-    def difference(self, named: Options) -> list[Any] | None:
+    def first_conflict(self, declared: Options) -> list[Any] | None:
         """Return the first option that is named with another value than this one: its name and this value."""
-        for name, own, value in zip(NAMES, self.values, named.values, strict=True):
-            if value is not None and own is not None and value != own:
-                return [name, own]
+        for name, current, value in zip(OPTION_NAMES, self.values, declared.values, strict=True):
+            if value is not None and current is not None and value != current:
+                return [name, current]
         return None
 
-    def completed(self, named: Options) -> Options:
+    def with_defaults(self, declared: Options) -> Options:
         """Return these options; those that are not set are the named ones."""
-        return options_with(
-            *(value if own is None else own for own, value in zip(self.values, named.values, strict=True))
+        return options_from_values(
+            *(
+                value if current is None else current
+                for current, value in zip(self.values, declared.values, strict=True)
+            )
         )
 
-    def is_without_end(self, named: Options) -> bool:
+    def lacks_deliveries_max(self, declared: Options) -> bool:
         """Whether dead letters are named for a queue with these options, in which no delivery is the last."""
-        return named.dead_letters is not None and not named.yields and not self.deliveries_max
+        return declared.dead_letters is not None and not declared.yields and not self.deliveries_max
 
     @property
     def values(self) -> tuple[Any, ...]:
-        """The value of each option, in the order of `NAMES`."""
+        """The value of each option, in the order of `OPTION_NAMES`."""
         return self.maxsize, self.retry_delay_ms, self.deliveries_max, self.dead_letters, None
 
     @property
     def stored(self) -> list[Any]:
         """The options as plain values; an empty list if none is set, as for most queues."""
-        return [] if self == NOT_SET else list(self.values[:-1])
+        return [] if self == NO_OPTIONS else list(self.values[:-1])
 
     def retry_delay_after(self, deliveries: int) -> int:
         """Return how long an item waits after so many deliveries, in milliseconds."""
         first_ms = RETRY_DELAY_MS if self.retry_delay_ms is None else self.retry_delay_ms
-        return min(first_ms << min(deliveries - 1, _DOUBLINGS), max(first_ms, RETRY_DELAY_MS_MAX))
+        return min(first_ms << min(deliveries - 1, _BACKOFF_DOUBLINGS), max(first_ms, RETRY_DELAY_MS_MAX))
 
-    def is_last(self, deliveries: int) -> bool:
+    def is_last_delivery(self, deliveries: int) -> bool:
         """Whether an item that was delivered so often must not be delivered again."""
         return 0 < (self.deliveries_max or 0) <= deliveries
 
@@ -145,22 +148,22 @@ class TimedOptions(Options, frozen=True):
         return list(self.values)
 
 
-NAMES: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
-NOT_SET: Final = Options()
+OPTION_NAMES: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
+NO_OPTIONS: Final = Options()
 
 
-def options_with(*values: Any) -> Options:
-    """Return the options with these values, in the order of `NAMES`, in the oldest form that has them."""
-    if len(values) < len(NAMES) or values[-1] is None:
-        return Options(*values[: len(NAMES) - 1])
-    return TimedOptions(**dict(zip(NAMES, values, strict=True)))
+def options_from_values(*values: Any) -> Options:
+    """Return the options with these values, in the order of `OPTION_NAMES`, in the oldest form that has them."""
+    if len(values) < len(OPTION_NAMES) or values[-1] is None:
+        return Options(*values[: len(OPTION_NAMES) - 1])
+    return TimedOptions(**dict(zip(OPTION_NAMES, values, strict=True)))
 
 
-def timed(options: Options | None) -> TimedOptions | None:
+def as_timed_options(options: Options | None) -> TimedOptions | None:
     """Return options in the form of version 3."""
     if options is None or isinstance(options, TimedOptions):
         return options
-    return TimedOptions(**dict(zip(NAMES, options.values, strict=True)), yields=options.yields)
+    return TimedOptions(**dict(zip(OPTION_NAMES, options.values, strict=True)), yields=options.yields)
 
 
 class Put(WaitOperation[int], tag=32):
@@ -231,7 +234,7 @@ class Get(WaitOperation[list[bytes]], tag=33):
         if self.count == 0:
             raise ValueError("count is above 0, or -1 for all")
 
-    def undo(self, sequence: int, answer: list[bytes]) -> Operation[Any]:
+    def undo(self, sequence: int, result: list[bytes]) -> Operation[Any]:
         return Return(sequence)
 
 
@@ -282,7 +285,7 @@ class Claim(WaitOperation[tuple[int, bytes, int]], tag=36):
     name: Name
     options: Options | None = None
 
-    def undo(self, sequence: int, answer: tuple[int, bytes, int]) -> Operation[Any]:
+    def undo(self, sequence: int, result: tuple[int, bytes, int]) -> Operation[Any]:
         return Return(sequence)  # a Nack would count as a delivery
 
 
@@ -322,7 +325,7 @@ class ClaimMany(WaitOperation[list[Claimed]], tag=47):
         if len(set(self.names)) < len(self.names):
             raise ValueError("a queue is named twice")
 
-    def undo(self, sequence: int, answer: list[Claimed]) -> Operation[Any]:
+    def undo(self, sequence: int, result: list[Claimed]) -> Operation[Any]:
         return Return(sequence)
 
 

@@ -21,8 +21,8 @@ from raftcoord.objects.queue.operations import (
     DELIVERIES_MAX,
     HEADERS_BYTES_MAX,
     MAXSIZE_MAX,
-    NAMES,
-    NOT_SET,
+    NO_OPTIONS,
+    OPTION_NAMES,
     PRIORITY_MAX,
     Get,
     GetTimed,
@@ -31,21 +31,21 @@ from raftcoord.objects.queue.operations import (
     PutLabelled,
     PutTimed,
     TimedOptions,
-    options_with,
-    timed,
+    as_timed_options,
+    options_from_values,
 )
 from raftcoord.protocol.errors import Code, Conflict, ValueTooLarge
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, pack_value, unpack_value
 
 _ARGUMENTS: Final = dict(
-    zip(NAMES, ("maxsize", "retry_delay", "deliveries_max", "dead_letter", "unused_ttl"), strict=True)
+    zip(OPTION_NAMES, ("maxsize", "retry_delay", "deliveries_max", "dead_letter", "unused_ttl"), strict=True)
 )
 ACCEPTED_MAX: Final = 1000  # by client; it insists again on those that it has not used for longest
-_AFTER_OPTIONS: Final = frozenset({Code.EMPTY, Code.FULL, Code.CLOSED})
+_OPTIONS_ACCEPTED_CODES: Final = frozenset({Code.EMPTY, Code.FULL, Code.CLOSED})
 
 _Accepted: TypeAlias = OrderedDict[tuple[bytes, tuple[Any, ...]], None]  # key of the queue, its options
-_accepted_by: Final[WeakKeyDictionary[Client, _Accepted]] = WeakKeyDictionary()
+_accepted_by_client: Final[WeakKeyDictionary[Client, _Accepted]] = WeakKeyDictionary()
 
 
 @public("raftcoord")
@@ -58,7 +58,7 @@ class InconsistentOptions(Conflict, ValueError):
     """
 
 
-class NamedOptions:
+class DeclaredOptions:
     """The options that a handle names in its operations: `with named as options: …`.
 
     Args:
@@ -67,10 +67,10 @@ class NamedOptions:
 
     def __init__(self, options: Options, client: Client, key: bytes) -> None:
         self._options = options
-        self._is_empty = options == NOT_SET
+        self._is_empty = options == NO_OPTIONS
         self._namespace = client.namespace  # which messages leave out
         self._key = key
-        self._accepted = _accepted_by.setdefault(client, OrderedDict())
+        self._accepted = _accepted_by_client.setdefault(client, OrderedDict())
 
     def __enter__(self) -> Options | None:
         if self._is_empty:
@@ -84,11 +84,11 @@ class NamedOptions:
             self._accept()
 
     @property
-    def yielding(self) -> Options | None:
+    def as_defaults(self) -> Options | None:
         """The options for an operation that sets what the queue lacks, and never insists."""
         return None if self._is_empty else replace(self._options, yields=True)
 
-    def insist_no_more(self) -> None:
+    def stop_enforcing(self) -> None:
         """Let the queue keep another value from now on."""
         if not self._options.yields:
             self._options = replace(self._options, yields=True)
@@ -101,45 +101,48 @@ class NamedOptions:
             accepted.move_to_end(options)
             if len(accepted) > ACCEPTED_MAX:
                 accepted.popitem(last=False)
-        self.insist_no_more()
+        self.stop_enforcing()
 
-    def judge(self, what: str, code: int, payload: Any) -> None:
+    def check_conflict(self, what: str, code: int, payload: Any) -> None:
         """Learn from an answer that is not OK. Raises InconsistentOptions if the options are the reason."""
         if code == Code.CONFLICT:
-            raise self._inconsistent(what, *payload[:2])
-        if code in _AFTER_OPTIONS:
+            raise self._conflict_error(what, *payload[:2])
+        if code in _OPTIONS_ACCEPTED_CODES:
             self._accept()
 
-    def _inconsistent(self, what: str, name: str, value: Any) -> InconsistentOptions:
+    def _conflict_error(self, what: str, name: str, value: Any) -> InconsistentOptions:
         if name == "deliveries_max" and self._options.deliveries_max is None:
             return InconsistentOptions(
                 f"{what}: its dead_letter would get nothing, because it has no deliveries_max. Give both, "
                 "such as deliveries_max=5"
             )
         argument = _ARGUMENTS.get(name, name)
-        own, other = (self._shown(name, one) for one in (getattr(self._options, name, None), value))
+        own, other = (
+            self._format_value(name, option_value)
+            for option_value in (getattr(self._options, name, None), value)
+        )
         return InconsistentOptions(
             f"{what}: its {argument} is {other}, not {own}; another program has set it. Leave {argument} "
             "out, give the same value, or change it for all programs with `configure`"
         )
 
-    def _shown(self, name: str, value: Any) -> str:
+    def _format_value(self, name: str, value: Any) -> str:
         if name.endswith("_ms") and value is not None:
             return f"{value / 1000:g} s"
         if type(value) is not bytes:
             return str(value)
         key = unpack_value(value)
-        is_ours = self._namespace is not None and type(key) is tuple and key[0] == self._namespace
-        return repr(key[1] if is_ours else key)
+        is_in_namespace = self._namespace is not None and type(key) is tuple and key[0] == self._namespace
+        return repr(key[1] if is_in_namespace else key)
 
-    def change(self, options: Options) -> None:
+    def update(self, options: Options) -> None:
         """The queue has these options now: name them instead of the old ones."""
-        self._options = options.completed(self._options)
-        self._is_empty = self._options == NOT_SET
+        self._options = options.with_defaults(self._options)
+        self._is_empty = self._options == NO_OPTIONS
         self._accept()
 
 
-def options_of(
+def parse_options(
     maxsize: int | None,
     retry_delay: Timeout,
     deliveries_max: int | None,
@@ -147,7 +150,7 @@ def options_of(
     unused_ttl: Timeout,
 ) -> Options:
     """Return the options of these arguments. Raises TypeError or ValueError."""
-    return options_with(
+    return options_from_values(
         check_maxsize(maxsize),
         None if retry_delay is None else parse_delay_ms(retry_delay, what="retry_delay"),
         check_count(deliveries_max, DELIVERIES_MAX, "deliveries_max"),
@@ -204,14 +207,14 @@ class ItemOptions(ItemsOptions, total=False):
     once_for: Timeout
 
 
-def getting(queue: bytes, count: int, options: Options | None, *, wait: bool = True) -> Get:
+def get_operation(queue: bytes, count: int, options: Options | None, *, wait: bool = True) -> Get:
     """Return the operation that takes items, in the oldest form that has these options."""
     if isinstance(options, TimedOptions):
         return GetTimed(queue, count, options, wait=wait)
     return Get(queue, count, options, wait=wait)
 
 
-def putting(
+def put_operation(
     queue: bytes,
     blobs: list[bytes],
     options: Options | None,
@@ -239,15 +242,15 @@ def putting(
     if once_for is not None and key is None:
         raise ValueError('once_for needs the key that is taken for so long, such as key="invoice 7"')
     once_for_ms = 0 if once_for is None else parse_duration_ms(once_for, what="once_for")
-    packed = _packed_headers(headers) if headers else None
+    packed = _pack_headers(headers) if headers else None
     labels = delay_ms, item_key, priority, once_for_ms, packed
     if not is_timed:
         return PutLabelled(queue, blobs, options, *labels, wait=wait)
     ttl_ms = 0 if ttl is None else parse_duration_ms(ttl, what="ttl")
-    return PutTimed(queue, blobs, timed(options), *labels, ttl_ms, wait=wait)
+    return PutTimed(queue, blobs, as_timed_options(options), *labels, ttl_ms, wait=wait)
 
 
-def _packed_headers(headers: Mapping[str, str]) -> bytes:
+def _pack_headers(headers: Mapping[str, str]) -> bytes:
     if not isinstance(headers, Mapping):
         raise TypeError(f"headers are a dict of texts, not {type(headers).__qualname__}")
     for part in (*headers, *headers.values()):

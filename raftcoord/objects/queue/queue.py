@@ -2,7 +2,7 @@
 
 Invariants:
   1. `keys` counts the items with a key that wait here, delayed ones included. All ways in and out count them.
-  2. A key is in one of the two tables of `OnceKeys` at most: no second item with it is let in meanwhile.
+  2. A key is in one of the two tables of `DedupKeys` at most: no second item with it is let in meanwhile.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
-from raftcoord.machine.sizes import PLACE_BYTES
-from raftcoord.machine.sorted_list import Run
-from raftcoord.machine.waiting import Waiter, Waiters, all_of, encode_waiters
+from raftcoord.machine.sizes import SLOT_BYTES
+from raftcoord.machine.sorted_list import SortedList
+from raftcoord.machine.waiting import Waiter, Waiters, encode_waiters, list_waiters
 from raftcoord.objects.queue.items import (
     Claim,
-    Delayed,
+    DelayedItem,
     Item,
-    Placed,
+    PositionedItem,
     encode_items,
     priority_of,
     size_of,
-    unplaced,
+    without_position,
 )
-from raftcoord.objects.queue.line import Line
-from raftcoord.objects.queue.operations import NOT_SET, Get, Options, TimedOptions
+from raftcoord.objects.queue.line import ReadyItems
+from raftcoord.objects.queue.operations import NO_OPTIONS, Get, Options, TimedOptions
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
-from raftcoord.protocol.operation import ANSWER_BYTES_MAX, BATCH_ITEMS_MAX
+from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 
 QUEUE_ITEMS_MAX: Final = 10_000_000  # also of a queue without maxsize
 GET_BYTES_MAX: Final = FRAME_BYTES_MAX - 64 * 1024  # BATCH_ITEMS_MAX items have headers of 5 bytes
@@ -41,20 +41,20 @@ class Queue(Struct, eq=False):
     """A named queue. `birth` is the number of its incarnation: after `close`, the next one has another."""
 
     name: bytes
-    birth: int
+    incarnation: int
     mark: int
-    options: Options = NOT_SET
-    items: Line = field(default_factory=Line)
-    delayed: Run[Delayed] | tuple[()] = ()
+    options: Options = NO_OPTIONS
+    items: ReadyItems = field(default_factory=ReadyItems)
+    delayed: SortedList[DelayedItem] | tuple[()] = ()
     keys: dict[bytes, int] = {}
-    once: OnceKeys | None = None  # until the first key is to be taken once
+    dedup: DedupKeys | None = None  # until the first key is to be taken once
     getters: Waiters = field(default_factory=OrderedDict)
     putters: Waiters = field(default_factory=OrderedDict)
     claims: dict[int, Claim] = {}  # by fence, in the order in which they were taken
     loans: int = 0  # not confirmed and not returned
-    lent: int = 0  # loans, claims, delays and items that expire, since its birth
+    last_number: int = 0  # loans, claims, delays and items that expire, since its birth
     idle_since_ms: int | None = None  # None while it is used, or if it stays however long it is not
-    taken: int = 0  # how often items were; only metrics show it, so it is no part of the state
+    take_count: int = 0  # how often items were; only metrics show it, so it is no part of the state
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
@@ -63,21 +63,21 @@ class Queue(Struct, eq=False):
         return [
             self.name,
             self.stored_options,
-            self.birth,
+            self.incarnation,
             self.loans,
-            self.lent,
+            self.last_number,
             encode_items(self.items.stored()),
             list(self.delayed),
             self._stored_getters(),
             encode_waiters(self.putters),
             [[fence, *claim.fields()] for fence, claim in self.claims.items()],
-            *(self.once.fields() if self.once else [[], []] if heads else []),  # none before version 2
+            *(self.dedup.fields() if self.dedup else [[], []] if heads else []),  # none before version 2
             *heads,
         ]
 
     def _stored_getters(self) -> list[Any]:
         """A wait for several queues is stored in the first one; the others have its session and sequence."""
-        pairs = zip(all_of(self.getters), encode_waiters(self.getters), strict=True)
+        pairs = zip(list_waiters(self.getters), encode_waiters(self.getters), strict=True)
         return [stored if waiter.name == self.name else stored[:2] for waiter, stored in pairs]
 
     @property
@@ -105,9 +105,7 @@ class Queue(Struct, eq=False):
         """How many items fit; 0 for no bound."""
         return self.options.maxsize or 0
 
-    def has_room(
-        self, count: int, options: Options | None = None, in_line: int = 0, delayed: int = 0
-    ) -> bool:
+    def has_room(self, count: int, options: Options | None = None, ready: int = 0, delayed: int = 0) -> bool:
         """Whether so many more items fit. Those that the first getter waits with do not count.
 
         Otherwise a get of 4 items that waits with 3 of 5, and a put of 3 more, would wait for each other for
@@ -118,21 +116,21 @@ class Queue(Struct, eq=False):
             in_line: so many further items will be in the line by then.
             delayed: so many further ones will wait for their time.
         """
-        in_line += self.items.length
-        size = len(self.delayed) + delayed + (0 if self._is_collected(in_line) else in_line)
+        ready += self.items.length
+        size = len(self.delayed) + delayed + (0 if self._is_awaited_by_getter(ready) else ready)
         return size + count <= min((options or self.options).maxsize or QUEUE_ITEMS_MAX, QUEUE_ITEMS_MAX)
 
     def has_room_for_keys(self, count: int) -> bool:
         """Whether so many more keys can be taken once."""
-        return len(self.once or ()) + count <= ONCE_KEYS_MAX
+        return len(self.dedup or ()) + count <= ONCE_KEYS_MAX
 
-    def _is_collected(self, in_line: int) -> bool:
+    def _is_awaited_by_getter(self, ready: int) -> bool:
         """Whether the first getter takes all items that are in the line, once there are more."""
         for waiter in self.getters.values():
-            return isinstance(waiter.operation, Get) and waiter.operation.count > in_line
+            return isinstance(waiter.operation, Get) and waiter.operation.count > ready
         return False
 
-    def is_nothing(self) -> bool:
+    def is_unused(self) -> bool:
         return not (
             self.getters
             or self.items.length
@@ -140,22 +138,25 @@ class Queue(Struct, eq=False):
             or self.loans
             or self.claims
             or self.delayed
-            or self.once
-            or self.options != NOT_SET
+            or self.dedup
+            or self.options != NO_OPTIONS
         )
 
     # Items that come and go.
 
     def append(self, items: Sequence[Item]) -> None:
         """Put items at the end of the line; either all of them expire, and have one priority, or none."""
-        if items and isinstance(items[0], Placed):
+        if items and isinstance(items[0], PositionedItem):
             position, expires_ms = self.items.last_position(priority_of(items[0])), items[0].expires_ms
-            numbered = enumerate(items, self.lent + 1)
-            items = [Placed(position, number, unplaced(item), expires_ms) for number, item in numbered]
-            self.lent += len(items)
-        self.enter(items)
+            numbered = enumerate(items, self.last_number + 1)
+            items = [
+                PositionedItem(position, number, without_position(item), expires_ms)
+                for number, item in numbered
+            ]
+            self.last_number += len(items)
+        self.insert(items)
 
-    def enter(self, items: Sequence[Item]) -> None:
+    def insert(self, items: Sequence[Item]) -> None:
         """Put items at the places that they say, or else at the end of the line."""
         values = [item for item in items if type(item) is bytes]
         if len(values) == len(items):
@@ -164,21 +165,21 @@ class Queue(Struct, eq=False):
             self.count_keys(items, 1)
             self.items.extend(items)
 
-    def delay(self, item: Item, due_ms: int, *, returns: bool) -> Delayed:
+    def delay(self, item: Item, due_ms: int, *, is_redelivery: bool) -> DelayedItem:
         """Let an item wait for its time."""
-        self.lent += 1
-        delayed = Delayed(due_ms, self.lent, returns, item)
-        self.wait_until_due((delayed,))
+        self.last_number += 1
+        delayed = DelayedItem(due_ms, self.last_number, is_redelivery, item)
+        self.add_delayed((delayed,))
         return delayed
 
-    def wait_until_due(self, delayed: Iterable[Delayed]) -> None:
+    def add_delayed(self, delayed: Iterable[DelayedItem]) -> None:
         if not self.delayed:
-            self.delayed = Run()
-        for one in delayed:
-            self.delayed.add(one)
-            self.count_keys((one.item,), 1)
+            self.delayed = SortedList()
+        for entry in delayed:
+            self.delayed.add(entry)
+            self.count_keys((entry.item,), 1)
 
-    def take_due(self) -> Delayed:
+    def pop_due(self) -> DelayedItem:
         """Remove the item that is due first."""
         assert self.delayed
         delayed = self.delayed.first
@@ -186,11 +187,11 @@ class Queue(Struct, eq=False):
         self.count_keys((delayed.item,), -1)
         return delayed
 
-    def count_keys(self, items: Iterable[Item], more: int) -> None:
+    def count_keys(self, items: Iterable[Item], delta: int) -> None:
         """Count the keys of items that come, or of those that go."""
-        for item in map(unplaced, items):
+        for item in map(without_position, items):
             if not isinstance(item, bytes) and item.key is not None:
-                count = self.keys.get(item.key, 0) + more
+                count = self.keys.get(item.key, 0) + delta
                 if count:
                     self.keys[item.key] = count
                 else:
@@ -201,7 +202,7 @@ class Queue(Struct, eq=False):
         """When the next item is due or expires, a key is forgotten, or the queue expires; None for never."""
         times_ms = (
             self.delayed.first.due_ms if self.delayed else None,
-            self.once.next_ms if self.once else None,
+            self.dedup.next_ms if self.dedup else None,
             self.items.expires_ms,
             None if self.idle_since_ms is None else self.idle_since_ms + self.unused_ttl_ms,
         )
@@ -209,7 +210,7 @@ class Queue(Struct, eq=False):
 
     # What fits into an answer.
 
-    def fits_into_answer(self, count: int) -> bool:
+    def fits_in_result(self, count: int) -> bool:
         return sum(map(size_of, islice(self.items, count))) <= GET_BYTES_MAX
 
     def drain_count(self) -> int:
@@ -217,7 +218,7 @@ class Queue(Struct, eq=False):
         size_bytes = 0
         for count, item in enumerate(islice(self.items, BATCH_ITEMS_MAX)):
             size_bytes += size_of(item)
-            if size_bytes > ANSWER_BYTES_MAX:
+            if size_bytes > RESULT_BYTES_MAX:
                 return count
         return min(len(self.items), BATCH_ITEMS_MAX)
 
@@ -225,21 +226,21 @@ class Queue(Struct, eq=False):
 ONCE_KEYS_MAX: Final = 1_000_000  # of one queue
 
 
-class OnceKeys:
+class DedupKeys:
     """Keys of items that were put with `once_for`."""
 
-    __slots__ = ("_done", "_ends", "_open")
+    __slots__ = ("_done", "_expiries", "_pending")
 
-    def __init__(self, unfinished: list[bytes], ends: list[tuple[int, bytes]]) -> None:
-        self._open = dict.fromkeys(unfinished)
-        self._ends = ends  # a heap
-        self._done = {key for _, key in ends}
+    def __init__(self, unfinished: list[bytes], expiries: list[tuple[int, bytes]]) -> None:
+        self._pending = dict.fromkeys(unfinished)
+        self._expiries = expiries  # a heap
+        self._done = {key for _, key in expiries}
 
     def __len__(self) -> int:
-        return len(self._open) + len(self._done)
+        return len(self._pending) + len(self._done)
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._open or key in self._done
+        return key in self._pending or key in self._done
 
     @property
     def is_full(self) -> bool:
@@ -249,33 +250,33 @@ class OnceKeys:
     @property
     def next_ms(self) -> int | None:
         """When the next key is forgotten; None if all items are still to be done."""
-        return self._ends[0][0] if self._ends else None
+        return self._expiries[0][0] if self._expiries else None
 
     # Each of these returns how many bytes of the store the keys take more.
 
-    def begin(self, key: bytes) -> int:
+    def add(self, key: bytes) -> int:
         """An item with this key was put."""
-        self._open[key] = None
-        return PLACE_BYTES + len(key)
+        self._pending[key] = None
+        return SLOT_BYTES + len(key)
 
     def finish(self, key: bytes, until_ms: int) -> int:
         """Its item is done: forget the key at this time."""
-        del self._open[key]
+        del self._pending[key]
         self._done.add(key)
-        heapq.heappush(self._ends, (until_ms, key))
-        return 2 * PLACE_BYTES
+        heapq.heappush(self._expiries, (until_ms, key))
+        return 2 * SLOT_BYTES
 
-    def give_up(self, key: bytes) -> int:
+    def discard(self, key: bytes) -> int:
         """Its item was not done, and does not return."""
-        del self._open[key]
-        return -PLACE_BYTES - len(key)
+        del self._pending[key]
+        return -SLOT_BYTES - len(key)
 
-    def forget_next(self) -> int:
+    def expire_next(self) -> int:
         """Forget the key whose time has come first."""
-        _, key = heapq.heappop(self._ends)
+        _, key = heapq.heappop(self._expiries)
         self._done.remove(key)
-        return -3 * PLACE_BYTES - len(key)
+        return -3 * SLOT_BYTES - len(key)
 
     def fields(self) -> list[Any]:
         """Return the keys as plain values. All replicas have the heap in the same order."""
-        return [list(self._open), list(self._ends)]
+        return [list(self._pending), list(self._expiries)]

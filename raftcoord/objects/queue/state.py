@@ -18,32 +18,32 @@ from itertools import islice
 from typing import Any, TypeAlias
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
-from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import DONE, NOT_HOLDER, OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.session import Loan as BaseLoan
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
-from raftcoord.machine.waiting import Waiter, Waiters, all_of
+from raftcoord.machine.waiting import Waiter, Waiters, list_waiters
 from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
     Claim,
     Item,
-    Labelled,
+    LabelledItem,
     Loan,
-    Placed,
+    PositionedItem,
     decode_delayed,
     decode_items,
     item_of,
     stored_bytes,
-    unplaced,
     value_of,
-    with_places,
+    with_positions,
+    without_position,
 )
-from raftcoord.objects.queue.listing import page_of
+from raftcoord.objects.queue.listing import list_page
 from raftcoord.objects.queue.operations import (
     ALL,
-    NAMES,
-    NOT_SET,
+    NO_OPTIONS,
+    OPTION_NAMES,
     Ack,
     ClaimLabelled,
     ClaimMany,
@@ -62,10 +62,10 @@ from raftcoord.objects.queue.operations import (
     Size,
     TimedOptions,
     Unfinished,
-    options_with,
+    options_from_values,
 )
 from raftcoord.objects.queue.operations import Claim as ClaimItem
-from raftcoord.objects.queue.queue import OnceKeys, Queue
+from raftcoord.objects.queue.queue import DedupKeys, Queue
 from raftcoord.protocol import fullness
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import HOLDERS_MAX
@@ -76,16 +76,18 @@ from raftcoord.protocol.versions import (
 )
 
 _NO_DELIVERIES_MAX: Result = (int(Code.CONFLICT), ["deliveries_max", 0])
-TOO_MANY: Result = (int(Code.TOO_LARGE), "more items than the queue's maxsize")
+EXCEEDS_MAXSIZE: Result = (int(Code.TOO_LARGE), "more items than the queue's maxsize")
 _FULL: Result = (int(Code.FULL), None)
 _EMPTY: Result = (int(Code.EMPTY), None)
 _CLOSED: Result = (int(Code.CLOSED), None)
-_WAITS_ALREADY: Result = (OK, 0)
+_DUPLICATE: Result = (OK, 0)
 _TOO_LARGE: Result = (int(Code.TOO_LARGE), "these items do not fit into one answer; ask for fewer")
 _TOO_MANY_KEYS: Result = (int(Code.LIMIT), "too many keys that this queue takes once")
 _TOO_MANY_CLAIMS: Result = (int(Code.LIMIT), "too many claims on this queue")
 
-_Back: TypeAlias = "tuple[int, Queue, list[Item], int | None]"  # number, items and position as for `put_back`
+_Requeued: TypeAlias = (
+    "tuple[int, Queue, list[Item], int | None]"  # number, items and position as for `put_back`
+)
 
 
 class Queues(ObjectKind[Queue]):
@@ -119,8 +121,8 @@ class Queues(ObjectKind[Queue]):
     def _configure(self, session: Session, sequence: int, operation: Configure) -> Result:
         if operation.name not in self.table and self.is_full:
             return TOO_MANY_OBJECTS
-        queue = self.use(operation.name)
-        self.set_options(queue, operation.options.completed(queue.options))
+        queue = self.open_and_mark_used(operation.name)
+        self.set_options(queue, operation.options.with_defaults(queue.options))
         self.serve(operation.name)
         return DONE
 
@@ -132,20 +134,20 @@ class Queues(ObjectKind[Queue]):
         queue = self.table[name]
         self.context.touch(queue)
         due_ms = queue.due_ms
-        if queue.once and queue.once.next_ms == due_ms:
-            self.context.grow(queue, queue.once.forget_next())
+        if queue.dedup and queue.dedup.next_ms == due_ms:
+            self.context.grow(queue, queue.dedup.expire_next())
         elif queue.delayed and queue.delayed.first.due_ms == due_ms:
-            due = queue.take_due()
+            due = queue.pop_due()
             self.context.grow(queue, -due.stored_bytes)
-            if due.returns:
-                self.put_back(queue, (due.item,), due.number)
+            if due.is_redelivery:
+                self.requeue(queue, (due.item,), due.number)
             else:
                 self.append(queue, (due.item,))
         elif queue.items.expires_ms == due_ms:
             expired = (queue.items.take_expired(),)
             queue.count_keys(expired, -1)
             self.context.grow(queue, -stored_bytes(expired))
-            self.give_up_once(queue, expired)
+            self.discard_dedup_keys(queue, expired)
         else:
             self._remove(queue)
             return
@@ -155,13 +157,13 @@ class Queues(ObjectKind[Queue]):
     def put(self, session: Session, sequence: int, operation: Put, items: Sequence[Item] = ()) -> Result:
         """Apply a put. If it does not wait, `items` may stand for its values, each with its own labels."""
         name, count = operation.name, len(operation.values)
-        refusal = self.refusal(name, operation.options, count)
-        if refusal is not None:
-            return refusal
+        rejection = self.check_request(name, operation.options, count)
+        if rejection is not None:
+            return rejection
         queue = self.open(name, operation.options)
-        known = None if operation.key is None else self._known(queue, operation)
-        if known is not None:
-            result = known
+        dedup_result = None if operation.key is None else self._dedup_result(queue, operation)
+        if dedup_result is not None:
+            result = dedup_result
         elif not queue.putters and queue.has_room(count):
             result = OK, self._accept(queue, operation, items)
         elif operation.wait:
@@ -172,16 +174,16 @@ class Queues(ObjectKind[Queue]):
         return result
 
     @staticmethod
-    def _known(queue: Queue, operation: Put) -> Result | None:
+    def _dedup_result(queue: Queue, operation: Put) -> Result | None:
         """Return the answer to a put whose key is taken, or must not be remembered; None for all others."""
         key = operation.key
         if key in queue.keys:
-            return _WAITS_ALREADY
+            return _DUPLICATE
         if key is None or not isinstance(operation, PutLabelled) or not operation.once_for_ms:
             return None
-        if queue.once is None:
+        if queue.dedup is None:
             return None
-        return _WAITS_ALREADY if key in queue.once else _TOO_MANY_KEYS if queue.once.is_full else None
+        return _DUPLICATE if key in queue.dedup else _TOO_MANY_KEYS if queue.dedup.is_full else None
 
     def _accept(self, queue: Queue, operation: Put, items: Sequence[Item] = ()) -> int:
         """Take in the items of a put for which there is room; return the new size."""
@@ -191,10 +193,10 @@ class Queues(ObjectKind[Queue]):
             labels = operation.key, operation.priority, operation.headers, operation.once_for_ms
             items = [item_of(value, 0, *labels) for value in operation.values]
             if operation.once_for_ms and operation.key is not None:
-                self.begin_once(queue, operation.key)
+                self.add_dedup_key(queue, operation.key)
             if isinstance(operation, PutTimed) and operation.ttl_ms:
                 expires_ms = self.context.now_ms + operation.delay_ms + operation.ttl_ms
-                items = [Placed(0, 0, unplaced(item), expires_ms) for item in items]
+                items = [PositionedItem(0, 0, without_position(item), expires_ms) for item in items]
         else:
             items = (
                 operation.values
@@ -202,16 +204,16 @@ class Queues(ObjectKind[Queue]):
                 else [item_of(operation.values[0], 0, operation.key)]
             )
         if operation.delay_ms:
-            self.delay(queue, items, operation.delay_ms, returns=False)
+            self.delay(queue, items, operation.delay_ms, is_redelivery=False)
         else:
             self.append(queue, items)
         return queue.size
 
     def _get(self, session: Session, sequence: int, operation: Get) -> Result:
-        refusal = self.refusal(operation.name, operation.options, operation.count)
-        if refusal is not None:
-            return refusal
-        queue = self.use(operation.name, operation.options)
+        rejection = self.check_request(operation.name, operation.options, operation.count)
+        if rejection is not None:
+            return rejection
+        queue = self.open_and_mark_used(operation.name, operation.options)
         result = self._get_from(queue, session, sequence, operation)
         self._serve_and_drop(queue)
         return result
@@ -223,7 +225,7 @@ class Queues(ObjectKind[Queue]):
         if count == 0:
             return OK, []
         if not queue.getters and len(queue.items) >= count:
-            if not queue.fits_into_answer(count):
+            if not queue.fits_in_result(count):
                 return _TOO_LARGE
             return OK, self._lend(queue, session, sequence, count)
         if not operation.wait:
@@ -233,17 +235,19 @@ class Queues(ObjectKind[Queue]):
     def _lend(self, queue: Queue, session: Session, sequence: int, count: int) -> list[bytes]:
         items, position = self.take(queue, count)
         queue.loans += 1
-        queue.lent += 1
-        self.context.lend(session, sequence, Loan(self, queue.name, queue.birth, queue.lent, items, position))
+        queue.last_number += 1
+        self.context.add_loan(
+            session, sequence, Loan(self, queue.name, queue.incarnation, queue.last_number, items, position)
+        )
         return [value_of(item) for item in items]
 
     def _claim(self, session: Session, sequence: int, operation: ClaimItem) -> Result:
-        if not self.context.may_hold(session):
+        if not self.context.can_hold(session):
             return TOO_MANY_HOLDS
-        refusal = self.refusal(operation.name, operation.options, 1)
-        if refusal is not None:
-            return refusal
-        queue = self.use(operation.name, operation.options)
+        rejection = self.check_request(operation.name, operation.options, 1)
+        if rejection is not None:
+            return rejection
+        queue = self.open_and_mark_used(operation.name, operation.options)
         result = self._claim_from(queue, session, sequence, operation)
         self._serve_and_drop(queue)
         return result
@@ -252,27 +256,27 @@ class Queues(ObjectKind[Queue]):
         if len(queue.claims) >= HOLDERS_MAX:
             return _TOO_MANY_CLAIMS
         if not queue.getters and queue.items:
-            return OK, self._answer_claim(queue, session, sequence, operation)
+            return OK, self._claim_result(queue, session, sequence, operation)
         if not operation.wait:
             return _EMPTY
         return self.register_wait(queue.getters, queue.name, session, sequence, operation)
 
-    def _answer_claim(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> list[Any]:
-        fence, claim = self.hand_out(queue, session, sequence)
-        answer = [fence, claim.content.value, claim.deliveries]
-        return [*answer, claim.headers] if isinstance(operation, ClaimLabelled) else answer
+    def _claim_result(self, queue: Queue, session: Session, sequence: int, operation: ClaimItem) -> list[Any]:
+        fence, claim = self.grant_claim(queue, session, sequence)
+        result = [fence, claim.content.value, claim.deliveries]
+        return [*result, claim.headers] if isinstance(operation, ClaimLabelled) else result
 
     @staticmethod
-    def has_claim(queue: Queue) -> bool:
+    def can_claim(queue: Queue) -> bool:
         """Whether an item can be claimed now."""
         return queue.items.length > 0 and len(queue.claims) < HOLDERS_MAX
 
-    def hand_out(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]:
+    def grant_claim(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]:
         """Claim the first item for a session; return the fence and the claim."""
-        queue.lent += 1
+        queue.last_number += 1
         (item,), position = self.take(queue, 1)
-        claim = Claim.begun(session.id, sequence, queue.lent, item, position)
-        fence = self.context.hold(session, self, queue.name)
+        claim = Claim.from_item(session.id, sequence, queue.last_number, item, position)
+        fence = self.context.add_hold(session, self, queue.name)
         queue.claims[fence] = claim
         self.context.grow(queue, claim.stored_bytes)
         return fence, claim
@@ -282,8 +286,8 @@ class Queues(ObjectKind[Queue]):
         if claim is None:
             return NOT_HOLDER
         queue = self.table[operation.name]
-        if queue.once:
-            self.finish_once(queue, (claim.content,))
+        if queue.dedup:
+            self.finish_dedup_keys(queue, (claim.content,))
         self.serve(operation.name)
         return DONE
 
@@ -293,7 +297,7 @@ class Queues(ObjectKind[Queue]):
         if claim is None:
             return NOT_HOLDER
         queue = self.table[name]
-        dead_letters = self._bury(queue, claim)
+        dead_letters = self._dead_letter(queue, claim)
         if dead_letters is None:
             self._retry(queue, claim, operation.delay_ms)
         self._serve_all([name, dead_letters] if dead_letters and dead_letters != name else [name])
@@ -304,13 +308,16 @@ class Queues(ObjectKind[Queue]):
         if delay_ms is None:
             delay_ms = queue.options.retry_delay_after(claim.deliveries)
         if not delay_ms:
-            self.put_back(queue, (item,), claim.number)
+            self.requeue(queue, (item,), claim.number)
         elif self.context.version >= STABLE_ITEM_ORDER_SINCE:
             self.delay(
-                queue, self._in_time(queue, (item,), claim.number, None, delay_ms), delay_ms, returns=True
+                queue,
+                self._drop_expired(queue, (item,), claim.number, None, delay_ms),
+                delay_ms,
+                is_redelivery=True,
             )
         else:
-            self.delay(queue, (item,), delay_ms, returns=True)
+            self.delay(queue, (item,), delay_ms, is_redelivery=True)
 
     def _end_claim(self, session: Session, name: bytes, fence: int) -> Claim | None:
         """Remove a claim from its queue and return it; None if the session does not have it."""
@@ -325,18 +332,18 @@ class Queues(ObjectKind[Queue]):
         self.context.grow(queue, -claim.stored_bytes)
         return claim
 
-    def _bury(self, queue: Queue, claim: Claim) -> bytes | None:
+    def _dead_letter(self, queue: Queue, claim: Claim) -> bytes | None:
         """If this was the last delivery, move the item to the dead letters, without its key.
 
         Returns the name of their queue, or b"" if there is none, and the item is dropped. None if the item is
         delivered again. That is also so if their queue cannot be made: the item would be lost.
         """
-        if not queue.options.is_last(claim.deliveries):
+        if not queue.options.is_last_delivery(claim.deliveries):
             return None
         name = queue.options.dead_letters
         if name and name not in self.table and self.is_full:
             return None
-        self.give_up_once(queue, (claim.content,))
+        self.discard_dedup_keys(queue, (claim.content,))
         if not name:
             return b""
         self.append(self.open(name), [claim.dead_letter()])
@@ -351,10 +358,12 @@ class Queues(ObjectKind[Queue]):
     def _remove(self, queue: Queue) -> None:
         self.context.touch(queue)
         for fence, claim in queue.claims.items():
-            self.context.let_go(claim.session, fence)
-        for waiter in all_of(queue.getters):
-            line = self._groups.leave(waiter) if isinstance(waiter.operation, ClaimMany) else queue.getters
-            self.context.complete(line, waiter, *_CLOSED)
+            self.context.remove_hold(claim.session, fence)
+        for waiter in list_waiters(queue.getters):
+            wait_queue = (
+                self._groups.dequeue(waiter) if isinstance(waiter.operation, ClaimMany) else queue.getters
+            )
+            self.context.complete_wait(wait_queue, waiter, *_CLOSED)
         self.end_waits(queue.putters, _CLOSED)
         self.drop(queue.name)
         self.context.deadlines.clear(self, queue.name)
@@ -368,10 +377,10 @@ class Queues(ObjectKind[Queue]):
         count = min(queue.size, operation.count_max)
         items, _ = self.take(queue, min(count, len(queue.items)))
         while len(items) < count:
-            delayed = queue.take_due()
+            delayed = queue.pop_due()
             self.context.grow(queue, -delayed.stored_bytes)
             items.append(delayed.item)
-        self.give_up_once(queue, items)
+        self.discard_dedup_keys(queue, items)
         self.set_deadline(queue)
         self.serve(queue.name)
         return OK, count
@@ -380,58 +389,58 @@ class Queues(ObjectKind[Queue]):
         queue = self.table.get(operation.name)
         return OK, 0 if queue is None else queue.size
 
-    def view(self, name: bytes) -> View:
+    def view(self, name: bytes) -> ObjectView:
         queue = self.table[name]
         holders = dict.fromkeys(claim.session for claim in islice(queue.claims.values(), HOLDERS_SHOWN_MAX))
-        return View(
+        return ObjectView(
             queue.size_bytes,
             holders=list(holders),
-            lines=(queue.getters, queue.putters),
+            wait_queues=(queue.getters, queue.putters),
             length=queue.size,
             dead_letters=queue.options.dead_letters,
         )
 
-    def foresee(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
+    def precheck(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
         if isinstance(change, Ack):
             is_held = session.holds.get(change.fence) == (self, change.name) and change not in earlier
             return None if is_held else NOT_HOLDER
         assert isinstance(change, Put)
         queue = self.table.get(change.name)
         if self.context.version >= CUMULATIVE_PUT_CHECK_SINCE:
-            return self._foresee_puts(queue, [one for one in (*earlier, change) if isinstance(one, Put)])
-        refusal = self.refusal(change.name, change.options, len(change.values))
-        if refusal is not None or queue is None:
-            return refusal
-        known = self._known(queue, change)
-        if known is not None:
-            return None if known[0] == OK else known
+            return self._precheck_puts(queue, [part for part in (*earlier, change) if isinstance(part, Put)])
+        rejection = self.check_request(change.name, change.options, len(change.values))
+        if rejection is not None or queue is None:
+            return rejection
+        dedup_result = self._dedup_result(queue, change)
+        if dedup_result is not None:
+            return None if dedup_result[0] == OK else dedup_result
         return None if not queue.putters and queue.has_room(len(change.values)) else _FULL
 
-    def _foresee_puts(self, queue: Queue | None, puts: Sequence[Put]) -> Result | None:
+    def _precheck_puts(self, queue: Queue | None, puts: Sequence[Put]) -> Result | None:
         """Return what would refuse the last of these puts after the others, which nothing refuses."""
         if queue is None:
             if self.is_full:
                 return TOO_MANY_OBJECTS
             queue = Queue(puts[0].name, 0, 0)
         options, keys = queue.options, set[bytes]()
-        in_line = delayed = once = 0
+        ready = delayed = dedup_keys = 0
         for put in puts:
-            refusal = self._refusal_of(options, put.options, len(put.values))
-            if refusal is not None:
-                return refusal
-            options = options if put.options is None else options.completed(put.options)
-            known = _WAITS_ALREADY if put.key in keys else self._known(queue, put)
-            if known is not None:
-                if known[0] != OK:
-                    return known
+            rejection = self._check_options(options, put.options, len(put.values))
+            if rejection is not None:
+                return rejection
+            options = options if put.options is None else options.with_defaults(put.options)
+            dedup_result = _DUPLICATE if put.key in keys else self._dedup_result(queue, put)
+            if dedup_result is not None:
+                if dedup_result[0] != OK:
+                    return dedup_result
                 continue
             if isinstance(put, PutLabelled) and put.once_for_ms:
-                once += 1
-                if not queue.has_room_for_keys(once):
+                dedup_keys += 1
+                if not queue.has_room_for_keys(dedup_keys):
                     return _TOO_MANY_KEYS
-            if queue.putters or not queue.has_room(len(put.values), options, in_line, delayed):
+            if queue.putters or not queue.has_room(len(put.values), options, ready, delayed):
                 return _FULL
-            in_line += 0 if put.delay_ms else len(put.values)
+            ready += 0 if put.delay_ms else len(put.values)
             delayed += len(put.values) if put.delay_ms else 0
             keys |= set() if put.key is None else {put.key}
         return None
@@ -444,46 +453,46 @@ class Queues(ObjectKind[Queue]):
         if self.context.version < operation.since:
             return UPGRADE_NEEDED
         queue = self.table.get(operation.name)
-        return OK, [None, []] if queue is None else page_of(queue, operation, self.context.ago_ms)
+        return OK, [None, []] if queue is None else list_page(queue, operation, self.context.ago_ms)
 
     # Options.
 
-    def refusal(self, name: bytes, named: Options | None, count: int) -> Result | None:
+    def check_request(self, name: bytes, declared: Options | None, count: int) -> Result | None:
         """Return why an operation on so many items is refused before it makes or changes anything."""
         queue = self.table.get(name)
         if queue is None and self.is_full:
             return TOO_MANY_OBJECTS
-        return self._refusal_of(NOT_SET if queue is None else queue.options, named, count)
+        return self._check_options(NO_OPTIONS if queue is None else queue.options, declared, count)
 
-    def _refusal_of(self, options: Options, named: Options | None, count: int) -> Result | None:
+    def _check_options(self, options: Options, declared: Options | None, count: int) -> Result | None:
         """Return why a queue with these options refuses an operation that names others."""
-        if named is not None:
-            difference = None if named.yields else options.difference(named)
+        if declared is not None:
+            difference = None if declared.yields else options.first_conflict(declared)
             if difference is not None:
                 return int(Code.CONFLICT), difference
-            options = options.completed(named)
-            if self.context.version >= DEAD_LETTER_CHECK_SINCE and options.is_without_end(named):
+            options = options.with_defaults(declared)
+            if self.context.version >= DEAD_LETTER_CHECK_SINCE and options.lacks_deliveries_max(declared):
                 return _NO_DELIVERIES_MAX
-        return TOO_MANY if 0 < (options.maxsize or 0) < count else None
+        return EXCEEDS_MAXSIZE if 0 < (options.maxsize or 0) < count else None
 
-    def open(self, name: bytes, named: Options | None = None) -> Queue:
+    def open(self, name: bytes, declared: Options | None = None) -> Queue:
         """Return the queue, ready to be changed; make it if there is none, and set the options that it lacks.
 
         A full store sets none: an operation that only takes items must leave nothing behind.
         """
         queue = self.table.get(name)
         if queue is None:
-            birth = self.context.next_number()
-            queue = self.add(name, Queue(name, birth, self.context.copies.generation))
+            incarnation = self.context.next_number()
+            queue = self.add(name, Queue(name, incarnation, self.context.cow.generation))
         else:
             self.context.touch(queue)
-        if named is not None and not self.context.facts.get(fullness.FACT):
-            self.set_options(queue, queue.options.completed(named))
+        if declared is not None and not self.context.metadata.get(fullness.QUOTA_STATE_KEY):
+            self.set_options(queue, queue.options.with_defaults(declared))
         return queue
 
-    def use(self, name: bytes, named: Options | None = None) -> Queue:
+    def open_and_mark_used(self, name: bytes, declared: Options | None = None) -> Queue:
         """Return the queue as `open` does; the time for which it is unused begins anew."""
-        queue = self.open(name, named)
+        queue = self.open(name, declared)
         if queue.idle_since_ms is not None:
             queue.idle_since_ms = None
             self.set_deadline(queue)
@@ -500,46 +509,48 @@ class Queues(ObjectKind[Queue]):
     def append(self, queue: Queue, items: Sequence[Item]) -> None:
         queue.append(items)
         self.context.grow(queue, stored_bytes(items))
-        if isinstance(items[0], Placed):
+        if isinstance(items[0], PositionedItem):
             self.set_deadline(queue)
 
-    def put_back(self, queue: Queue, items: Sequence[Item], number: int, position: int | None = None) -> None:
-        """Let items return to the head; `number` and `position` are as for `with_places`."""
+    def requeue(self, queue: Queue, items: Sequence[Item], number: int, position: int | None = None) -> None:
+        """Let items return to the head; `number` and `position` are as for `with_positions`."""
         is_last_take = position is not None and position + len(items) == queue.items.head(0)
         if is_last_take or self.context.version < STABLE_ITEM_ORDER_SINCE:
             queue.count_keys(items, 1)
-            (queue.items.undo_take if is_last_take else queue.items.push_front)(list(map(unplaced, items)))
+            (queue.items.undo_take if is_last_take else queue.items.push_front)(
+                list(map(without_position, items))
+            )
         else:
-            items = self._in_time(queue, items, number, position, 0)
-            queue.enter(items)
+            items = self._drop_expired(queue, items, number, position, 0)
+            queue.insert(items)
             self.set_deadline(queue)
         self.context.grow(queue, stored_bytes(items))
 
-    def _in_time(
+    def _drop_expired(
         self, queue: Queue, items: Sequence[Item], number: int, position: int | None, delay_ms: int
-    ) -> list[Placed]:
+    ) -> list[PositionedItem]:
         """Return those items with their places that have not expired when they return; drop the others."""
-        placed, due_ms = with_places(items, number, position), self.context.now_ms + delay_ms
-        self.give_up_once(queue, (item for item in placed if 0 < item.expires_ms <= due_ms))
-        return [item for item in placed if not 0 < item.expires_ms <= due_ms]
+        positioned, due_ms = with_positions(items, number, position), self.context.now_ms + delay_ms
+        self.discard_dedup_keys(queue, (item for item in positioned if 0 < item.expires_ms <= due_ms))
+        return [item for item in positioned if not 0 < item.expires_ms <= due_ms]
 
     def take(self, queue: Queue, count: int) -> tuple[list[Item], int | None]:
-        """Remove the first items; return them and their position, as for `with_places`."""
-        stood, items, position = queue.items.take(
-            count, has_places=self.context.version >= STABLE_ITEM_ORDER_SINCE
+        """Remove the first items; return them and their position, as for `with_positions`."""
+        queued, items, position = queue.items.take(
+            count, has_positions=self.context.version >= STABLE_ITEM_ORDER_SINCE
         )
-        queue.taken += 1
+        queue.take_count += 1
         if queue.keys:
-            queue.count_keys(stood, -1)
-        self.context.grow(queue, -stored_bytes(stood))
-        if stood is not items:  # one of them may have been the next to expire
+            queue.count_keys(queued, -1)
+        self.context.grow(queue, -stored_bytes(queued))
+        if queued is not items:  # one of them may have been the next to expire
             self.set_deadline(queue)
         return items, position
 
-    def delay(self, queue: Queue, items: Iterable[Item], delay_ms: int, *, returns: bool) -> None:
+    def delay(self, queue: Queue, items: Iterable[Item], delay_ms: int, *, is_redelivery: bool) -> None:
         due_ms = self.context.now_ms + delay_ms
         for item in items:
-            self.context.grow(queue, queue.delay(item, due_ms, returns=returns).stored_bytes)
+            self.context.grow(queue, queue.delay(item, due_ms, is_redelivery=is_redelivery).stored_bytes)
         self.set_deadline(queue)
 
     def set_deadline(self, queue: Queue) -> None:
@@ -552,37 +563,37 @@ class Queues(ObjectKind[Queue]):
 
     # Keys that are taken once.
 
-    def begin_once(self, queue: Queue, key: bytes) -> None:
+    def add_dedup_key(self, queue: Queue, key: bytes) -> None:
         """An item was put whose key is taken until some time after it is done."""
-        if queue.once is None:
-            queue.once = OnceKeys([], [])
-        self.context.grow(queue, queue.once.begin(key))
+        if queue.dedup is None:
+            queue.dedup = DedupKeys([], [])
+        self.context.grow(queue, queue.dedup.add(key))
 
-    def finish_once(self, queue: Queue, items: Iterable[Item]) -> None:
+    def finish_dedup_keys(self, queue: Queue, items: Iterable[Item]) -> None:
         """These items are done."""
-        for item in map(unplaced, items):
-            if isinstance(item, Labelled) and item.once_for_ms:
+        for item in map(without_position, items):
+            if isinstance(item, LabelledItem) and item.once_for_ms:
                 assert item.key is not None
-                assert queue.once is not None
+                assert queue.dedup is not None
                 until_ms = self.context.now_ms + item.once_for_ms
-                self.context.grow(queue, queue.once.finish(item.key, until_ms))
+                self.context.grow(queue, queue.dedup.finish(item.key, until_ms))
         self.set_deadline(queue)
 
-    def give_up_once(self, queue: Queue, items: Iterable[Item]) -> None:
+    def discard_dedup_keys(self, queue: Queue, items: Iterable[Item]) -> None:
         """These items were not done, and do not return."""
-        if queue.once is not None:
-            for item in map(unplaced, items):
-                if isinstance(item, Labelled) and item.once_for_ms:
+        if queue.dedup is not None:
+            for item in map(without_position, items):
+                if isinstance(item, LabelledItem) and item.once_for_ms:
                     assert item.key is not None
-                    self.context.grow(queue, queue.once.give_up(item.key))
+                    self.context.grow(queue, queue.dedup.discard(item.key))
 
     # Serving.
 
-    def _is_too_many(self, queue: Queue, waiters: Waiters, waiter: Waiter, count: int) -> bool:
+    def _reject_oversized_wait(self, queue: Queue, waiters: Waiters, waiter: Waiter, count: int) -> bool:
         """End a wait that cannot be served any more, because the queue got a smaller maxsize meanwhile."""
         if not 0 < queue.maxsize < count:
             return False
-        self.context.complete(waiters, waiter, *TOO_MANY)
+        self.context.complete_wait(waiters, waiter, *EXCEEDS_MAXSIZE)
         return True
 
     def can_serve_getter(self, queue: Queue) -> bool:
@@ -592,7 +603,7 @@ class Queues(ObjectKind[Queue]):
         operation = queue.first_getter.operation
         if isinstance(operation, Get):
             return queue.items.length >= operation.count or 0 < queue.maxsize < operation.count
-        return self.has_claim(queue)
+        return self.can_claim(queue)
 
     def serve_getter(self, queue: Queue) -> None:
         """End that wait, which is for this queue alone."""
@@ -601,19 +612,19 @@ class Queues(ObjectKind[Queue]):
         session = self.context.sessions[waiter.session]
         payload: list[Any]
         if isinstance(operation, ClaimItem):
-            payload = self._answer_claim(queue, session, waiter.sequence, operation)
+            payload = self._claim_result(queue, session, waiter.sequence, operation)
         elif isinstance(operation, ClaimMany):
-            payload = self._groups.hand_out([(0, queue)], session, waiter.sequence, operation.count)
+            payload = self._groups.grant_claim([(0, queue)], session, waiter.sequence, operation.count)
         else:
             assert isinstance(operation, Get)
-            if self._is_too_many(queue, queue.getters, waiter, operation.count):
+            if self._reject_oversized_wait(queue, queue.getters, waiter, operation.count):
                 return
-            if not queue.fits_into_answer(operation.count):
-                self.context.complete(queue.getters, waiter, *_TOO_LARGE)
+            if not queue.fits_in_result(operation.count):
+                self.context.complete_wait(queue.getters, waiter, *_TOO_LARGE)
                 return
             self.context.touch(session)
             payload = self._lend(queue, session, waiter.sequence, operation.count)
-        self.context.complete(queue.getters, waiter, OK, payload)
+        self.context.complete_wait(queue.getters, waiter, OK, payload)
 
     def serve_putter(self, queue: Queue) -> bool:
         """End the wait of the first putter, if it can end now; return whether it did."""
@@ -623,24 +634,24 @@ class Queues(ObjectKind[Queue]):
         operation = waiter.operation
         assert isinstance(operation, Put)
         count = len(operation.values)
-        if self._is_too_many(queue, queue.putters, waiter, count):
+        if self._reject_oversized_wait(queue, queue.putters, waiter, count):
             return True
-        known = self._known(queue, operation)
-        if known is not None:
-            self.context.complete(queue.putters, waiter, *known)
+        dedup_result = self._dedup_result(queue, operation)
+        if dedup_result is not None:
+            self.context.complete_wait(queue.putters, waiter, *dedup_result)
             return True
         if not queue.has_room(count):
             return False
-        self.context.complete(queue.putters, waiter, OK, self._accept(queue, operation))
+        self.context.complete_wait(queue.putters, waiter, OK, self._accept(queue, operation))
         return True
 
     def _serve_and_drop(self, queue: Queue) -> None:
         """Serve the waits, and drop the queue if nothing is left of it."""
         groups = self._groups
-        if groups.places or groups.changed:
-            groups.note((queue.name,))
-        if self.context.put_off is not None:
-            self.context.put_off[queue] = self._serve_and_drop
+        if groups.slots_used or groups.changed:
+            groups.mark_changed((queue.name,))
+        if self.context.deferred_wakeups is not None:
+            self.context.deferred_wakeups[queue] = self._serve_and_drop
         elif groups.changed:
             groups.serve()
         else:
@@ -649,11 +660,11 @@ class Queues(ObjectKind[Queue]):
                     self.serve_getter(queue)
                 elif not self.serve_putter(queue):
                     break
-            self.settle(queue)
+            self.drop_or_mark_idle(queue)
 
-    def settle(self, queue: Queue) -> None:
+    def drop_or_mark_idle(self, queue: Queue) -> None:
         """Drop a queue of which nothing is left, or note that it is not used from now on."""
-        if queue.is_nothing():
+        if queue.is_unused():
             if self.table.get(queue.name) is queue:
                 self.drop(queue.name)
         elif isinstance(queue.options, TimedOptions) and queue.idle_since_ms is None:
@@ -663,7 +674,7 @@ class Queues(ObjectKind[Queue]):
                 self.set_deadline(queue)
 
     def _serve_all(self, names: Collection[bytes]) -> None:
-        self._groups.note(names)
+        self._groups.mark_changed(names)
         for name in names:
             self.serve(name)
 
@@ -678,103 +689,105 @@ class Queues(ObjectKind[Queue]):
         self.context.touch(queue)
         waiters = queue.putters if isinstance(waiter.operation, Put) else queue.getters
         if isinstance(waiter.operation, ClaimMany):
-            self._groups.leave(waiter)
+            self._groups.dequeue(waiter)
         del waiters[waiter.session, waiter.sequence]
-        self._groups.note((waiter.name,))
+        self._groups.mark_changed((waiter.name,))
 
     # What comes back.
 
-    def _lender(self, loan: Loan) -> Queue | None:
+    def _queue_of_loan(self, loan: Loan) -> Queue | None:
         queue = self.table.get(loan.queue)
-        return queue if queue is not None and queue.birth == loan.birth else None
+        return queue if queue is not None and queue.incarnation == loan.incarnation else None
 
     def confirm_loan(self, loan: BaseLoan) -> None:
         assert isinstance(loan, Loan)
-        queue = self._lender(loan)
+        queue = self._queue_of_loan(loan)
         if queue is not None:
             self.context.touch(queue)
             queue.loans -= 1
-            if queue.once:
-                self.finish_once(queue, loan.items)
-            self.settle(queue)
+            if queue.dedup:
+                self.finish_dedup_keys(queue, loan.items)
+            self.drop_or_mark_idle(queue)
 
-    def take_back(self, session: Session, sequence: int) -> int:
+    def return_items(self, session: Session, sequence: int) -> int:
         loan = session.loans.get(sequence)
         if loan is None:
             return self._undo_claims(session, sequence)
         if not isinstance(loan, Loan):
             return 0
-        queue = self._lender(loan)
+        queue = self._queue_of_loan(loan)
         if queue is None:
             return 0
         self.context.touch(queue)
         queue.loans -= 1
-        self.put_back(queue, loan.items, loan.number, loan.position)
+        self.requeue(queue, loan.items, loan.number, loan.position)
         del session.loans[sequence]
         self.serve(loan.queue)
         return len(loan.items)
 
     def _undo_claims(self, session: Session, sequence: int) -> int:
-        payload = session.answers.get(sequence, DONE)[1]
+        payload = session.results.get(sequence, DONE)[1]
         if type(payload) is not list or not payload:
             return 0
-        of_many = [one[1] for one in payload if type(one) is list and len(one) > 1]
+        batch_fences = [part[1] for part in payload if type(part) is list and len(part) > 1]
         names = []
-        for fence in of_many or payload[:1]:
+        for fence in batch_fences or payload[:1]:
             kind, name = session.holds.get(fence, (None, b"")) if type(fence) is int else (None, b"")
             if kind is self and self.table[name].claims[fence].sequence == sequence:
                 claim = self._end_claim(session, name, fence)
                 assert claim is not None
-                self.put_back(self.table[name], [claim.item(claim.deliveries - 1)], claim.number)
+                self.requeue(self.table[name], [claim.item(claim.deliveries - 1)], claim.number)
                 names.append(name)
         self._serve_all(dict.fromkeys(names))
         return len(names)
 
     def release(self, sessions: Sequence[Session], holds: Sequence[tuple[int, bytes]]) -> Iterable[bytes]:
-        buried, back = self._end_claims(holds)
+        dead_lettered, requeued = self._end_claims(holds)
         loans = (loan for session in sessions for loan in session.loans.values() if isinstance(loan, Loan))
         for loan in loans:
-            queue = self._lender(loan)
+            queue = self._queue_of_loan(loan)
             if queue is not None:
                 self.context.touch(queue)
                 queue.loans -= 1
-                back.append((loan.number, queue, loan.items, loan.position))
+                requeued.append((loan.number, queue, loan.items, loan.position))
         # The newest claim first, so that the item that was claimed first ends up at the head.
-        back.sort(key=lambda taken: taken[0], reverse=True)
-        for number, queue, items, position in back:
-            self.put_back(queue, items, number, position)
-        names = [queue.name for _, queue, _, _ in back] + buried
-        self._groups.note(names)
+        requeued.sort(key=lambda taken: taken[0], reverse=True)
+        for number, queue, items, position in requeued:
+            self.requeue(queue, items, number, position)
+        names = [queue.name for _, queue, _, _ in requeued] + dead_lettered
+        self._groups.mark_changed(names)
         return names
 
-    def _end_claims(self, holds: Sequence[tuple[int, bytes]]) -> tuple[list[bytes], list[_Back]]:
+    def _end_claims(self, holds: Sequence[tuple[int, bytes]]) -> tuple[list[bytes], list[_Requeued]]:
         """Bury the dead letters; return the queues that this changed, and the items that return to theirs."""
         changed: list[bytes] = []
-        back: list[_Back] = []
+        requeued: list[_Requeued] = []
         for fence, name in holds:
             queue = self.table[name]
             claim = self._remove_claim(queue, fence)
-            dead_letters = self._bury(queue, claim)
+            dead_letters = self._dead_letter(queue, claim)
             if dead_letters is None:
-                back.append((claim.number, queue, [claim.item(claim.deliveries)], None))
+                requeued.append((claim.number, queue, [claim.item(claim.deliveries)], None))
             else:
                 changed += [name, dead_letters]
-        return changed, back
+        return changed, requeued
 
     # Snapshots.
 
     def decode(self, fields: list[Any]) -> Queue:
-        name, options, birth, loans, lent, items, delayed, getters, putters, claims, *others = fields
-        queue = self.table[name] = Queue(name, birth, self.context.copies.generation)
-        queue.options = options_with(*options[: len(NAMES)])
-        queue.idle_since_ms = options[-1] if len(options) > len(NAMES) else None
-        queue.loans, queue.lent = loans, lent
-        queue.enter(decode_items(items))
+        name, options, incarnation, loans, last_number, items, delayed, getters, putters, claims, *others = (
+            fields
+        )
+        queue = self.table[name] = Queue(name, incarnation, self.context.cow.generation)
+        queue.options = options_from_values(*options[: len(OPTION_NAMES)])
+        queue.idle_since_ms = options[-1] if len(options) > len(OPTION_NAMES) else None
+        queue.loans, queue.last_number = loans, last_number
+        queue.insert(decode_items(items))
         if delayed:
-            queue.wait_until_due(decode_delayed(delayed))
+            queue.add_delayed(decode_delayed(delayed))
         if others:
-            unfinished, ends, *queue.items.heads = others
-            queue.once = OnceKeys(unfinished, [(until_ms, key) for until_ms, key in ends])
+            unfinished, expiries, *queue.items.heads = others
+            queue.dedup = DedupKeys(unfinished, [(until_ms, key) for until_ms, key in expiries])
         self.set_deadline(queue)
         for fence, *claim_fields in claims:
             claim = queue.claims[fence] = Claim.decode(claim_fields)
@@ -783,9 +796,9 @@ class Queues(ObjectKind[Queue]):
         self.restore_waiters(queue.putters, name, putters)
         return queue
 
-    def restored(self) -> None:
-        self._groups.restored()
+    def on_restored(self) -> None:
+        self._groups.on_restored()
 
     def decode_loan(self, fields: list[Any]) -> Loan:
-        queue, birth, number, items, *position = fields
-        return Loan(self, queue, birth, number, decode_items(items), *position)
+        queue, incarnation, number, items, *position = fields
+        return Loan(self, queue, incarnation, number, decode_items(items), *position)

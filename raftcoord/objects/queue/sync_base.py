@@ -24,21 +24,26 @@ class SyncClaiming(SyncHandle):
     _aio: QueueGroup[Any] | Queue[Any]
 
     def _claim_many(
-        self, twin: type[_C], count: int, timeout: Timeout, *, on_lost: Callable[[], object] | None
+        self, sync_class: type[_C], count: int, timeout: Timeout, *, on_lost: Callable[[], object] | None
     ) -> list[_C]:
-        def begun(claims: list[Claim[Any]]) -> list[_C]:
-            return [twin(self._client, claim) for claim in claims]
+        def wrap(claims: list[Claim[Any]]) -> list[_C]:
+            return [sync_class(self._client, claim) for claim in claims]
 
-        return self._client.run(self._aio.claim_many(count, timeout, on_lost=on_lost), begun)
+        return self._client.run(self._aio.claim_many(count, timeout, on_lost=on_lost), wrap)
 
     def _claims(
-        self, twin: type[_C], timeout: Timeout, *, on_lost: Callable[[], object] | None, ack_with_next: bool
+        self,
+        sync_class: type[_C],
+        timeout: Timeout,
+        *,
+        on_lost: Callable[[], object] | None,
+        ack_with_next: bool,
     ) -> Iterator[_C]:
-        def begun(claim: Claim[Any] | None) -> _C | None:
-            return None if claim is None else twin(self._client, claim)
+        def wrap(claim: Claim[Any] | None) -> _C | None:
+            return None if claim is None else sync_class(self._client, claim)
 
         loop = ClaimLoop[Any](self._aio, self._aio._sources, timeout, on_lost, ack_with_next=ack_with_next)
-        while (claim := self._client.run(loop.next(), begun)) is not None:
+        while (claim := self._client.run(loop.next(), wrap)) is not None:
             yield claim
 
 
@@ -51,18 +56,18 @@ class SyncQueue(SyncTypedHandle, SyncClaiming):
 
     _aio: Queue[Any]
 
-    def _converted(self, answer: Any) -> Any:
-        if isinstance(answer, Stored):
-            return unpack_item(self._read, answer.blob)
-        return unpack_all(self._read, [item.blob for item in answer])
+    def _converted(self, result: Any) -> Any:
+        if isinstance(result, Stored):
+            return unpack_item(self._read, result.blob)
+        return unpack_all(self._read, [item.blob for item in result])
 
     def _items(self, timeout: Timeout, *, delayed: bool) -> Iterator[QueueItem[Any]]:
         page = self._client.run(self._aio._page(None, timeout, delayed=delayed))
         yield from page.items
-        while page.place is not None:
-            page = self._client.run(self._aio._page(page.place, timeout, delayed=delayed))
+        while page.cursor is not None:
+            page = self._client.run(self._aio._page(page.cursor, timeout, delayed=delayed))
             yield from page.items
 
-    def _dead_letters(self, twin: Callable[..., _Q], timeout: Timeout) -> _Q | None:
+    def _dead_letters(self, sync_class: Callable[..., _Q], timeout: Timeout) -> _Q | None:
         aio = self._client.run(self._aio.dead_letters(timeout))
-        return None if aio is None else twin(aio.name, client=self._client, type=aio._type)
+        return None if aio is None else sync_class(aio.name, client=self._client, type=aio._type)

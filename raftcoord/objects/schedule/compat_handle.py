@@ -35,12 +35,12 @@ from raftcoord.protocol.values import pack_value, unpack_value
 
 logger = get_logger(__name__)
 
-_LOOK_AGAIN_S: Final = 30.0  # clocks may be set meanwhile
+_POLL_INTERVAL_S: Final = 30.0  # clocks may be set meanwhile
 _PAUSE_S: Final = 1.0  # while the queue is full
-_CLOCKS_DIFFER_MS: Final = 60_000
+_CLOCK_SKEW_TOLERANCE_MS: Final = 60_000
 
 
-class Runner:
+class LegacyRunner:
     """Puts the items of one schedule."""
 
     def __init__(
@@ -51,47 +51,47 @@ class Runner:
         self._items_max = 1  # grows while there are more, so that a long outage is made up for soon
 
     def __repr__(self) -> str:
-        return f"<Runner of {self._schedule!r}>"
+        return f"<LegacyRunner of {self._schedule!r}>"
 
     async def put_due(self) -> float:
         """Put what is due; return how many seconds to wait before the next look."""
         now_ms = round(time.time() * 1000)
         code, payload = await self._client.request(Get(self._schedule._key, wait=False), None)
         if code and code != Code.UNSET:
-            self._schedule._refuse(code, payload)
+            self._schedule._raise_for_code(code, payload)
         if code:
-            return await self._move(None, now_ms, [])  # the first program begins to count now
+            return await self._advance(None, now_ms, [])  # the first program begins to count now
         last_ms, revision = unpack_value(payload[0]), payload[1]
         if type(last_ms) is not int:
             text = f"{self._schedule._what} uses a variable that has another value"
-            self._schedule._refuse(Code.WRONG_TYPE, text)
-        if last_ms > now_ms + _CLOCKS_DIFFER_MS:
+            self._schedule._raise_for_code(Code.WRONG_TYPE, text)
+        if last_ms > now_ms + _CLOCK_SKEW_TOLERANCE_MS:
             logger.warning("schedule_begins_anew name=%r ahead_ms=%d", self._schedule.name, last_ms - now_ms)
-            return await self._move(revision, now_ms, [])
+            return await self._advance(revision, now_ms, [])
         due_ms = self._times.next_ms(last_ms)
         if due_ms > now_ms:
-            return min((due_ms - now_ms) / 1000, _LOOK_AGAIN_S)
+            return min((due_ms - now_ms) / 1000, _POLL_INTERVAL_S)
         if self._definition.missed == ALL:
             times_ms = [due_ms]
             items_max = self._items_max if self._definition.item is None else 1  # each has its own headers
             while len(times_ms) < items_max and (due_ms := self._times.next_ms(due_ms)) <= now_ms:
                 times_ms.append(due_ms)
-            return await self._move(revision, times_ms[-1], times_ms)
+            return await self._advance(revision, times_ms[-1], times_ms)
         due_ms, *_ = self._times.newest_ms(due_ms, now_ms)
         is_put = self._definition.missed != NONE or due_ms > now_ms - LATE_MS
-        return await self._move(revision, due_ms, [due_ms] if is_put else [])
+        return await self._advance(revision, due_ms, [due_ms] if is_put else [])
 
-    async def _has_wrong_clock(self) -> bool:
+    async def _has_clock_skew(self) -> bool:
         """Whether the time of day here differs too much from that of the leader."""
-        off_ms = round(time.time() * 1000) - await self._schedule._call(TimeOfDay(), None)
-        if abs(off_ms) < _CLOCKS_DIFFER_MS:
+        skew_ms = round(time.time() * 1000) - await self._schedule._call(TimeOfDay(), None)
+        if abs(skew_ms) < _CLOCK_SKEW_TOLERANCE_MS:
             return False
-        logger.warning("schedule_left_to_others name=%r clock_off_ms=%d", self._schedule.name, off_ms)
+        logger.warning("schedule_left_to_others name=%r clock_off_ms=%d", self._schedule.name, skew_ms)
         return True
 
-    def _put(self, times_ms: list[int]) -> Put:
+    def _put_operation(self, times_ms: list[int]) -> Put:
         """Return what puts the items of these times. Raises UnsupportedVersion."""
-        definition, options = self._definition, self._queue._named.yielding
+        definition, options = self._definition, self._queue._declared_options.as_defaults
         if isinstance(options, TimedOptions):
             raise UnsupportedVersion(
                 f"{self._queue._what}: unused_ttl needs version 3 of the cluster: run `raftcoord upgrade`"
@@ -102,14 +102,14 @@ class Runner:
             definition.into, values, options, priority=definition.priority, headers=headers, wait=False
         )
 
-    async def _move(self, revision: int | None, last_ms: int, times_ms: list[int]) -> float:
+    async def _advance(self, revision: int | None, last_ms: int, times_ms: list[int]) -> float:
         """Set the time of the last item, and put those that are due, unless another program was faster."""
-        if await self._has_wrong_clock():
-            return _LOOK_AGAIN_S
+        if await self._has_clock_skew():
+            return _POLL_INTERVAL_S
         key = self._schedule._key
         changes: list[Any] = [Set(key, pack_value(last_ms))]
         if times_ms:
-            changes.append(self._put(times_ms))
+            changes.append(self._put_operation(times_ms))
         code, payload = await self._client.request(Commit([Is(key, revision)], changes), None)
         if len(times_ms) > 1 and code in (Code.FULL, Code.TOO_LARGE):  # one alone may fit
             self._items_max = 1
@@ -117,6 +117,6 @@ class Runner:
         if code == Code.FULL:
             return _PAUSE_S
         if code and code != Code.CONFLICT:
-            self._schedule._refuse(code, payload[1] if type(payload) is list else payload)
+            self._schedule._raise_for_code(code, payload[1] if type(payload) is list else payload)
         self._items_max = min(2 * self._items_max, ITEMS_MAX)
         return 0.0

@@ -10,12 +10,12 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from raftcoord.client.background import REFUSED_FOR_NOW, Refusals
+from raftcoord.client.background import RETRYABLE_ERRORS, BackgroundRetry
 from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed, timed
+from raftcoord.objects.queue.operations import PRIORITY_MAX, PutTimed, as_timed_options
 from raftcoord.objects.queue.options_handle import check_count
 from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.schedule.operations import (
@@ -30,7 +30,7 @@ from raftcoord.objects.schedule.operations import (
     headers_of,
     item_of,
 )
-from raftcoord.objects.store.names_handle import name_within
+from raftcoord.objects.store.names_handle import strip_namespace
 from raftcoord.protocol import cron as due_times
 from raftcoord.protocol.errors import Code, Indeterminate, UnsupportedVersion
 from raftcoord.protocol.permissions import path_of
@@ -151,7 +151,7 @@ class Schedule(Handle):
             text = f"cron {tz} {' '.join(cron.split())}"
         if len(text) > TIMES_LENGTH_MAX:
             raise ValueError(f"{cron!r:.80} is too long for a cron expression")
-        times, zone = due_times.read(text), due_times.zone_of(tz)
+        times, zone = due_times.parse_schedule(text), due_times.load_zone(tz)
         super().__init__(name, client)
         queue = getattr(into, "_aio", into)  # that of threads has one for asyncio
         queue = queue if isinstance(queue, Queue) else Queue(into, client=self._client)
@@ -163,14 +163,14 @@ class Schedule(Handle):
             MISSED.index(missed),
             pack_value(self._name),
             pack_name(f"schedule {self._name!r:.400}"),
-            self._packed(queue, item),
-            timed(queue._named.yielding),
+            self._pack_item(queue, item),
+            as_timed_options(queue._declared_options.as_defaults),
             priority,
             (path_of(pack_name(self._name)) or "")[:NAME_BYTES_MAX],
         )
         self._plan = _Plan(times, zone, queue, definition)
 
-    def _packed(self, queue: Queue[Any], item: Any) -> bytes | None:
+    def _pack_item(self, queue: Queue[Any], item: Any) -> bytes | None:
         """Return the item as the queue takes it; None if the leader makes it. Raises TypeError."""
         if item is not None:
             return queue._pack(item)
@@ -184,7 +184,7 @@ class Schedule(Handle):
         into = {} if self._plan is None else {"into": self._plan.queue.name}
         return {**super()._options(), **into, **self._arguments}
 
-    def _planned(self, call: str) -> _Plan:
+    def _require_plan(self, call: str) -> _Plan:
         """Return what the arguments say. Raises TypeError if there is only a name."""
         if self._plan is None:
             raise TypeError(
@@ -199,7 +199,7 @@ class Schedule(Handle):
         Args:
             after: None takes the present time. A time without a zone is in that of the schedule.
         """
-        plan = self._planned("next_due")
+        plan = self._require_plan("next_due")
         if after is not None and after.tzinfo is None:
             after = after.replace(tzinfo=plan.zone)
         after_s = time.time() if after is None else after.timestamp()
@@ -216,8 +216,8 @@ class Schedule(Handle):
             ValueError: it is due more than once in a second.
             UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
         """
-        definition = self._planned("start").definition
-        if definition.is_too_often:
+        definition = self._require_plan("start").definition
+        if definition.is_too_frequent:
             raise ValueError(
                 f"{self._what} is due too often: what is kept is due once in a second at most. Only a "
                 "program can `run` it"
@@ -230,7 +230,7 @@ class Schedule(Handle):
 
     async def status(self, timeout: Timeout = None) -> ScheduleStatus | None:
         """Return what the schedule has done, and will do; None if there is none of this name."""
-        return status_of(await self._call(Look(self._key), timeout), self._client.namespace)
+        return decode_status(await self._call(Look(self._key), timeout), self._client.namespace)
 
     async def run(self) -> None:
         """Have the schedule go on until the client is closed. Call it in each worker.
@@ -242,42 +242,42 @@ class Schedule(Handle):
             UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
             WrongType: the cluster has version 2, and the variable of this name has another use.
         """
-        times, _, queue, definition = self._planned("run")
-        refusals = Refusals(self._what, self._client.rng)
-        runner = compat_handle.Runner(self, times, queue, definition)
+        times, _, queue, definition = self._require_plan("run")
+        refusals = BackgroundRetry(self._what, self._client.rng)
+        runner = compat_handle.LegacyRunner(self, times, queue, definition)
         while True:
-            pause_s, is_released = 0.0, self._client._lacks(Run)
+            pause_s, is_legacy = 0.0, self._client._is_unsupported(Run)
             try:
-                if is_released:
+                if is_legacy:
                     pause_s = await runner.put_due()
-                    refusals.end()
+                    refusals.reset()
                 else:
                     await self._call(Run(self._key, definition), None)
-            except (*REFUSED_FOR_NOW, Indeterminate) as error:
+            except (*RETRYABLE_ERRORS, Indeterminate) as error:
                 if self._client.closed:
                     return
-                pause_s = refusals.pause_s(error)
+                pause_s = refusals.next_delay_s(error)
             except UnsupportedVersion:  # the first call tells the client which version the cluster has
-                if is_released or not self._client._lacks(Run):
+                if is_legacy or not self._client._is_unsupported(Run):
                     raise
             await asyncio.sleep(pause_s)
 
 
-def status_of(answer: Any, namespace: str | None) -> ScheduleStatus | None:
+def decode_status(result: Any, namespace: str | None) -> ScheduleStatus | None:
     """Return what the answer to `Look` means."""
-    if answer is None:
+    if result is None:
         return None
-    definition, is_kept, last_ms, next_ms, missed, runners, obstacle = answer
+    definition, is_kept, last_ms, next_ms, missed, runners, obstacle = result
     into, times, *_ = definition
     kind, _, rest = times.partition(" ")
     zone, _, expression = rest.partition(" ")
     return ScheduleStatus(
-        name_within(namespace, into),
-        f"every {_period_text(int(rest))}" if kind == "every" else f"{expression} {zone}",
+        strip_namespace(namespace, into),
+        f"every {_format_period(int(rest))}" if kind == "every" else f"{expression} {zone}",
         bool(is_kept),
         runners,
-        _time_of(last_ms) if last_ms and _is_due(times, last_ms) else None,
-        _time_of(next_ms) if is_kept or runners else None,
+        _to_datetime(last_ms) if last_ms and _is_due(times, last_ms) else None,
+        _to_datetime(next_ms) if is_kept or runners else None,
         missed,
         _OBSTACLES.get(obstacle, f"code {obstacle}"),
     )
@@ -286,16 +286,16 @@ def status_of(answer: Any, namespace: str | None) -> ScheduleStatus | None:
 def _is_due(times: str, time_ms: int) -> bool:
     """Whether a schedule was due at this time, and not just begun."""
     try:
-        return due_times.read(times).next_ms(time_ms - 1) == time_ms
+        return due_times.parse_schedule(times).next_ms(time_ms - 1) == time_ms
     except ValueError:  # this machine does not know the time zone
         return True
 
 
-def _time_of(time_ms: int) -> datetime | None:
+def _to_datetime(time_ms: int) -> datetime | None:
     return datetime.fromtimestamp(time_ms / 1000, UTC) if time_ms else None
 
 
-def _period_text(period_ms: int) -> str:
+def _format_period(period_ms: int) -> str:
     """Return a period as `every=` takes it, in its largest unit that is exact."""
     units = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1))
     return next(f"{period_ms // unit_ms}{unit}" for unit, unit_ms in units if period_ms % unit_ms == 0)
@@ -316,6 +316,6 @@ async def put_now(name: Name, client: Client, timeout: Timeout = None) -> Name |
         headers=headers_of(definition, now_ms),
         wait=False,
     )
-    queue = Queue[Any](name_within(client.namespace, definition.into), client=client)
+    queue = Queue[Any](strip_namespace(client.namespace, definition.into), client=client)
     await queue._call(put, timeout)
     return queue.name

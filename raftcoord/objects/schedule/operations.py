@@ -41,7 +41,7 @@ MISSED: Final = ("last", "all", "none")
 EVERY: Final = "every "
 AHEAD_MS_MAX: Final = 60_000  # a time that is further ahead was told by a wrong clock
 LATE_MS: Final = 60_000  # what is due for longer was missed
-KEPT_MS_MIN: Final = 1000  # each time is an entry in the log, also while nobody looks
+PERSISTENT_PERIOD_MS_MIN: Final = 1000  # each time is an entry in the log, also while nobody looks
 
 # Of a map with two entries.
 _BEFORE_LABEL: Final = b"\x82" + pack_value("schedule")
@@ -78,10 +78,10 @@ class Definition(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
     title: Annotated[str, Meta(max_length=NAME_BYTES_MAX)] = ""
 
     @property
-    def is_too_often(self) -> bool:
+    def is_too_frequent(self) -> bool:
         """Whether it is due more often than a schedule may be that goes on by itself."""
         period = self.times.removeprefix(EVERY)
-        return period != self.times and period.isdecimal() and int(period) < KEPT_MS_MIN
+        return period != self.times and period.isdecimal() and int(period) < PERSISTENT_PERIOD_MS_MIN
 
 
 def item_of(definition: Definition, due_ms: int) -> bytes:
@@ -122,7 +122,7 @@ class Keep(WriteOperation[bool], tag=224):
     definition: Definition
 
     def __post_init__(self) -> None:
-        if self.definition.is_too_often:
+        if self.definition.is_too_frequent:
             raise ValueError("a schedule that is kept is due once in a second at most")
 
 

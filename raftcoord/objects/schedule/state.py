@@ -22,7 +22,7 @@ from msgspec import Struct, field
 from msgspec.structs import astuple
 
 from raftcoord.machine.context import Context
-from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
@@ -46,8 +46,8 @@ from raftcoord.protocol import fullness
 from raftcoord.protocol.errors import Code
 
 QUEUED_MAX: Final = 10_000  # what is kept puts nothing into a longer queue: perhaps nobody reads it
-CLOCK_FACT: Final = "clock"
-MISSED_FACT: Final = "missed"
+CLOCK_KEY: Final = "clock"
+MISSED_KEY: Final = "missed"
 
 
 class Schedule(Struct, eq=False):
@@ -64,7 +64,7 @@ class Schedule(Struct, eq=False):
     name: bytes
     definition: Definition
     mark: int
-    keeper: str | None = None
+    owner: str | None = None
     last_ms: int = 0
     next_ms: int = 0
     missed: int = 0
@@ -76,7 +76,7 @@ class Schedule(Struct, eq=False):
         return [
             self.name,
             self.definition,
-            self.keeper,
+            self.owner,
             self.last_ms,
             self.next_ms,
             self.missed,
@@ -84,9 +84,9 @@ class Schedule(Struct, eq=False):
         ]
 
     @property
-    def goes_on(self) -> bool:
+    def is_active(self) -> bool:
         """Whether it puts items now."""
-        return self.keeper is not None or bool(self.waiters)
+        return self.owner is not None or bool(self.waiters)
 
 
 class Schedules(ObjectKind[Schedule]):
@@ -99,8 +99,8 @@ class Schedules(ObjectKind[Schedule]):
         self.on(Keep, self._keep)
         self.on(Run, self._run)
         self.on(Remove, self._remove)
-        self.on_read(Look, self._look)
-        self.on_lead(TakeTurns, self._take_turns)
+        self.on_read(Look, self._status)
+        self.on_leader(TakeTurns, self._take_turns)
 
     # Operations.
 
@@ -108,12 +108,12 @@ class Schedules(ObjectKind[Schedule]):
         schedule = self._open(operation.name, operation.definition)
         if schedule is None:
             return TOO_MANY_OBJECTS
-        before = schedule.keeper, schedule.definition
+        before = schedule.owner, schedule.definition
         self._define(schedule, operation.definition)
-        self.context.grow(schedule, len(session.token) - len(schedule.keeper or ""))
-        schedule.keeper = session.token
-        self._plan(schedule)
-        return OK, before != (schedule.keeper, schedule.definition)
+        self.context.grow(schedule, len(session.token) - len(schedule.owner or ""))
+        schedule.owner = session.token
+        self._notify_leader(schedule)
+        return OK, before != (schedule.owner, schedule.definition)
 
     def _run(self, session: Session, sequence: int, operation: Run) -> Result:
         schedule = self._open(operation.name, operation.definition)
@@ -126,10 +126,10 @@ class Schedules(ObjectKind[Schedule]):
     def _open(self, name: bytes, definition: Definition) -> Schedule | None:
         """Return the schedule, ready to be changed; None if there is no room for it."""
         is_new = name not in self.table
-        schedule = self.open_or_add(name, lambda name, mark: Schedule(name, definition, mark))
+        schedule = self.get_or_create(name, lambda name, mark: Schedule(name, definition, mark))
         if schedule is not None and is_new:
             self.context.grow(schedule, size_of(definition))
-            schedule.last_ms = self.context.kinds["variables"].schedule_done_ms(name)
+            schedule.last_ms = self.context.kinds["variables"].schedule_marker_ms(name)
         return schedule
 
     def _define(self, schedule: Schedule, definition: Definition) -> None:
@@ -142,16 +142,16 @@ class Schedules(ObjectKind[Schedule]):
         if definition.times != before.times:
             schedule.last_ms = schedule.next_ms = 0
 
-    def _plan(self, schedule: Schedule) -> None:
+    def _notify_leader(self, schedule: Schedule) -> None:
         """Tell the leader to look when it is due."""
-        self.context.applied.planned.append(schedule.name)
+        self.context.applied.changed_schedules.append(schedule.name)
 
     def _remove(self, session: Session, sequence: int, operation: Remove) -> Result:
         return OK, self.remove(operation.name)
 
-    def kept(self) -> Iterator[bytes]:
+    def persistent_names(self) -> Iterator[bytes]:
         """Yield the names of those that go on by themselves."""
-        return (name for name, schedule in self.table.items() if schedule.keeper is not None)
+        return (name for name, schedule in self.table.items() if schedule.owner is not None)
 
     def remove(self, name: bytes) -> bool:
         """Do not keep a schedule any more; return whether there was one."""
@@ -159,17 +159,17 @@ class Schedules(ObjectKind[Schedule]):
         if schedule is None:
             return False
         self.context.touch(schedule)
-        was_there = schedule.keeper is not None or not schedule.waiters
-        self.context.grow(schedule, -len(schedule.keeper or ""))
-        schedule.keeper = None
+        existed = schedule.owner is not None or not schedule.waiters
+        self.context.grow(schedule, -len(schedule.owner or ""))
+        schedule.owner = None
         if schedule.waiters:
             self.serve(schedule.name)
         else:
             self.drop(schedule.name)
-            self.context.kinds["variables"].forget_schedule(schedule.name, schedule.last_ms)
-        return was_there
+            self.context.kinds["variables"].clear_schedule_marker(schedule.name, schedule.last_ms)
+        return existed
 
-    def _look(self, operation: Look) -> Result:
+    def _status(self, operation: Look) -> Result:
         if self.context.version < operation.since:
             return UPGRADE_NEEDED
         schedule = self.table.get(operation.name)
@@ -177,28 +177,28 @@ class Schedules(ObjectKind[Schedule]):
             return OK, None
         return OK, [
             list(astuple(schedule.definition)),
-            schedule.keeper is not None,
+            schedule.owner is not None,
             schedule.last_ms,
             schedule.next_ms,
             schedule.missed,
             len(schedule.waiters),
-            self.obstacle(schedule, 1) if schedule.goes_on else 0,
+            self.blocking_code(schedule, 1) if schedule.is_active else 0,
         ]
 
     # What is due.
 
     @property
-    def began_ms(self) -> int:
+    def clock_epoch_ms(self) -> int:
         """The time of day when the time of the cluster was 0, as the last leader saw it; 0: not known."""
-        return self.context.facts.get(CLOCK_FACT, 0)
+        return self.context.metadata.get(CLOCK_KEY, 0)
 
     @property
     def missed(self) -> int:
         """How many due times have got no item, also of schedules that are removed."""
-        return self.context.facts.get(MISSED_FACT, 0)
+        return self.context.metadata.get(MISSED_KEY, 0)
 
     def _take_turns(self, operation: TakeTurns) -> Result:
-        self.context.facts[CLOCK_FACT] = operation.began_ms
+        self.context.metadata[CLOCK_KEY] = operation.began_ms
         return OK, [self._take_turn(turn, operation.now_ms) for turn in operation.turns]
 
     def _take_turn(self, turn: Turn, now_ms: int) -> int:
@@ -206,8 +206,8 @@ class Schedules(ObjectKind[Schedule]):
         if schedule is None or (schedule.definition.times, schedule.last_ms) != (turn.times, turn.seen_ms):
             return OK  # the leader looks again: what has changed was planned anew
         variables = self.context.kinds["variables"]
-        noted_ms = variables.schedule_done_ms(schedule.name)
-        done_ms = noted_ms if noted_ms <= now_ms + AHEAD_MS_MAX else 0
+        marker_ms = variables.schedule_marker_ms(schedule.name)
+        done_ms = marker_ms if marker_ms <= now_ms + AHEAD_MS_MAX else 0
         times_ms = [due_ms for due_ms in turn.due_ms if due_ms > done_ms]
         code, missed = self._put(schedule, times_ms) if times_ms else (OK, 0)
         if code:
@@ -216,19 +216,19 @@ class Schedules(ObjectKind[Schedule]):
         schedule.last_ms, schedule.next_ms = max(turn.last_ms, done_ms), turn.next_ms
         if missed := missed + turn.missed:
             schedule.missed += missed
-            self.context.facts[MISSED_FACT] = self.missed + missed
-        if schedule.last_ms != noted_ms:
-            variables.note_schedule(schedule.name, schedule.last_ms, is_free=bool(noted_ms))
-        self._plan(schedule)
+            self.context.metadata[MISSED_KEY] = self.missed + missed
+        if schedule.last_ms != marker_ms:
+            variables.set_schedule_marker(schedule.name, schedule.last_ms, overwrite=bool(marker_ms))
+        self._notify_leader(schedule)
         return OK
 
     def _put(self, schedule: Schedule, times_ms: list[int]) -> tuple[int, int]:
         """Put items; return the code of a refusal, and how many are not put because one still waits."""
         definition = schedule.definition
-        key = definition.key if schedule.keeper is not None and definition.missed != ALL else None
+        key = definition.key if schedule.owner is not None and definition.missed != ALL else None
         # The leader may have seen a definition with which all times get their items.
         put_ms = times_ms if key is None else times_ms[-1:]
-        code = self.obstacle(schedule, len(put_ms))
+        code = self.blocking_code(schedule, len(put_ms))
         if code:
             return code, 0
         values = [item_of(definition, due_ms) for due_ms in put_ms]
@@ -242,13 +242,13 @@ class Schedules(ObjectKind[Schedule]):
 
     def is_permitted(self, schedule: Schedule) -> bool:
         """Whether the token of whoever keeps a schedule permits what it does; see invariant 3."""
-        keeper = schedule.keeper
-        return keeper is None or self.context.permits(keeper, Keep(schedule.name, schedule.definition))
+        owner = schedule.owner
+        return owner is None or self.context.permits(owner, Keep(schedule.name, schedule.definition))
 
-    def obstacle(self, schedule: Schedule, count: int) -> int:
+    def blocking_code(self, schedule: Schedule, count: int) -> int:
         """Return the code of what stands against so many items now; 0 if nothing does."""
         definition = schedule.definition
-        if self.context.facts.get(fullness.FACT):
+        if self.context.metadata.get(fullness.QUOTA_STATE_KEY):
             return int(Code.STORE_FULL)
         if not self.is_permitted(schedule):
             return int(Code.DENIED)
@@ -256,36 +256,36 @@ class Schedules(ObjectKind[Schedule]):
         queue = queues.table.get(definition.into)
         if queue is None:
             return int(Code.LIMIT) if queues.is_full else OK
-        is_long = schedule.keeper is not None and queue.size + count > QUEUED_MAX
+        is_long = schedule.owner is not None and queue.size + count > QUEUED_MAX
         return int(Code.FULL) if is_long or queue.putters or not queue.has_room(count) else OK
 
     # Waiting.
 
-    def view(self, name: bytes) -> View:
+    def view(self, name: bytes) -> ObjectView:
         schedule = self.table[name]
         runners = dict.fromkeys(session for session, _ in islice(schedule.waiters, HOLDERS_SHOWN_MAX))
-        return View(schedule.size_bytes, holders=list(runners))
+        return ObjectView(schedule.size_bytes, holders=list(runners))
 
     def serve(self, name: bytes) -> None:
         """Do what the newest program says that still runs it; called whenever one comes or goes."""
         schedule = self.table.get(name)
         if schedule is None:
             return
-        if schedule.keeper is None and schedule.waiters:
+        if schedule.owner is None and schedule.waiters:
             newest: Any = next(reversed(schedule.waiters.values())).operation
             self.context.touch(schedule)
             self._define(schedule, newest.definition)
-        self._plan(schedule)
+        self._notify_leader(schedule)
 
     # Snapshots.
 
     def decode(self, fields: list[Any]) -> Schedule:
-        name, plain, keeper, last_ms, next_ms, missed, waiters = fields
+        name, plain, owner, last_ms, next_ms, missed, waiters = fields
         schedule = Schedule(
             name,
             msgspec.convert(plain, Definition),
-            self.context.copies.generation,
-            keeper,
+            self.context.cow.generation,
+            owner,
             last_ms,
             next_ms,
             missed,

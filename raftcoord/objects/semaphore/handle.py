@@ -11,7 +11,7 @@ from raftcoord.client.client import Client
 from raftcoord.client.handle import Errors, checked_count
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import LeaseBlock, acquires
-from raftcoord.client.ownership import for_its_caller
+from raftcoord.client.ownership import owned_by_caller
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
 from raftcoord.protocol.errors import Code, Conflict, LockLost, NotHolder, OutcomeUnknown, Rejected
@@ -86,7 +86,7 @@ class Semaphore(LeaseBlock):
         self._max_leases = check_max_leases(max_leases)
         super().__init__(name, client, on_lost=on_lost)
         self._is_closed = False
-        self._closes_under_way = 0
+        self._closes_in_flight = 0
 
     def _options(self) -> dict[str, Any]:
         return {**super()._options(), "max_leases": self._max_leases}
@@ -108,10 +108,12 @@ class Semaphore(LeaseBlock):
                 learned of that before (a RuntimeError). Any other handle makes a new semaphore.
             SessionLost: as for `Lock.acquire`.
         """
-        if self._is_over:
+        if self._is_closing_or_closed:
             raise SemaphoreClosed(f"{self._what} is closed")
         try:
-            fence = await self._ask(Acquire(self._key, self._max_leases, self.is_named), True, timeout)
+            fence = await self._request_grant(
+                Acquire(self._key, self._max_leases, self.is_named), True, timeout
+            )
         except SemaphoreClosed:
             self._is_closed = True
             raise
@@ -125,7 +127,7 @@ class Semaphore(LeaseBlock):
             raise SemaphoreClosed(f"{self._what} is closed")
         return True
 
-    @for_its_caller
+    @owned_by_caller
     async def release(self, timeout: Timeout = None) -> bool:
         """Release a lease: if this task holds several, the last that it acquired.
 
@@ -159,26 +161,26 @@ class Semaphore(LeaseBlock):
 
         This handle cannot be used any more. A new handle of the same name makes a new semaphore.
         """
-        self._closes_under_way += 1  # an acquire that succeeds after the close would be of a new semaphore
+        self._closes_in_flight += 1  # an acquire that succeeds after the close would be of a new semaphore
         try:
             await self._call(Close(self._key), timeout)
             self._is_closed = True
             self._holdings.forget_all()
         finally:
-            self._closes_under_way -= 1
+            self._closes_in_flight -= 1
 
     @property
-    def _is_over(self) -> bool:
-        return self._is_closed or self._closes_under_way > 0
+    def _is_closing_or_closed(self) -> bool:
+        return self._is_closed or self._closes_in_flight > 0
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
         try:
-            await self._give_back(hold, partial(Release, self._key), timeout)
+            await self._release_hold(hold, partial(Release, self._key), timeout)
         except NotHolder:
             if not self._is_closed:
                 raise
         except SemaphoreClosed:
-            if not self._is_over:
+            if not self._is_closing_or_closed:
                 self._is_closed = True
                 raise
 

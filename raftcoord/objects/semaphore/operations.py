@@ -29,8 +29,8 @@ class Acquire(WaitOperation[int], tag=80):
     max_leases: MaxLeases
     stays: bool = True  # in the store without leases and waits; False for names that a client made up
 
-    def undo(self, sequence: int, answer: int) -> Release:
-        return Release(self.name, answer)
+    def undo(self, sequence: int, result: int) -> Release:
+        return Release(self.name, result)
 
 
 class Release(WriteOperation[None], tag=81):

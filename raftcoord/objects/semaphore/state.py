@@ -17,15 +17,15 @@ from typing import Any, Final
 from msgspec import Struct, field
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
-from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import DONE, HELD, NOT_HOLDER, OK, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.sizes import PLACE_BYTES
+from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.waiting import Waiters, encode_waiters
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
 from raftcoord.protocol.errors import Code
 
-_LEASE_BYTES: Final = 2 * PLACE_BYTES  # fence and session
+_LEASE_BYTES: Final = 2 * SLOT_BYTES  # fence and session
 
 
 class Semaphore(Struct, eq=False):
@@ -33,7 +33,7 @@ class Semaphore(Struct, eq=False):
 
     name: bytes
     max_leases: int
-    stays: bool
+    is_persistent: bool
     mark: int
     leases: dict[int, int] = {}  # fence -> session, in the order of the grants
     waiters: Waiters = field(default_factory=OrderedDict)
@@ -44,7 +44,7 @@ class Semaphore(Struct, eq=False):
         return [
             self.name,
             self.max_leases,
-            self.stays,
+            self.is_persistent,
             list(self.leases),
             list(self.leases.values()),
             encode_waiters(self.waiters),
@@ -68,12 +68,12 @@ class Semaphores(ObjectKind[Semaphore]):
         semaphore = self.table.get(name)
         if semaphore is not None and semaphore.max_leases != max_leases:
             return int(Code.CONFLICT), [semaphore.max_leases]
-        if not self.context.may_hold(session):
+        if not self.context.can_hold(session):
             return TOO_MANY_HOLDS
         if semaphore is None:
             if self.is_full:
                 return TOO_MANY_OBJECTS
-            mark = self.context.copies.generation
+            mark = self.context.cow.generation
             semaphore = self.add(name, Semaphore(name, max_leases, operation.stays, mark))
         elif len(semaphore.leases) >= max_leases:
             if not operation.wait:
@@ -84,7 +84,7 @@ class Semaphores(ObjectKind[Semaphore]):
         return OK, self._grant(semaphore, session)
 
     def _grant(self, semaphore: Semaphore, session: Session) -> int:
-        fence = self.context.hold(session, self, semaphore.name)
+        fence = self.context.add_hold(session, self, semaphore.name)
         semaphore.leases[fence] = session.id
         self.context.grow(semaphore, _LEASE_BYTES)
         return fence
@@ -116,15 +116,15 @@ class Semaphores(ObjectKind[Semaphore]):
         self.context.touch(semaphore)
         self.drop(operation.name)
         for fence, holder in semaphore.leases.items():
-            self.context.let_go(holder, fence)
+            self.context.remove_hold(holder, fence)
         self.end_waits(semaphore.waiters, (int(Code.CLOSED), None))
         return OK, True
 
-    def view(self, name: bytes) -> View:
+    def view(self, name: bytes) -> ObjectView:
         semaphore = self.table[name]
         holders = dict.fromkeys(islice(semaphore.leases.values(), HOLDERS_SHOWN_MAX))
         newest = next(reversed(semaphore.leases), 0)
-        return View(semaphore.size_bytes, newest, list(holders), (semaphore.waiters,))
+        return ObjectView(semaphore.size_bytes, newest, list(holders), (semaphore.waiters,))
 
     def serve(self, name: bytes) -> None:
         semaphore = self.table.get(name)
@@ -133,8 +133,8 @@ class Semaphores(ObjectKind[Semaphore]):
         while semaphore.waiters and len(semaphore.leases) < semaphore.max_leases:
             waiter = next(iter(semaphore.waiters.values()))
             fence = self._grant(semaphore, self.context.sessions[waiter.session])
-            self.context.complete(semaphore.waiters, waiter, OK, fence)
-        if not (semaphore.stays or semaphore.leases or semaphore.waiters):
+            self.context.complete_wait(semaphore.waiters, waiter, OK, fence)
+        if not (semaphore.is_persistent or semaphore.leases or semaphore.waiters):
             self.drop(name)
 
     def release(self, sessions: Sequence[Session], holds: Sequence[tuple[int, bytes]]) -> Iterable[bytes]:
@@ -143,8 +143,8 @@ class Semaphores(ObjectKind[Semaphore]):
         return [name for _, name in holds]
 
     def decode(self, fields: list[Any]) -> Semaphore:
-        name, max_leases, stays, fences, holders, waiters = fields
-        semaphore = self.table[name] = Semaphore(name, max_leases, stays, self.context.copies.generation)
+        name, max_leases, is_persistent, fences, holders, waiters = fields
+        semaphore = self.table[name] = Semaphore(name, max_leases, is_persistent, self.context.cow.generation)
         for fence, holder in zip(fences, holders, strict=True):
             semaphore.leases[fence] = holder
             self.context.restore_hold(holder, fence, self, name)

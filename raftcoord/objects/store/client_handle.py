@@ -66,9 +66,9 @@ class Client(base.Client):
             CallTimeout: no replica answered in time.
             UnsupportedVersion: the replicas run an older release.
         """
-        from raftcoord.objects.store.names_handle import Names
+        from raftcoord.objects.store.names_handle import NameListing
 
-        return Names(self, prefix, kind=kind, values=values, timeout=timeout).__aiter__()
+        return NameListing(self, prefix, kind=kind, values=values, timeout=timeout).__aiter__()
 
     def watch(self, prefix: str, *, deleted: bool = True) -> AsyncIterator[Change]:
         """Iterate over the variables below a prefix, and then over their changes, as they come.

@@ -15,17 +15,17 @@ import heapq
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from raftcoord.machine.sorted_list import Run
+from raftcoord.machine.sorted_list import SortedList
 from raftcoord.protocol.values import NAME_BYTES_MAX
 
 _FIXED_EXTENSIONS: Final = {1: 0xD4, 2: 0xD5, 4: 0xD6, 8: 0xD7, 16: 0xD8}
 _TUPLE: Final = 1  # as in `protocol/values.py`
 _PAIR: Final = b"\x92"
 
-Found: TypeAlias = "tuple[bytes, int]"  # a name, and the place of its table
+NameInTable: TypeAlias = "tuple[bytes, int]"  # a name, and the place of its table
 
 
-class _Shape(NamedTuple):
+class _NameLayout(NamedTuple):
     """What packed names of one length begin with.
 
     Attributes:
@@ -39,7 +39,7 @@ class _Shape(NamedTuple):
     texts: bytes | None
 
 
-def _head_of_text(packed_length: int) -> bytes | None:
+def _str_header(packed_length: int) -> bytes | None:
     """Return what precedes a text whose packed form is so long."""
     if packed_length <= 32:
         return bytes((0xA0 | packed_length - 1,))
@@ -48,7 +48,7 @@ def _head_of_text(packed_length: int) -> bytes | None:
     return b"\xda" + (packed_length - 3).to_bytes(2, "big") if packed_length >= 259 else None
 
 
-def _head_of_tuple(length: int) -> bytes:
+def _tuple_header(length: int) -> bytes:
     """Return what precedes the packed parts of a tuple that are so long."""
     if length in _FIXED_EXTENSIONS:
         return bytes((_FIXED_EXTENSIONS[length], _TUPLE))
@@ -57,22 +57,22 @@ def _head_of_tuple(length: int) -> bytes:
     return b"\xc8" + length.to_bytes(2, "big") + bytes((_TUPLE,))
 
 
-def _shapes(namespace: bytes | None) -> Iterator[_Shape]:
+def _layouts(namespace: bytes | None) -> Iterator[_NameLayout]:
     """Yield the shapes of all names in a namespace, the shortest first."""
     scope = b""
     for inner in range(1, NAME_BYTES_MAX + 1):
         if namespace is not None:
-            scope = _head_of_tuple(len(_PAIR) + len(namespace) + inner) + _PAIR + namespace
+            scope = _tuple_header(len(_PAIR) + len(namespace) + inner) + _PAIR + namespace
         length = len(scope) + inner
         if length > NAME_BYTES_MAX:
             return
-        head = _head_of_text(inner)
-        yield _Shape(length, scope, None if head is None else scope + head)
+        head = _str_header(inner)
+        yield _NameLayout(length, scope, None if head is None else scope + head)
 
 
 def names_in_order(
-    runs: Sequence[dict[int, Run[bytes]]], namespace: bytes | None, prefix: bytes, after: bytes
-) -> Iterator[Found]:
+    indexes: Sequence[dict[int, SortedList[bytes]]], namespace: bytes | None, prefix: bytes, after: bytes
+) -> Iterator[NameInTable]:
     """Yield the names in these runs; they must not change meanwhile.
 
     Args:
@@ -81,64 +81,84 @@ def names_in_order(
         prefix: of the texts; if it is empty, names that are no texts follow.
         after: the packed name behind which to begin; empty for the first.
     """
-    lengths = {length for each in runs for length in each}
-    shapes = [shape for shape in _shapes(namespace) if shape.length in lengths or shape.length == len(after)]
-    own = next((one for one in shapes if one.length == len(after) and after.startswith(one.scope)), None)
-    is_text = own is not None and own.texts is not None and after.startswith(own.texts)
+    lengths = {length for index in indexes for length in index}
+    layouts = [
+        layout for layout in _layouts(namespace) if layout.length in lengths or layout.length == len(after)
+    ]
+    after_layout = next(
+        (
+            candidate
+            for candidate in layouts
+            if candidate.length == len(after) and after.startswith(candidate.scope)
+        ),
+        None,
+    )
+    is_text = (
+        after_layout is not None and after_layout.texts is not None and after.startswith(after_layout.texts)
+    )
     if is_text or not after:
-        assert not is_text or (own is not None and own.texts is not None)
-        behind = b"" if own is None or own.texts is None else after[len(own.texts) :] + b"\0"
-        begin = max(prefix, behind)
-        yield from _texts(runs, shapes, prefix, begin)
-        after, own = b"", None
+        assert not is_text or (after_layout is not None and after_layout.texts is not None)
+        successor = (
+            b""
+            if after_layout is None or after_layout.texts is None
+            else after[len(after_layout.texts) :] + b"\0"
+        )
+        start = max(prefix, successor)
+        yield from _str_names(indexes, layouts, prefix, start)
+        after, after_layout = b"", None
     if not prefix:
-        yield from _others(runs, shapes, after, own)
+        yield from _non_str_names(indexes, layouts, after, after_layout)
 
 
-def _texts(
-    runs: Sequence[dict[int, Run[bytes]]], shapes: list[_Shape], prefix: bytes, begin: bytes
-) -> Iterator[Found]:
+def _str_names(
+    indexes: Sequence[dict[int, SortedList[bytes]]], layouts: list[_NameLayout], prefix: bytes, start: bytes
+) -> Iterator[NameInTable]:
     """Yield the names that are texts with this prefix, from `begin` on."""
 
-    def texts(run: Run[bytes], place: int, head: bytes) -> Iterator[tuple[bytes, int, bytes]]:
+    def texts(names: SortedList[bytes], table_index: int, head: bytes) -> Iterator[tuple[bytes, int, bytes]]:
         skipped, wanted = len(head), head + prefix
-        for name in run.values_from(head + begin):
+        for name in names.values_from(head + start):
             if not name.startswith(wanted):
                 return
-            yield name[skipped:], place, name
+            yield name[skipped:], table_index, name
 
     streams = [
-        texts(each[shape.length], place, shape.texts)
-        for shape in shapes
-        if shape.texts is not None
-        for place, each in enumerate(runs)
-        if shape.length in each
+        texts(index[layout.length], table_index, layout.texts)
+        for layout in layouts
+        if layout.texts is not None
+        for table_index, index in enumerate(indexes)
+        if layout.length in index
     ]
-    for _, place, name in heapq.merge(*streams):
-        yield name, place
+    for _, table_index, name in heapq.merge(*streams):
+        yield name, table_index
 
 
-def _others(
-    runs: Sequence[dict[int, Run[bytes]]], shapes: list[_Shape], after: bytes, own: _Shape | None
-) -> Iterator[Found]:
+def _non_str_names(
+    indexes: Sequence[dict[int, SortedList[bytes]]],
+    layouts: list[_NameLayout],
+    after: bytes,
+    after_layout: _NameLayout | None,
+) -> Iterator[NameInTable]:
     """Yield the names of the namespace that are no texts, behind `after`, which has the shape `own`."""
 
-    def others(run: Run[bytes], place: int, shape: _Shape, begin: bytes) -> Iterator[Found]:
-        for name in run.values_from(begin):
-            if not name.startswith(shape.scope):
+    def others(
+        names: SortedList[bytes], table_index: int, layout: _NameLayout, start: bytes
+    ) -> Iterator[NameInTable]:
+        for name in names.values_from(start):
+            if not name.startswith(layout.scope):
                 return
-            if shape.texts is not None and name.startswith(shape.texts):
-                behind = int.from_bytes(shape.texts, "big") + 1
-                yield from others(run, place, shape, behind.to_bytes(len(shape.texts), "big"))
+            if layout.texts is not None and name.startswith(layout.texts):
+                successor = int.from_bytes(layout.texts, "big") + 1
+                yield from others(names, table_index, layout, successor.to_bytes(len(layout.texts), "big"))
                 return
-            yield name, place
+            yield name, table_index
 
-    for shape in shapes if own is None else shapes[shapes.index(own) :]:
-        begin = after + b"\0" if shape is own else shape.scope
+    for layout in layouts if after_layout is None else layouts[layouts.index(after_layout) :]:
+        start = after + b"\0" if layout is after_layout else layout.scope
         yield from heapq.merge(
             *(
-                others(each[shape.length], place, shape, begin)
-                for place, each in enumerate(runs)
-                if shape.length in each
+                others(index[layout.length], table_index, layout, start)
+                for table_index, index in enumerate(indexes)
+                if layout.length in index
             )
         )

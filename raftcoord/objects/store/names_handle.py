@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raftcoord.client.client import Client
 from raftcoord.client.client_info import ClientInfo
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.stale_reads import look
+from raftcoord.client.stale_reads import stale_read
 from raftcoord.client.timeouts import Timeout
 from raftcoord.objects.store.operations import PAGE_NAMES_MAX, Entry, List, Page
 from raftcoord.protocol.errors import Code, exception_for
@@ -72,10 +72,10 @@ def checked_prefix(prefix: str) -> str:
     if not isinstance(prefix, str):
         raise TypeError(f"a prefix is a str, not {type(prefix).__qualname__}")
     if "*" in prefix and not prefix.endswith("/"):
-        folder = prefix[: prefix.rfind("/", 0, prefix.index("*")) + 1]
-        found = "all names that begin so" if folder else "all names"
+        parent = prefix[: prefix.rfind("/", 0, prefix.index("*")) + 1]
+        found = "all names that begin so" if parent else "all names"
         raise ValueError(
-            f"a prefix is no pattern: instead of {prefix!r:.100} write {folder!r:.100} for {found}"
+            f"a prefix is no pattern: instead of {prefix!r:.100} write {parent!r:.100} for {found}"
         )
     if prefix and not prefix.endswith("/"):
         raise ValueError(
@@ -86,7 +86,7 @@ def checked_prefix(prefix: str) -> str:
     return prefix
 
 
-class Area(NamedTuple):
+class NameScope(NamedTuple):
     """All names in a namespace that are texts and begin so; with "", all names.
 
     Attributes:
@@ -97,7 +97,7 @@ class Area(NamedTuple):
     prefix: str = ""
 
 
-class Names:
+class NameListing:
     """A list of names that is read page by page.
 
     Args:
@@ -119,7 +119,7 @@ class Names:
     def __init__(
         self,
         client: Client,
-        prefix: str | Area = "",
+        prefix: str | NameScope = "",
         *,
         kind: str | None = None,
         values: bool = False,
@@ -128,16 +128,18 @@ class Names:
         timeout: Timeout = None,
         after: bytes | None = None,
         page_names_max: int = PAGE_NAMES_MAX,
-        from_any: bool = False,
+        allow_stale: bool = False,
     ) -> None:
         if kind is not None and kind not in _TAGS:
             raise ValueError(f"kind is one of {', '.join(_TAGS)}, not {kind!r:.100}")
         self._client, self._timeout = client, timeout
         self._namespace = client.namespace
-        area = prefix if isinstance(prefix, Area) else Area(client.namespace, checked_prefix(prefix))
-        self._question = List(
-            None if area.namespace is None else pack_name(area.namespace),
-            area.prefix,
+        scope = (
+            prefix if isinstance(prefix, NameScope) else NameScope(client.namespace, checked_prefix(prefix))
+        )
+        self._operation = List(
+            None if scope.namespace is None else pack_name(scope.namespace),
+            scope.prefix,
             after,
             "" if kind is None else _TAGS[kind],
             page_names_max,
@@ -148,7 +150,7 @@ class Names:
         self.number = self.last_number = 0
         self.after = after
         self.age_s: float | None = 0.0
-        self._from_any, self._is_over = from_any, False
+        self._allow_stale, self._is_exhausted = allow_stale, False
 
     async def __aiter__(self) -> AsyncIterator[ObjectInfo]:
         while (page := await self.next_page()) is not None:
@@ -162,19 +164,19 @@ class Names:
             CallTimeout: no replica answered in time.
             UnsupportedVersion: the replicas are too old for it.
         """
-        if self._is_over:
+        if self._is_exhausted:
             return None
-        number, last, entries = await self._ask()
+        number, last, entries = await self._fetch_page()
         self.number, self.last_number = self.number or number, number
-        self._is_over, self.after = last is None, last
+        self._is_exhausted, self.after = last is None, last
         if last is not None:
-            self._question = replace(self._question, after=last)
-        return [info_of(Entry(*entry), self._namespace) for entry in entries or ()]
+            self._operation = replace(self._operation, after=last)
+        return [to_object_info(Entry(*entry), self._namespace) for entry in entries or ()]
 
-    async def _ask(self) -> Page:
+    async def _fetch_page(self) -> Page:
         deadline = Deadline(self._timeout, asyncio.get_running_loop().time, "a list of names")
         while True:
-            code, payload = await self._answer(deadline)
+            code, payload = await self._request(deadline)
             if code:
                 reason = "the replicas run an older release" if code == Code.UNKNOWN_OPERATION else payload
                 raise exception_for(code, f"the names cannot be listed: {reason}")
@@ -182,18 +184,18 @@ class Names:
                 page: Page = payload
                 return page
 
-    async def _answer(self, deadline: Deadline) -> tuple[int, Any]:
-        if not self._from_any:
-            return await self._client.request(self._question, deadline.left_s() or None)
-        code, payload, self.age_s = await look(self._client, self._question, deadline)
+    async def _request(self, deadline: Deadline) -> tuple[int, Any]:
+        if not self._allow_stale:
+            return await self._client.request(self._operation, deadline.left_s() or None)
+        code, payload, self.age_s = await stale_read(self._client, self._operation, deadline)
         return code, payload
 
 
-def info_of(entry: Entry, namespace: str | None) -> ObjectInfo:
+def to_object_info(entry: Entry, namespace: str | None) -> ObjectInfo:
     """Return an entry of a list as the clients of a namespace know it."""
     dead_letters = entry.dead_letters
     return ObjectInfo(
-        name_within(namespace, entry.name),
+        strip_namespace(namespace, entry.name),
         KINDS.get(entry.kind, entry.kind),
         entry.size_bytes,
         tuple(ClientInfo(*holder) for holder in entry.holders),
@@ -202,22 +204,22 @@ def info_of(entry: Entry, namespace: str | None) -> ObjectInfo:
         None if entry.value is None else unpack_value(entry.value),
         tuple(ClientInfo(*waiter) for waiter in entry.waiters),
         entry.length,
-        None if dead_letters is None else _name_near(namespace, dead_letters),
+        None if dead_letters is None else _strip_own_namespace(namespace, dead_letters),
         None if entry.changed_ms_ago is None else entry.changed_ms_ago / 1000,
         None if entry.waits_for_ms is None else entry.waits_for_ms / 1000,
     )
 
 
-def _name_near(namespace: str | None, packed: bytes) -> Name:
+def _strip_own_namespace(namespace: str | None, packed: bytes) -> Name:
     """Return a name that may belong to another namespace, and is whole then."""
     name: Any = unpack_value(packed)
     is_within = namespace is not None and type(name) is tuple and name[0] == namespace
-    near: Name = name[1] if is_within else name
-    return near
+    relative: Name = name[1] if is_within else name
+    return relative
 
 
-def name_within(namespace: str | None, packed: bytes) -> Name:
+def strip_namespace(namespace: str | None, packed: bytes) -> Name:
     """Return a name as the clients of a namespace know it."""
     name: Any = unpack_value(packed)
-    within: Name = name if namespace is None else name[1]
-    return within
+    relative: Name = name if namespace is None else name[1]
+    return relative

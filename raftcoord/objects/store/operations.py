@@ -13,7 +13,7 @@ from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.objects.variable.operations import Condition as Expected
 from raftcoord.protocol.operation import Counter, Key, Name, Needs, ReadOperation, Stores, WriteOperation
-from raftcoord.protocol.permissions import area_of
+from raftcoord.protocol.permissions import prefix_path
 from raftcoord.protocol.values import NAME_BYTES_MAX
 
 PAGE_NAMES_MAX: Final = 1000
@@ -67,8 +67,8 @@ class List(ReadOperation[Page], tag=176):
     held: bool = False  # only those that a session holds, such as ephemeral variables
 
     @property
-    def area(self) -> str:
-        return area_of(self.namespace, self.prefix)
+    def name_prefix(self) -> str:
+        return prefix_path(self.namespace, self.prefix)
 
 
 class Find(ReadOperation[list[Entry]], tag=179):
@@ -104,8 +104,8 @@ class Changes(ReadOperation["tuple[int, list[tuple[bytes, bytes | None, int]] | 
     seen: Counter
 
     @property
-    def area(self) -> str:
-        return area_of(self.namespace, self.prefix)
+    def name_prefix(self) -> str:
+        return prefix_path(self.namespace, self.prefix)
 
 
 class Is(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=1):
@@ -137,7 +137,7 @@ class Holds(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 Condition: TypeAlias = Is | Holds
-_ReleasedChange: TypeAlias = (
+_LegacyChange: TypeAlias = (
     variable.Set
     | variable.Add
     | variable.Delete
@@ -148,7 +148,7 @@ _ReleasedChange: TypeAlias = (
     | event.Set
     | event.Clear
 )
-Change: TypeAlias = _ReleasedChange | queue.PutTimed
+Change: TypeAlias = _LegacyChange | queue.PutTimed
 
 
 class Commit(WriteOperation[list[Any]], tag=177):
@@ -167,12 +167,12 @@ class Commit(WriteOperation[list[Any]], tag=177):
     since: ClassVar[int] = 2
     repeated: ClassVar[tuple[type[Any], ...]] = ()  # changes of which an object may have several
     conditions: Annotated[list[Condition], Meta(max_length=PARTS_MAX)]
-    changes: Annotated[list[_ReleasedChange], Meta(max_length=PARTS_MAX)]
+    changes: Annotated[list[_LegacyChange], Meta(max_length=PARTS_MAX)]
 
     def __post_init__(self) -> None:
         if any(change.waits for change in self.changes):
             raise ValueError("a change would wait")
-        if has_several(self.changes, self.repeated):
+        if has_duplicate_targets(self.changes, self.repeated):
             raise ValueError("an object has several changes")
 
     @property
@@ -182,7 +182,7 @@ class Commit(WriteOperation[list[Any]], tag=177):
 
     @property
     def compared_bytes(self) -> int:
-        expected = (one.expected for one in self.conditions if isinstance(one, Is))
+        expected = (condition.expected for condition in self.conditions if isinstance(condition, Is))
         return sum(len(value) for value in expected if isinstance(value, bytes))
 
 
@@ -200,18 +200,18 @@ class CommitInOrder(Commit, tag=182):
     changes: Annotated[list[Change], Meta(max_length=PARTS_MAX)]
 
 
-def has_several(changes: Sequence[Change], repeated: tuple[type[Any], ...] = ()) -> bool:
+def has_duplicate_targets(changes: Sequence[Change], repeated: tuple[type[Any], ...] = ()) -> bool:
     """Whether an object has several of these changes, besides those that it may have."""
     single = [change for change in changes if not isinstance(change, repeated)]
-    return len(set(map(object_of, single))) < len(single)
+    return len(set(map(target_of, single))) < len(single)
 
 
-def object_of(change: Change) -> tuple[str, bytes | int]:
+def target_of(change: Change) -> tuple[str, bytes | int]:
     """Return what a change is about, with its kind."""
     return type(change).__module__, change.fence if isinstance(change, queue.Ack) else change.name
 
 
-def entry_of(kind: str, entries: Iterable[Sequence[Any]]) -> Entry | None:
+def find_entry(kind: str, entries: Iterable[Sequence[Any]]) -> Entry | None:
     """Return what an answer to `Find` says of the object of this kind; None if there is none."""
     found = (Entry(*entry) for entry in entries)
     return next((entry for entry in found if entry.kind == kind), None)

@@ -10,12 +10,12 @@ from raftcoord.client.client import Client
 from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.client.typed_values import T
 from raftcoord.objects.queue.handle import Queue
-from raftcoord.objects.queue.options_handle import ItemOptions, putting
+from raftcoord.objects.queue.options_handle import ItemOptions, put_operation
 from raftcoord.objects.store.pipeline_sender_handle import Backlog, Write
-from raftcoord.objects.store.transaction_handle import check_part
+from raftcoord.objects.store.transaction_handle import check_handle_type
 from raftcoord.objects.topic.handle import Pub
 from raftcoord.objects.topic.operations import Publish
-from raftcoord.objects.variable.handle import Variable, checked_number, setting, ttl_ms_of
+from raftcoord.objects.variable.handle import Variable, checked_number, parse_ttl_ms, set_operation
 from raftcoord.objects.variable.operations import Add, Delete
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.public import public
@@ -39,33 +39,33 @@ class Pipeline:
     @property
     def done(self) -> int:
         """How many calls are known to have taken effect; they are the first ones."""
-        return self._backlog.here().done
+        return self._backlog.for_this_process().done
 
     async def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
         """Append an item, as `Queue.put` does. While the queue is full, later calls stay behind this one."""
-        check_part(queue, "put", of="pipeline")
-        await self._add(write_of_put(queue, value, item))
+        check_handle_type(queue, "put", of="pipeline")
+        await self._add(put_write(queue, value, item))
 
     async def publish(self, topic: Pub[T], message: T) -> None:
         """Publish a message."""
-        check_part(topic, "publish", of="pipeline")
-        await self._add(write_of_publish(topic, message))
+        check_handle_type(topic, "publish", of="pipeline")
+        await self._add(publish_write(topic, message))
 
     async def set(
         self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False
     ) -> None:
         """Set a variable, as `Variable.set` does."""
-        check_part(variable, "set", of="pipeline")
-        await self._add(Write(setting(variable, value, ttl, ephemeral), variable))
+        check_handle_type(variable, "set", of="pipeline")
+        await self._add(Write(set_operation(variable, value, ttl, ephemeral), variable))
 
     async def add(self, variable: Variable[Any], n: float = 1, *, ttl: Timeout = None) -> None:
         """Add a number to a variable, as `Variable.add` does."""
-        check_part(variable, "add", of="pipeline")
-        await self._add(write_of_add(variable, checked_number(n), ttl))
+        check_handle_type(variable, "add", of="pipeline")
+        await self._add(add_write(variable, checked_number(n), ttl))
 
     async def delete(self, variable: Variable[Any]) -> None:
         """Make a variable unset."""
-        check_part(variable, "delete", of="pipeline")
+        check_handle_type(variable, "delete", of="pipeline")
         await self._add(Write(Delete(variable._key), variable))
 
     async def flush(self) -> None:
@@ -74,7 +74,7 @@ class Pipeline:
         Raises:
             RaftcoordError: what the first call that failed would have raised alone.
         """
-        await self._backlog.here().flush()
+        await self._backlog.for_this_process().flush()
 
     async def __aenter__(self) -> Self:
         return self
@@ -82,24 +82,24 @@ class Pipeline:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await end_block(self._backlog.here(), error)
+        await end_block(self._backlog.for_this_process(), error)
 
     async def _add(self, write: Write) -> None:
-        while not self._backlog.here().add(write):
-            await self._backlog.here().room()
+        while not self._backlog.for_this_process().add(write):
+            await self._backlog.for_this_process().wait_for_room()
 
 
-def write_of_put(queue: Queue[T], value: T, item: ItemOptions) -> Write:
-    options = queue._named.__enter__()  # `Backlog` ends that, when the queue has answered
-    return Write(putting(queue._key, [queue._pack(value)], options, **item, wait=False), queue)
+def put_write(queue: Queue[T], value: T, item: ItemOptions) -> Write:
+    options = queue._declared_options.__enter__()  # `Backlog` ends that, when the queue has answered
+    return Write(put_operation(queue._key, [queue._pack(value)], options, **item, wait=False), queue)
 
 
-def write_of_publish(topic: Pub[T], message: T) -> Write:
+def publish_write(topic: Pub[T], message: T) -> Write:
     return Write(Publish(topic._key, *topic._retention, [topic._pack(message)]), topic)
 
 
-def write_of_add(variable: Variable[T], n: float, ttl: Timeout) -> Write:
-    return Write(Add(variable._key, variable._pack(cast(T, n)), ttl_ms_of(ttl)), variable)
+def add_write(variable: Variable[T], n: float, ttl: Timeout) -> Write:
+    return Write(Add(variable._key, variable._pack(cast(T, n)), parse_ttl_ms(ttl)), variable)
 
 
 async def end_block(backlog: Backlog, error: BaseException | None) -> None:

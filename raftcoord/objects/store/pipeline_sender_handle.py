@@ -29,7 +29,7 @@ from raftcoord.client.client import Client
 from raftcoord.client.handle import Handle
 from raftcoord.objects.queue.handle import Queue
 from raftcoord.objects.queue.operations import Put
-from raftcoord.objects.store.operations import PARTS_MAX, Change, Commit, CommitInOrder, object_of
+from raftcoord.objects.store.operations import PARTS_MAX, Change, Commit, CommitInOrder, target_of
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.errors import Code, OutcomeUnknown
@@ -70,29 +70,31 @@ class Backlog:
     """
 
     def __init__(
-        self, client: Client, timeout_s: float | None, soon: Callable[[Callable[[], None]], object]
+        self, client: Client, timeout_s: float | None, call_soon: Callable[[Callable[[], None]], object]
     ) -> None:
-        self._client, self._timeout_s, self._soon = client, timeout_s, soon
+        self._client, self._timeout_s, self._call_soon = client, timeout_s, call_soon
         self._generation = forking.generation
-        self._of_children: dict[int, Backlog] = {}  # by generation
+        self._child_backlogs: dict[int, Backlog] = {}  # by generation
         self._writes: deque[Write] = deque()
         self.done = self._added_bytes = self._done_bytes = 0
         self._error: Exception | None = None
         self._sender: asyncio.Task[None] | None = None
         self._is_awake = False  # the loop will look at the writes again
-        self._went_on = asyncio.Event()
+        self._progress = asyncio.Event()
 
     def __repr__(self) -> str:
         return f"<Backlog done={self.done} unanswered={len(self._writes)} error={self._error!r}>"
 
-    def here(self) -> Backlog:
+    def for_this_process(self) -> Backlog:
         """Return the backlog of this process. A forked child begins an empty one: its parent sends these."""
         generation = forking.generation
         if generation == self._generation:
             return self
-        if generation not in self._of_children:  # the dict decides which of two threads is first
-            self._of_children.setdefault(generation, Backlog(self._client, self._timeout_s, self._soon))
-        return self._of_children[generation]
+        if generation not in self._child_backlogs:  # the dict decides which of two threads is first
+            self._child_backlogs.setdefault(
+                generation, Backlog(self._client, self._timeout_s, self._call_soon)
+            )
+        return self._child_backlogs[generation]
 
     # For any thread
 
@@ -103,7 +105,7 @@ class Backlog:
                 f"{write.handle._what} belongs to another client than the pipeline: make it with client="
             )
         if self._error is not None:
-            self._check()
+            self._raise_if_failed()
         if self._is_full():
             return False
         write.size_bytes = len(_encode(write.operation))
@@ -112,7 +114,7 @@ class Backlog:
         if not self._is_awake:
             self._is_awake = True
             try:
-                self._soon(self._look)
+                self._call_soon(self._wake_sender)
             except BaseException:  # an interrupt: the next call must wake the loop
                 self._is_awake = False
                 raise
@@ -122,13 +124,13 @@ class Backlog:
         """Send nothing more, and cancel the request that is under way."""
         if self._error is None:
             self._error = OutcomeUnknown("the block of this pipeline was interrupted; make a new pipeline")
-        self._soon(self._look)
+        self._call_soon(self._wake_sender)
 
     def _is_full(self) -> bool:
         count = len(self._writes)  # threads may count the bytes a little wrong, until all is answered
         return count >= WRITES_MAX or (count > 0 and self._added_bytes - self._done_bytes >= BYTES_MAX)
 
-    def _check(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._error is not None:
             error = type(self._error)(*self._error.args)  # each caller gets a traceback of its own
             error.add_note(f"The pipeline has stopped. Its first {self.done} calls have taken effect.")
@@ -136,7 +138,7 @@ class Backlog:
 
     # On the event loop
 
-    async def room(self) -> None:
+    async def wait_for_room(self) -> None:
         """Wait until there is room for a write. Raises as `flush`."""
         await self._wait_while(self._is_full)
 
@@ -147,31 +149,31 @@ class Backlog:
 
     async def _wait_while(self, condition: Callable[[], bool]) -> None:
         while self._error is None and condition():
-            self._look()
-            await self._went_on.wait()
-        self._check()
+            self._wake_sender()
+            await self._progress.wait()
+        self._raise_if_failed()
 
-    def _look(self) -> None:
+    def _wake_sender(self) -> None:
         """Start the sender, or end it if the pipeline has stopped."""
         if self._sender is None:
             self._sender = asyncio.get_running_loop().create_task(self._send_all(), name="raftcoord-pipeline")
-            self._sender.add_done_callback(self._on_end)
+            self._sender.add_done_callback(self._on_sender_done)
         elif self._error is not None:
             self._sender.cancel()
 
-    def _on_end(self, sender: asyncio.Task[None]) -> None:
+    def _on_sender_done(self, sender: asyncio.Task[None]) -> None:
         self._sender, self._is_awake = None, False
         if sender.cancelled() or sender.exception():  # at the end of its loop, or by KeyboardInterrupt
             self._error = self._error or OutcomeUnknown("the task that sends this pipeline was interrupted")
         if self._error is not None:
             self._writes.clear()
-            self._tell()
+            self._notify_progress()
         elif self._writes:  # added after the sender's last look, by a caller that saw it awake
-            self._look()
+            self._wake_sender()
 
-    def _tell(self) -> None:
-        went_on, self._went_on = self._went_on, asyncio.Event()
-        went_on.set()
+    def _notify_progress(self) -> None:
+        progress, self._progress = self._progress, asyncio.Event()
+        progress.set()
 
     async def _send_all(self) -> None:
         count_max = REQUEST_WRITES_MAX
@@ -179,9 +181,9 @@ class Backlog:
             while self._writes and self._error is None:
                 # By index: an iterator of a deque fails if another thread appends meanwhile.
                 writes = map(self._writes.__getitem__, range(min(count_max, len(self._writes))))
-                operation, count = _joined(writes, self._client.cluster_version or 1)
+                operation, count = _coalesce(writes, self._client.cluster_version or 1)
                 if await self._send(operation, self._writes[0], is_alone=count == 1):
-                    self._take_out(count)
+                    self._mark_done(count)
                     count_max = min(2 * count_max, REQUEST_WRITES_MAX)
                 else:
                     count_max = count // 2
@@ -196,23 +198,23 @@ class Backlog:
         if not is_alone and code != Code.STALE:  # else nobody knows whether it took effect
             return False
         if code != Code.FULL:
-            first.handle._refuse(code, payload)
+            first.handle._raise_for_code(code, payload)
         await first.handle._call(replace(operation, wait=True), self._timeout_s)
         return True
 
-    def _take_out(self, count: int) -> None:
+    def _mark_done(self, count: int) -> None:
         """So many writes have taken effect."""
         handle = None
         for _ in range(count):
             write = self._writes.popleft()
             if write.handle is not handle and isinstance(handle := write.handle, Queue):
-                handle._named.__exit__(None)  # the queue has accepted its options
+                handle._declared_options.__exit__(None)  # the queue has accepted its options
         self.done += count
         self._done_bytes = write.until_bytes
-        self._tell()
+        self._notify_progress()
 
 
-def _joined(writes: Iterable[Write], version: int) -> tuple[Operation[Any], int]:
+def _coalesce(writes: Iterable[Write], version: int) -> tuple[Operation[Any], int]:
     """Return one operation for as many of the first writes as a cluster of this version takes together."""
     runs: list[list[Any]] = []  # each becomes one change
     objects = set()
@@ -222,29 +224,29 @@ def _joined(writes: Iterable[Write], version: int) -> tuple[Operation[Any], int]
         size_bytes += write.size_bytes
         if runs and size_bytes > REQUEST_BYTES_MAX:
             break
-        if runs and _continues(runs[-1][0], operation):
+        if runs and _can_merge(runs[-1][0], operation):
             runs[-1].append(operation)
             continue
-        is_again = object_of(operation) in objects
+        is_repeated = target_of(operation) in objects
         if runs and not (
             len(runs) < PARTS_MAX
             and _fits_commit(runs[0][0], version)
             and _fits_commit(operation, version)
             and (
-                not is_again
+                not is_repeated
                 or (version >= COMMIT_IN_ORDER_SINCE and isinstance(operation, CommitInOrder.repeated))
             )
         ):
             break
-        objects.add(object_of(operation))
+        objects.add(target_of(operation))
         runs.append([operation])
-    changes, count = [_as_one(run) for run in runs], sum(map(len, runs))
+    changes, count = [_merge(run) for run in runs], sum(map(len, runs))
     if len(changes) == 1:
         return changes[0], count
     return (CommitInOrder if version >= COMMIT_IN_ORDER_SINCE else Commit)([], changes), count
 
 
-def _continues(first: Any, operation: Any) -> bool:
+def _can_merge(first: Any, operation: Any) -> bool:
     """Whether one operation can do the work of both: it has the values of both, or that of the last set."""
     if type(operation) is not type(first) or operation.name != first.name:
         return False
@@ -253,7 +255,7 @@ def _continues(first: Any, operation: Any) -> bool:
     return isinstance(operation, Set) and replace(operation, value=first.value) == first
 
 
-def _as_one(run: list[Any]) -> Any:
+def _merge(run: list[Any]) -> Any:
     if len(run) == 1 or isinstance(run[0], Set):
         return run[-1]
     return replace(run[0], values=[operation.values[0] for operation in run])

@@ -6,7 +6,7 @@ Invariants:
      holds, as only its own changes came in between: waits for queues and topics are served when all are made.
      (Before version 3 of the cluster they were served at once, and an object had one change at most.)
   3. A transaction takes no longer than the longest of single commands: it answers a bounded number of waits
-     (see `Context.crowd`), and puts and publishes as many values as one command may.
+     (see `Context.broadcast_waiters`), and puts and publishes as many values as one command may.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import BEHIND, OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.revision_times import RevisionTimes
 from raftcoord.machine.session import Session
-from raftcoord.machine.snapshot import Stored
+from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.waiting import Waiter
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.store.listing import names_in_order
@@ -41,11 +41,11 @@ from raftcoord.objects.store.operations import (
 )
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable.operations import Set
-from raftcoord.objects.variable.packed import Comparison
+from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.folders import folder_key, folders_of
-from raftcoord.protocol.operation import ANSWER_BYTES_MAX, BATCH_ITEMS_MAX
+from raftcoord.protocol.folders import prefix_key, prefix_keys_of
+from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 from raftcoord.protocol.versions import DEFERRED_WAKEUPS_SINCE, TRANSACTION_VALUE_LIMIT_SINCE
 
 _ENTRIES_MAX: Final = 300  # of a page, whatever was asked for
@@ -70,7 +70,7 @@ class Store(ObjectKind[Any]):
         self.on_read(Find, self._find)
         self.on_read(TimeOfDay, lambda operation: (OK, context.wall_clock()))
         self.on_read(Changes, self._changes)
-        self.on_follow(Changes, self._follow)
+        self.on_follower_read(Changes, self._poll_changes)
         self.on_read(ReadTogether, self._read_together)
         self.on(Commit, self._commit)
         self.on(CommitInOrder, self._commit)
@@ -81,23 +81,23 @@ class Store(ObjectKind[Any]):
             for kind in self.context.kinds.values()
             if kind.has_objects and operation.kind in ("", kind.tag)
         ]
-        runs = []
+        indexes = []
         for kind in kinds:
-            ordered = kind.table.runs()
+            ordered = kind.table.sorted_names()
             if ordered is None:
                 return OK, [self.context.number, None, None]
-            runs.append(ordered)
+            indexes.append(ordered)
         entries: list[Any] = []
         entries_max = min(operation.count_max, _ENTRIES_MAX)
-        seen, looked_at, size_bytes = None, 0, 0
+        seen, scanned, size_bytes = None, 0, 0
         after = operation.after or b""
-        for name, place in names_in_order(runs, operation.namespace, operation.prefix.encode(), after):
-            if name != seen and looked_at >= PAGE_NAMES_MAX:
+        for name, index in names_in_order(indexes, operation.namespace, operation.prefix.encode(), after):
+            if name != seen and scanned >= PAGE_NAMES_MAX:
                 return OK, [self.context.number, seen, entries]
-            seen, looked_at = name, looked_at + 1
-            kind = kinds[place]
+            seen, scanned = name, scanned + 1
+            kind = kinds[index]
             view = kind.view(name)
-            if view is None or (operation.waited_for and not any(view.lines)):
+            if view is None or (operation.waited_for and not any(view.wait_queues)):
                 continue
             if operation.held and not view.holders:
                 continue
@@ -114,13 +114,13 @@ class Store(ObjectKind[Any]):
         for name in operation.names:
             for kind in self.context.kinds.values():
                 view = kind.view(name) if kind.has_objects and name in kind.table else None
-                if view is not None and size_bytes <= ANSWER_BYTES_MAX:
+                if view is not None and size_bytes <= RESULT_BYTES_MAX:
                     entries.append(self._entry(name, kind.tag, view, with_value=True))
                     size_bytes += len(view.value or b"")
         return OK, entries
 
-    def _entry(self, name: bytes, kind: str, view: View, *, with_value: bool) -> Entry:
-        context, waits = self.context, sum(map(len, view.lines))
+    def _entry(self, name: bytes, kind: str, view: ObjectView, *, with_value: bool) -> Entry:
+        context, waits = self.context, sum(map(len, view.wait_queues))
         return Entry(
             name,
             kind,
@@ -132,14 +132,14 @@ class Store(ObjectKind[Any]):
             self._clients(view.waiters) if waits else [],
             view.length,
             view.dead_letters,
-            context.ago_ms(context.moments.when_ms(view.revision) if view.revision else None),
-            context.ago_ms(view.waits_since_ms) if waits else None,
+            context.ago_ms(context.revision_times.time_of_ms(view.revision) if view.revision else None),
+            context.ago_ms(view.oldest_wait_start_ms) if waits else None,
         )
 
     def _clients(self, sessions: Sequence[int]) -> Clients:
         """Return the names of clients; the session of a holder may have ended."""
-        known = self.context.sessions
-        return [(one, known[one].client_name if one in known else "") for one in sessions]
+        by_id = self.context.sessions
+        return [(entry, by_id[entry].client_name if entry in by_id else "") for entry in sessions]
 
     # Changes in a folder.
 
@@ -155,12 +155,12 @@ class Store(ObjectKind[Any]):
         number, recent = self.context.number, self._variables.recent
         if operation.seen < recent.complete_from:
             return OK, [number, None]
-        folder = folder_key(operation.namespace, operation.prefix)
+        key = prefix_key(operation.namespace, operation.prefix)
         found = recent.names_since(operation.seen, operation.prefix.encode())
         changes: list[Any] = []
         size_bytes = 0
         for name, changed in reversed(found.items()):
-            if folder not in folders_of(name):
+            if key not in prefix_keys_of(name):
                 continue
             if size_bytes > _CHANGES_BYTES_MAX:
                 return OK, [changes[-1][2], changes]
@@ -170,18 +170,18 @@ class Store(ObjectKind[Any]):
             changes.append([name, value, changed])
         return OK, [number, changes]
 
-    def _follow(self, operation: Changes) -> Result | None:
+    def _poll_changes(self, operation: Changes) -> Result | None:
         if operation.seen > self.context.number:
             return BEHIND
-        answer = self._changes(operation)
-        return None if answer[0] == OK and answer[1][1] == [] else answer
+        result = self._changes(operation)
+        return None if result[0] == OK and result[1][1] == [] else result
 
     # Transactions.
 
     def _read_together(self, operation: ReadTogether) -> Result:
-        comparison = Comparison(self.context.version)
+        comparator = ValueComparator(self.context.version)
         if not all(
-            self._variables.matches(one.name, one.expected, comparison) for one in operation.conditions
+            self._variables.matches(entry.name, entry.expected, comparator) for entry in operation.conditions
         ):
             return int(Code.CONFLICT), None
         view = self._variables.view(operation.variable)
@@ -190,59 +190,59 @@ class Store(ObjectKind[Any]):
 
     def _commit(self, session: Session, sequence: int, operation: Commit) -> Result:
         conditions, changes = operation.conditions, operation.changes
-        comparison = Comparison(self.context.version)
-        for place, condition in enumerate(conditions):
-            if not self._is_met(session, condition, comparison):
-                return int(Code.CONFLICT), [place, None]
-        refusal = self._refusal(session, changes)
-        if refusal is not None:
-            place, (code, payload) = refusal
-            return code, [len(conditions) + place, payload]
+        comparator = ValueComparator(self.context.version)
+        for index, condition in enumerate(conditions):
+            if not self._is_met(session, condition, comparator):
+                return int(Code.CONFLICT), [index, None]
+        rejection = self._precheck_changes(session, changes)
+        if rejection is not None:
+            index, (code, payload) = rejection
+            return code, [len(conditions) + index, payload]
         if self.context.version >= DEFERRED_WAKEUPS_SINCE:
-            self.context.put_off = {}
+            self.context.deferred_wakeups = {}
         kinds = self._kinds_by_change()
-        answers = [kinds[type(one)].handlers[type(one)](session, sequence, one)[1] for one in changes]
-        put_off, self.context.put_off = self.context.put_off, None
-        for item, serve in (put_off or {}).items():
+        results = [kinds[type(entry)].handlers[type(entry)](session, sequence, entry)[1] for entry in changes]
+        deferred, self.context.deferred_wakeups = self.context.deferred_wakeups, None
+        for item, serve in (deferred or {}).items():
             serve(item)
-        return OK, answers
+        return OK, results
 
     def _kinds_by_change(self) -> dict[type[Any], ObjectKind[Any]]:
         if not self._kinds:
-            self._kinds = {one: kind for kind in self.context.kinds.values() for one in kind.handlers}
+            self._kinds = {entry: kind for kind in self.context.kinds.values() for entry in kind.handlers}
         return self._kinds
 
-    def _is_met(self, session: Session, condition: Condition, comparison: Comparison) -> bool:
+    def _is_met(self, session: Session, condition: Condition, comparator: ValueComparator) -> bool:
         if isinstance(condition, Holds):
             return condition.fence in session.holds
-        return self._variables.matches(condition.name, condition.expected, comparison)
+        return self._variables.matches(condition.name, condition.expected, comparator)
 
-    def _refusal(self, session: Session, changes: list[Change]) -> tuple[int, Result] | None:
+    def _precheck_changes(self, session: Session, changes: list[Change]) -> tuple[int, Result] | None:
         """Return the first change that would be refused, and why: invariant 2."""
-        made: defaultdict[str, set[bytes]] = defaultdict(set)
+        created: defaultdict[str, set[bytes]] = defaultdict(set)
         earlier: defaultdict[tuple[str, bytes], list[Change]] = defaultdict(list)
         grants = values = 0
-        for place, change in enumerate(changes):
+        for index, change in enumerate(changes):
             kind = self._kinds_by_change()[type(change)]
             before = earlier[kind.tag, change.name]
-            refusal = kind.foresee(session, change, before)
+            rejection = kind.precheck(session, change, before)
             before.append(change)
-            if refusal is None and change.stores and change.name not in kind.table:
-                made[kind.tag].add(change.name)
-                refusal = None if kind.has_room_for(len(made[kind.tag])) else TOO_MANY_OBJECTS
+            if rejection is None and change.stores and change.name not in kind.table:
+                created[kind.tag].add(change.name)
+                rejection = None if kind.has_room_for(len(created[kind.tag])) else TOO_MANY_OBJECTS
             if isinstance(change, Put | Publish):
                 values += len(change.values)
                 if (
-                    refusal is None
+                    rejection is None
                     and values > BATCH_ITEMS_MAX
                     and self.context.version >= TRANSACTION_VALUE_LIMIT_SINCE
                 ):
-                    refusal = _TOO_MANY_VALUES
-            if refusal is None and isinstance(change, Set) and change.ephemeral:
+                    rejection = _TOO_MANY_VALUES
+            if rejection is None and isinstance(change, Set) and change.ephemeral:
                 grants += 1
-                refusal = None if self.context.may_hold(session, grants) else TOO_MANY_HOLDS
-            if refusal is not None:
-                return place, refusal
+                rejection = None if self.context.can_hold(session, grants) else TOO_MANY_HOLDS
+            if rejection is not None:
+                return index, rejection
         return None
 
     # It has no objects, and nobody waits for one.
@@ -255,10 +255,10 @@ class Store(ObjectKind[Any]):
 
     # It stores what is known of all of them: when they changed.
 
-    def stored(self) -> list[Stored]:
-        return [self.context.moments] if self.context.moments else []
+    def snapshot_objects(self) -> list[SnapshotObject]:
+        return [self.context.revision_times] if self.context.revision_times else []
 
     def decode(self, fields: list[Any]) -> RevisionTimes:
         (packed,) = fields
-        self.context.moments = RevisionTimes(self.context.copies.generation, packed)
-        return self.context.moments
+        self.context.revision_times = RevisionTimes(self.context.cow.generation, packed)
+        return self.context.revision_times

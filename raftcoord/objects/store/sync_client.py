@@ -67,9 +67,9 @@ class Client(base.Client):
             CallTimeout: no replica answered in time.
             UnsupportedVersion: the replicas run an older release.
         """
-        from raftcoord.objects.store.names_handle import Names
+        from raftcoord.objects.store.names_handle import NameListing
 
-        names = Names(self._aio, prefix, kind=kind, values=values, timeout=timeout)
+        names = NameListing(self._aio, prefix, kind=kind, values=values, timeout=timeout)
         return (info for page in iter(lambda: self.run(names.next_page()), None) for info in page)
 
     def watch(self, prefix: str, *, deleted: bool = True) -> Iterator[Change]:

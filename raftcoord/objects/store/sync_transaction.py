@@ -104,7 +104,7 @@ class Transaction:
 def aio_of(given: Any, method: str, of: str = "transaction") -> Any:
     """Return the asyncio object behind an object. Raises TypeError if the method is not about its kind."""
     aio = getattr(given, "_aio", None)
-    transaction_handle.check_part(aio, method, given, "raftcoord", of)
+    transaction_handle.check_handle_type(aio, method, given, "raftcoord", of)
     return aio
 
 
@@ -116,8 +116,8 @@ def transact(client: Client, function: Callable[[Transaction], _R], timeout: Tim
         transaction = Transaction(client, deadline)
         try:
             result = function(transaction)
-        except transaction_handle.OWN_ERRORS:
-            if client.run(transaction._aio.counts()):
+        except transaction_handle.FUNCTION_ERRORS:
+            if client.run(transaction._aio.validate_reads()):
                 raise
             continue
         if inspect.iscoroutine(result):

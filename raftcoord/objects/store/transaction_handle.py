@@ -31,7 +31,7 @@ from raftcoord.objects.event.handle import Event
 from raftcoord.objects.queue import operations as queue_operations
 from raftcoord.objects.queue.claim_handle import Claim
 from raftcoord.objects.queue.handle import Queue, pack_items
-from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions, putting
+from raftcoord.objects.queue.options_handle import ItemOptions, ItemsOptions, put_operation
 from raftcoord.objects.store.operations import (
     PARTS_MAX,
     Change,
@@ -41,13 +41,13 @@ from raftcoord.objects.store.operations import (
     Holds,
     Is,
     ReadTogether,
-    has_several,
-    object_of,
+    has_duplicate_targets,
+    target_of,
 )
 from raftcoord.objects.topic.handle import Pub
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable import operations as variable_operations
-from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, ttl_ms_of
+from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, Unset, Variable, parse_ttl_ms
 from raftcoord.protocol.errors import Code, Conflict, SessionLost, UnsupportedVersion, exception_for
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.public import public
@@ -64,7 +64,7 @@ _KINDS: Final[Mapping[str, type[Handle]]] = {  # what each method is about
 }
 
 
-class ReadsDiffer(BaseException):
+class ReadConflict(BaseException):
     """Ends a call of the function whose reads do not fit together; it is called again, whatever it does.
 
     Not an `Exception`: the function would take it for an error of its own.
@@ -74,8 +74,8 @@ class ReadsDiffer(BaseException):
         super().__init__("another client has changed what this transaction has read: it begins anew")
 
 
-# Errors of a function that end neither program nor task. A `TaskGroup` puts `ReadsDiffer` in a group.
-OWN_ERRORS: Final = (Exception, ReadsDiffer, BaseExceptionGroup)
+# Errors of a function that end neither program nor task. A `TaskGroup` puts `ReadConflict` in a group.
+FUNCTION_ERRORS: Final = (Exception, ReadConflict, BaseExceptionGroup)
 
 
 class _Part(NamedTuple):
@@ -99,12 +99,14 @@ class Transaction:
         self._changes: list[_Part] = []
         self._values: dict[bytes, Any] = {}  # of variables, as far as they were read or set here
         self._claims: list[tuple[Claim[Any], Hold]] = []
-        self._needed: tuple[LeaseHandle, Hold] | None = None  # something held, whose session must still live
-        self._is_over = False
+        self._required_hold: tuple[LeaseHandle, Hold] | None = (
+            None  # something held, whose session must still live
+        )
+        self._is_finished = False
         # All values that were read were so at each moment from `_since` to `_until`, as the store counts.
         self._since, self._until = 0, SEQUENCE_MAX
-        self._has_moments = True  # not in clusters before version 3
-        self._is_outdated = False
+        self._has_snapshot_reads = True  # not in clusters before version 3
+        self._has_read_conflict = False
 
     def __repr__(self) -> str:
         return f"<aio.Transaction conditions={len(self._conditions)} changes={len(self._changes)}>"
@@ -122,7 +124,7 @@ class Transaction:
         Raises:
             CallTimeout: the variable is unset, and there is no default.
         """
-        check_part(variable, "get")
+        check_handle_type(variable, "get")
         value = self._values.get(variable._key, _NOT_READ)
         if value is _NOT_READ:
             self._check(variable)
@@ -135,7 +137,7 @@ class Transaction:
         if value is not UNSET:
             return value
         if default is NOT_GIVEN:
-            variable._refuse(Code.UNSET, None)
+            variable._raise_for_code(Code.UNSET, None)
         return copy.deepcopy(default)
 
     async def _read(self, variable: Variable[Any]) -> tuple[bytes | None, int | None]:
@@ -144,44 +146,44 @@ class Transaction:
         Raises:
             ReadsDiffer: there is none.
         """
-        if self._is_outdated:
-            raise ReadsDiffer
-        if self._has_moments and not self._client._lacks(ReadTogether):
+        if self._has_read_conflict:
+            raise ReadConflict
+        if self._has_snapshot_reads and not self._client._is_unsupported(ReadTogether):
             found = await self._read_together(variable)
             if found is not None:
                 return found
-        self._has_moments = False
+        self._has_snapshot_reads = False
         get = variable_operations.Get(variable._key, wait=False)
         code, payload = await self._client.request(get, self._deadline.left_s() or None)
         if code == Code.UNSET:
             return None, None
         if code:
-            variable._refuse(code, payload)
+            variable._raise_for_code(code, payload)
         blob, revision = payload
         return blob, revision
 
     async def _read_together(self, variable: Variable[Any]) -> tuple[bytes | None, int | None] | None:
         """Do the same, but return None if the leader runs an older release."""
-        known: list[Is] = []
+        read_set: list[Is] = []
         while True:
-            operation = ReadTogether(variable._key, known)
+            operation = ReadTogether(variable._key, read_set)
             code, payload = await self._client.request(operation, self._deadline.left_s() or None)
             if code == Code.UNKNOWN_OPERATION:
                 return None
             if code == Code.CONFLICT:
-                self._is_outdated = True
-                raise ReadsDiffer
+                self._has_read_conflict = True
+                raise ReadConflict
             if code:
-                variable._refuse(code, payload)
+                variable._raise_for_code(code, payload)
             number, blob, revision = payload
-            if known and known == self._reads:  # all of them still hold
+            if read_set and read_set == self._reads:  # all of them still hold
                 self._until = number
             since = max(self._since, number if revision is None else revision)
             until = min(self._until, number)
             if since <= until:
                 self._since, self._until = since, until
                 return blob, revision
-            known = self._reads  # another client changed this one after they were read: perhaps them, too
+            read_set = self._reads  # another client changed this one after they were read: perhaps them, too
 
     @property
     def _reads(self) -> list[Is]:
@@ -190,75 +192,80 @@ class Transaction:
 
     def require(self, variable: Variable[T], value: T | Unset) -> None:
         """Require that a variable has this value, or is `UNSET`. Otherwise `transact` raises `Conflict`."""
-        check_part(variable, "require")
+        check_handle_type(variable, "require")
         expected = None if value is UNSET else variable._pack(value)
         self._check(variable)
         self._conditions.append(_Part(Is(variable._key, expected), variable))
 
     def hold(self, lease: LeaseHandle) -> None:
         """Require that this task still holds a lock, lease or claim. Else `transact` raises `LockLost`."""
-        check_part(lease, "hold")
+        check_handle_type(lease, "hold")
         self._check(lease)
         hold = self._bind(lease)
         self._conditions.append(_Part(Holds(hold.fence), lease))
 
     def set(self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
         """Set a variable; the arguments are those of `Variable.set`."""
-        check_part(variable, "set")
+        check_handle_type(variable, "set")
         operation = variable_operations.Set(
-            variable._key, variable._pack(value), ttl_ms_of(ttl), bool(ephemeral)
+            variable._key, variable._pack(value), parse_ttl_ms(ttl), bool(ephemeral)
         )
-        self._change(operation, variable)
+        self._add_change(operation, variable)
         self._values[variable._key] = value
 
     def delete(self, variable: Variable[Any]) -> None:
         """Make a variable unset."""
-        check_part(variable, "delete")
-        self._change(variable_operations.Delete(variable._key), variable)
+        check_handle_type(variable, "delete")
+        self._add_change(variable_operations.Delete(variable._key), variable)
         self._values[variable._key] = UNSET
 
     def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
         """Append an item to a queue; the arguments are those of `Queue.put`. It must not be full."""
-        check_part(queue, "put")
+        check_handle_type(queue, "put")
         blobs = [queue._pack(value)]
-        self._change(putting(queue._key, blobs, queue._named.yielding, **item, wait=False), queue)
+        self._add_change(
+            put_operation(queue._key, blobs, queue._declared_options.as_defaults, **item, wait=False), queue
+        )
 
     def put_many(self, queue: Queue[T], values: Iterable[T], **items: Unpack[ItemsOptions]) -> None:
         """Append several items as one change; the arguments are those of `Queue.put_many`."""
-        check_part(queue, "put_many")
+        check_handle_type(queue, "put_many")
         if blobs := pack_items(values, queue._pack):
-            self._change(putting(queue._key, blobs, queue._named.yielding, **items, wait=False), queue)
+            self._add_change(
+                put_operation(queue._key, blobs, queue._declared_options.as_defaults, **items, wait=False),
+                queue,
+            )
 
     def ack(self, claim: Claim[Any]) -> None:
         """Acknowledge the item of a claim."""
-        check_part(claim, "ack")
+        check_handle_type(claim, "ack")
         hold = self._bind(claim, claim._hold)
-        self._change(queue_operations.Ack(claim._key, hold.fence), claim)
+        self._add_change(queue_operations.Ack(claim._key, hold.fence), claim)
         self._claims.append((claim, hold))
 
     def publish(self, topic: Pub[T], message: T) -> None:
         """Publish a message."""
-        check_part(topic, "publish")
-        self._change(Publish(topic._key, *topic._retention, [topic._pack(message)]), topic)
+        check_handle_type(topic, "publish")
+        self._add_change(Publish(topic._key, *topic._retention, [topic._pack(message)]), topic)
 
     def set_event(self, occasion: Event) -> None:
         """Set an event."""
-        check_part(occasion, "set_event")
-        self._change(event.Set(occasion._key), occasion)
+        check_handle_type(occasion, "set_event")
+        self._add_change(event.Set(occasion._key), occasion)
 
     def clear_event(self, occasion: Event) -> None:
         """Clear an event."""
-        check_part(occasion, "clear_event")
-        self._change(event.Clear(occasion._key), occasion)
+        check_handle_type(occasion, "clear_event")
+        self._add_change(event.Clear(occasion._key), occasion)
 
     def _bind(self, lease: LeaseHandle, hold: Hold | None = None) -> Hold:
         """Return what is held; the transaction makes sense in its session only."""
         current = lease._holdings.current(hold)
-        self._needed = self._needed or (lease, current)
+        self._required_hold = self._required_hold or (lease, current)
         return current
 
     def _check(self, handle: Handle) -> None:
-        if self._is_over:
+        if self._is_finished:
             raise RuntimeError("this transaction is over: use it only until its function returns")
         if handle._client is not self._client:
             raise ValueError(
@@ -267,7 +274,7 @@ class Transaction:
         if len(self._conditions) >= PARTS_MAX:
             raise ValueError(f"a transaction has at most {PARTS_MAX} conditions, those of its reads included")
 
-    def _change(self, operation: Change, handle: Handle) -> None:
+    def _add_change(self, operation: Change, handle: Handle) -> None:
         self._check(handle)
         if len(self._changes) >= PARTS_MAX:
             raise ValueError(f"a transaction has at most {PARTS_MAX} changes")
@@ -282,19 +289,19 @@ class Transaction:
             Conflict: another condition was not met.
             RaftcoordError: a change was refused; then none was made.
         """
-        self._is_over = True
-        if self._is_outdated:
+        self._is_finished = True
+        if self._has_read_conflict:
             return False
         parts = [*self._conditions, *self._changes]
-        if all(part.was_read for part in parts) and (self._has_moments or not parts):
+        if all(part.was_read for part in parts) and (self._has_snapshot_reads or not parts):
             return True
-        session = None if self._needed is None else self._needed[1].session
+        session = None if self._required_hold is None else self._required_hold[1].session
         try:
             code, payload = await self._send(session)
         except SessionLost:
-            if self._needed is None:
+            if self._required_hold is None:
                 raise
-            lease, hold = self._needed
+            lease, hold = self._required_hold
             raise lease._holdings.lost_error(hold) from None
         if not code:
             for claim, hold in self._claims:
@@ -302,33 +309,35 @@ class Transaction:
             return True
         if type(payload) is not list:
             raise exception_for(code, f"the transaction was refused: {payload or Code(code).name.lower()}")
-        place, reason = payload
-        part = parts[place]
+        index, reason = payload
+        part = parts[index]
         if not part.was_read:
-            self._refuse(part, code, reason)
+            self._raise_for_code(part, code, reason)
         return False
 
     async def _send(self, session: ClientSession | None) -> tuple[int, Any]:
         """Commit all parts; return the answer."""
-        is_old = self._client._lacks(CommitInOrder)
+        is_legacy = self._client._is_unsupported(CommitInOrder)
         conditions: list[Any] = [part.operation for part in self._conditions]
         while True:
-            if is_old:
-                self._changes = _joined(self._changes)
+            if is_legacy:
+                self._changes = _coalesce(self._changes)
             changes: list[Any] = [part.operation for part in self._changes]
-            is_new = has_several(changes) or any(change.since > Commit.since for change in changes)
-            operation = (CommitInOrder if is_new else Commit)(conditions, changes)
+            needs_ordered_commit = has_duplicate_targets(changes) or any(
+                change.since > Commit.since for change in changes
+            )
+            operation = (CommitInOrder if needs_ordered_commit else Commit)(conditions, changes)
             timeout_s = self._deadline.left_s() or None
-            answer = await self._client.request(operation, timeout_s, session=session)
-            if is_old or answer[0] not in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION):
-                return answer
-            is_old = True
+            response = await self._client.request(operation, timeout_s, session=session)
+            if is_legacy or response[0] not in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION):
+                return response
+            is_legacy = True
 
-    async def counts(self) -> bool:
+    async def validate_reads(self) -> bool:
         """Whether an error of the function counts: all that it read was so at one moment."""
-        self._is_over = True
-        if self._has_moments or not self._reads:
-            return not self._is_outdated
+        self._is_finished = True
+        if self._has_snapshot_reads or not self._reads:
+            return not self._has_read_conflict
         check = Commit([*self._reads], [])
         code, payload = await self._client.request(check, self._deadline.left_s() or None)
         if code not in (Code.OK, Code.CONFLICT):
@@ -336,13 +345,13 @@ class Transaction:
         return code == Code.OK
 
     @staticmethod
-    def _refuse(part: _Part, code: int, reason: Any) -> NoReturn:
+    def _raise_for_code(part: _Part, code: int, reason: Any) -> NoReturn:
         if isinstance(part.operation, Is):
             raise Conflict(f"{part.handle._what} is not as the transaction requires")
-        part.handle._refuse(Code.NOT_HOLDER if isinstance(part.operation, Holds) else code, reason)
+        part.handle._raise_for_code(Code.NOT_HOLDER if isinstance(part.operation, Holds) else code, reason)
 
 
-def check_part(
+def check_handle_type(
     handle: object, method: str, given: object = None, module: str = "raftcoord.aio", of: str = "transaction"
 ) -> None:
     """Raise TypeError if a method was given something else than what it is about.
@@ -361,16 +370,16 @@ def check_part(
     is_name = isinstance(given, str | bytes | int | tuple) and kind not in (Claim, LeaseHandle)
     hint = f": write {kind.__name__}({given!r:.50})" if is_name else ""
     needed = "lock, lease or claim" if kind is LeaseHandle else f"{module}.{kind.__name__}"
-    raise TypeError(f"{of}.{method} takes a {needed}, not {_shown(given)}{hint}")
+    raise TypeError(f"{of}.{method} takes a {needed}, not {_type_name(given)}{hint}")
 
 
-def _shown(given: object) -> str:
+def _type_name(given: object) -> str:
     kind = type(given)
-    is_ours = kind.__module__.partition(".")[0] == "raftcoord"
-    return f"{kind.__module__}.{kind.__qualname__}" if is_ours else kind.__qualname__
+    is_raftcoord_type = kind.__module__.partition(".")[0] == "raftcoord"
+    return f"{kind.__module__}.{kind.__qualname__}" if is_raftcoord_type else kind.__qualname__
 
 
-def _joined(changes: Iterable[_Part]) -> list[_Part]:
+def _coalesce(changes: Iterable[_Part]) -> list[_Part]:
     """Return one change for each object: a cluster before version 3 takes no more.
 
     Raises:
@@ -387,12 +396,12 @@ def _joined(changes: Iterable[_Part]) -> list[_Part]:
         if isinstance(change, queue_operations.Put) and change.options is not None:
             # If this bounded a queue that has more items, the cluster would drop the new one.
             change = replace(change, options=replace(change.options, maxsize=None))
-        known = joined.get(object_of(change))
-        if known is not None:
-            before: Any = known.operation
-            is_alike = type(before) is type(change) and hasattr(change, "values")
+        previous = joined.get(target_of(change))
+        if previous is not None:
+            before: Any = previous.operation
+            is_mergeable = type(before) is type(change) and hasattr(change, "values")
             if (
-                not is_alike
+                not is_mergeable
                 or getattr(change, "key", None)
                 or replace(before, values=change.values) != change
             ):
@@ -401,12 +410,12 @@ def _joined(changes: Iterable[_Part]) -> list[_Part]:
                     "the cluster: run `raftcoord upgrade`"
                 )
             change = replace(change, values=before.values + change.values)
-        joined[object_of(change)] = part._replace(operation=change)
+        joined[target_of(change)] = part._replace(operation=change)
     return list(joined.values())
 
 
-def _is_same_variable(one: Handle, other: Handle) -> bool:
-    return isinstance(one, Variable) and one._key == other._key
+def _is_same_variable(first: Handle, other: Handle) -> bool:
+    return isinstance(first, Variable) and first._key == other._key
 
 
 async def transact(
@@ -420,10 +429,10 @@ async def transact(
             result: Any = function(transaction)
             if inspect.isawaitable(result):
                 result = await result
-        except OWN_ERRORS:
-            if await transaction.counts():
+        except FUNCTION_ERRORS:
+            if await transaction.validate_reads():
                 raise
             continue
         if await transaction.commit():
-            answer: _R = result
-            return answer
+            typed_result: _R = result
+            return typed_result

@@ -15,12 +15,12 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, Final, NamedTuple
 
-from raftcoord.client.background import UnderWay
+from raftcoord.client.background import LoopLocal
 from raftcoord.client.callbacks import ignore_error
 from raftcoord.client.client import Client
 from raftcoord.client.states import ClientState
 from raftcoord.client.timeouts import Timeout, parse_timeout
-from raftcoord.objects.store.names_handle import Names, checked_prefix, name_within
+from raftcoord.objects.store.names_handle import NameListing, checked_prefix, strip_namespace
 from raftcoord.objects.store.operations import Changes
 from raftcoord.objects.variable.handle import UNSET
 from raftcoord.protocol.errors import (
@@ -59,12 +59,12 @@ class Watch:
             raise ValueError("watch needs a prefix, such as 'workers/'")
         self._client, self._prefix, self._deleted = client, prefix, deleted
         self._namespace = None if client.namespace is None else pack_name(client.namespace)
-        self._seen: int | None = None  # None: a list must be read first
-        self._known: dict[Name, int] = {}  # variables that are set, with their revisions
-        self._gone: dict[Name, int] = {}  # missing in a list that was read after this number
-        self._asked: UnderWay[asyncio.Task[tuple[int, Any] | None]] = UnderWay()
-        self._comparison: UnderWay[asyncio.Task[list[Change]]] = UnderWay()
-        self._turn: UnderWay[asyncio.Lock] = UnderWay()  # of several tasks, each gets other changes
+        self._last_number: int | None = None  # None: a list must be read first
+        self._revisions: dict[Name, int] = {}  # variables that are set, with their revisions
+        self._tombstones: dict[Name, int] = {}  # missing in a list that was read after this number
+        self._pending_poll: LoopLocal[asyncio.Task[tuple[int, Any] | None]] = LoopLocal()
+        self._pending_resync: LoopLocal[asyncio.Task[list[Change]]] = LoopLocal()
+        self._mutex: LoopLocal[asyncio.Lock] = LoopLocal()  # of several tasks, each gets other changes
         self.is_complete = False
 
     async def __aiter__(self) -> AsyncIterator[Change]:
@@ -81,108 +81,110 @@ class Watch:
         """
         try:
             async with asyncio.timeout(parse_timeout(timeout)):
-                if self._turn.here is None:
-                    self._turn.here = asyncio.Lock()
-                async with self._turn.here:
+                if self._mutex.value is None:
+                    self._mutex.value = asyncio.Lock()
+                async with self._mutex.value:
                     return await self._next_changes()
         except TimeoutError as error:
             if isinstance(error, RaftcoordError):
                 raise
-            late = f"nothing below {self._prefix!r} changed in time"
+            message = f"nothing below {self._prefix!r} changed in time"
             if self._client.state is ClientState.CONNECTED or not self._client._is_in_use:
-                raise CallTimeout(late) from None
+                raise CallTimeout(message) from None
             kind = NotConnected if self._client.state is ClientState.NEW else NoAnswer
-            raise kind(f"{late}: {self._client.core.why_unanswered(was_sent=False)}") from None
+            raise kind(f"{message}: {self._client.core.timeout_reason(was_sent=False)}") from None
 
     async def _next_changes(self) -> list[Change]:
         while True:
             was_complete = self.is_complete
-            if self._seen is None or self._comparison.here is not None:
-                changes = await self._compared()
+            if self._last_number is None or self._pending_resync.value is not None:
+                changes = await self._await_resync()
             else:
-                changes = await self._ask(self._seen)
+                changes = await self._poll(self._last_number)
             if not self._deleted:
                 changes = [change for change in changes if change.value is not UNSET]
             if changes or not was_complete:
                 return changes
 
-    async def _compared(self) -> list[Change]:
+    async def _await_resync(self) -> list[Change]:
         while True:
-            comparison = self._comparison.here
-            if comparison is None:
-                comparison = self._comparison.here = asyncio.get_running_loop().create_task(self._compare())
-                comparison.add_done_callback(ignore_error)
-            await asyncio.wait({comparison})
-            self._comparison.here = None
-            if not comparison.cancelled():
-                return comparison.result()
+            resync = self._pending_resync.value
+            if resync is None:
+                resync = self._pending_resync.value = asyncio.get_running_loop().create_task(self._resync())
+                resync.add_done_callback(ignore_error)
+            await asyncio.wait({resync})
+            self._pending_resync.value = None
+            if not resync.cancelled():
+                return resync.result()
             if self._client.closed:  # else the program has cancelled all tasks of its loop
                 raise SessionLost("the client was closed")
 
-    async def _compare(self) -> list[Change]:
+    async def _resync(self) -> list[Change]:
         """Return how a new list differs from what is known."""
-        names = Names(self._client, self._prefix, kind="variable", values=True)
+        names = NameListing(self._client, self._prefix, kind="variable", values=True)
         infos = [info async for info in names]
-        found = {info.name: info.revision for info in infos}
+        listed = {info.name: info.revision for info in infos}
         changes = [
             Change(info.name, info.value, info.revision)
             for info in infos
-            if info.revision != self._known.get(info.name, 0)
+            if info.revision != self._revisions.get(info.name, 0)
         ]
         # What changed while the list was read is at the leader already.
-        question = Changes(self._namespace, self._prefix, names.number)
-        code, payload = await self._client.request(question, None)
+        operation = Changes(self._namespace, self._prefix, names.number)
+        code, payload = await self._client.request(operation, None)
         self._check(code, payload)
-        missing = [name for name in self._known if name not in found]
-        self._gone |= dict.fromkeys(missing, names.last_number)
-        self._known, self._seen, self.is_complete = found, names.number, True
+        missing = [name for name in self._revisions if name not in listed]
+        self._tombstones |= dict.fromkeys(missing, names.last_number)
+        self._revisions, self._last_number, self.is_complete = listed, names.number, True
         changes += [Change(name, UNSET, 0) for name in missing]
-        return changes + self._learned(code, payload)
+        return changes + self._apply_changes(code, payload)
 
-    async def _ask(self, seen: int) -> list[Change]:
-        asked = self._asked.here
-        if asked is None:
-            asked = await self._client.follow(Changes(self._namespace, self._prefix, seen))
-            self._asked.here = asked
-        await asyncio.wait({asked})  # a caller that gives up leaves the question for the next one
-        self._asked.here = None
-        if asked.cancelled():
+    async def _poll(self, seen: int) -> list[Change]:
+        poll = self._pending_poll.value
+        if poll is None:
+            poll = await self._client.subscribe(Changes(self._namespace, self._prefix, seen))
+            self._pending_poll.value = poll
+        await asyncio.wait({poll})  # a caller that gives up leaves the question for the next one
+        self._pending_poll.value = None
+        if poll.cancelled():
             if self._client.closed:
                 raise SessionLost("the client was closed")
             return []  # the program has cancelled all tasks of its loop
-        code, payload = asked.result() or (Code.EMPTY, None)
+        code, payload = poll.result() or (Code.EMPTY, None)
         if code == Code.NOT_LEADER:
             await asyncio.sleep(_PAUSE_S)
             return []
         self._check(code, payload)
-        return self._learned(code, payload)
+        return self._apply_changes(code, payload)
 
     def _check(self, code: int, payload: Any) -> None:
         """Raise the error of a refusal."""
         if code and code != Code.EMPTY:
-            is_old = code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
-            why = "the cluster needs version 2: run `raftcoord upgrade`" if is_old else payload
-            raise exception_for(code, f"the folder {self._prefix!r} cannot be watched: {why}")
+            is_legacy = code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
+            reason = "the cluster needs version 2: run `raftcoord upgrade`" if is_legacy else payload
+            raise exception_for(code, f"the folder {self._prefix!r} cannot be watched: {reason}")
 
-    def _learned(self, code: int, payload: Any) -> list[Change]:
+    def _apply_changes(self, code: int, payload: Any) -> list[Change]:
         """Return the changes in an answer, which is no refusal."""
         if code or payload is None:
             return []
         number, entries = payload
         if entries is None:
-            self._seen = None
+            self._last_number = None
             return []
-        self._seen = number
-        changes = [change for entry in entries if (change := self._learn(*entry)) is not None]
-        self._gone = {name: gone for name, gone in self._gone.items() if gone > number}
+        self._last_number = number
+        changes = [change for entry in entries if (change := self._apply_change(*entry)) is not None]
+        self._tombstones = {
+            name: deleted_at for name, deleted_at in self._tombstones.items() if deleted_at > number
+        }
         return changes
 
-    def _learn(self, packed: bytes, blob: bytes | None, number: int) -> Change | None:
+    def _apply_change(self, packed: bytes, blob: bytes | None, number: int) -> Change | None:
         """Return a change, unless it is known, or older than what is known."""
-        name = name_within(self._client.namespace, packed)
-        if number <= max(self._known.get(name, 0), self._gone.get(name, 0)):
+        name = strip_namespace(self._client.namespace, packed)
+        if number <= max(self._revisions.get(name, 0), self._tombstones.get(name, 0)):
             return None
         if blob is not None:
-            self._known[name] = number
+            self._revisions[name] = number
             return Change(name, unpack_value(blob), number)
-        return None if self._known.pop(name, None) is None else Change(name, UNSET, 0)
+        return None if self._revisions.pop(name, None) is None else Change(name, UNSET, 0)

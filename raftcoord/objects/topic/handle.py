@@ -14,11 +14,11 @@ from collections.abc import Callable, Generator, Iterable
 from types import UnionType
 from typing import Any, ClassVar, Final, NamedTuple
 
-from raftcoord.client.background import UnderWay
-from raftcoord.client.callbacks import callback
+from raftcoord.client.background import LoopLocal
+from raftcoord.client.callbacks import wrap_callback
 from raftcoord.client.client import Client
 from raftcoord.client.deadline import Deadline
-from raftcoord.client.handle import Errors, LateTexts, checked_count
+from raftcoord.client.handle import Errors, TimeoutMessages, checked_count
 from raftcoord.client.logs import get_logger
 from raftcoord.client.session.grant_handoff import undo_unless_accepted
 from raftcoord.client.timeouts import Timeout, parse_duration_ms
@@ -50,7 +50,7 @@ class TopicDeleted(Rejected):
     """
 
 
-_QUIET: Final = "had no new message"
+_NO_NEW_MESSAGE: Final = "had no new message"
 _TOPIC_ERRORS: Final[Errors] = {
     Code.CLOSED: (TopicDeleted, "was deleted"),
     Code.EMPTY: (CallTimeout, "has no new message"),
@@ -129,8 +129,8 @@ class Pub(TypedHandle[T]):
         blobs = pack_items(messages, self._pack)
         if not blobs:
             return range(0)
-        first, following = await self._call(Publish(self._key, *self._retention, blobs), timeout)
-        return range(first, following)
+        first, next_offset = await self._call(Publish(self._key, *self._retention, blobs), timeout)
+        return range(first, next_offset)
 
     async def status(self, timeout: Timeout = None) -> TopicStatus:
         """Return what the topic retains."""
@@ -144,7 +144,7 @@ class Pub(TypedHandle[T]):
         return await self._call(Delete(self._key), timeout)
 
 
-class _Following(NamedTuple):
+class _FollowerRead(NamedTuple):
     """A read under way that any replica may answer."""
 
     offset: int
@@ -178,7 +178,7 @@ class Sub(TypedHandle[T]):
 
     KIND: ClassVar[str] = "topic"
     ERRORS: ClassVar[Errors] = _TOPIC_ERRORS
-    LATE: ClassVar[LateTexts] = {Read: _QUIET}
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {Read: _NO_NEW_MESSAGE}
 
     def __init__(
         self,
@@ -194,10 +194,10 @@ class Sub(TypedHandle[T]):
         self._from_offset = check_from_offset(from_offset)
         self._prefetch = check_prefetch(prefetch)
         super().__init__(name, client, type=type)
-        self._on_missed = None if on_missed is None else callback(on_missed, "on_missed")
+        self._on_missed = None if on_missed is None else wrap_callback(on_missed, "on_missed")
         self._read_from_followers = read_from_followers
-        self._following: UnderWay[_Following] = UnderWay()
-        self._is_vouched_for = not isinstance(from_offset, int)  # the leader has not checked it yet
+        self._follower_read: LoopLocal[_FollowerRead] = LoopLocal()
+        self._is_offset_validated = not isinstance(from_offset, int)  # the leader has not checked it yet
         self._offset = from_offset if isinstance(from_offset, int) else None
         self._messages: deque[bytes] = deque()
         self._missed = 0
@@ -237,9 +237,9 @@ class Sub(TypedHandle[T]):
             CallTimeout: the call timed out.
         """
         if self._offset is None:
-            first, following, _ = await self._call(Status(self._key), timeout)
+            first, next_offset, _ = await self._call(Status(self._key), timeout)
             if self._offset is None:  # another task may have been quicker
-                self._offset = first if self._from_offset == START else following
+                self._offset = first if self._from_offset == START else next_offset
 
     def __await__(self) -> Generator[Any, None, Sub[T]]:
         yield from self.subscribe().__await__()
@@ -256,7 +256,7 @@ class Sub(TypedHandle[T]):
             TopicDeleted: the topic was deleted while the call waited.
         """
         deadline = self._deadline(timeout)
-        await self._begin(deadline)
+        await self._ensure_subscribed(deadline)
         while not self._messages:
             await self._fetch(deadline)
         assert self._offset is not None
@@ -277,7 +277,7 @@ class Sub(TypedHandle[T]):
     async def __anext__(self) -> T:
         return await self.get()
 
-    async def _begin(self, deadline: Deadline) -> None:
+    async def _ensure_subscribed(self, deadline: Deadline) -> None:
         """Subscribe as a part of waiting for a message."""
         while self._offset is None:
             left_s = deadline.left_s()
@@ -291,25 +291,25 @@ class Sub(TypedHandle[T]):
         """Fetch messages from the present offset on; do nothing if another task was quicker."""
         offset = self._offset
         assert offset is not None
-        answer = await self._read(offset, deadline)
-        if answer is None or self._messages or self._offset != offset:
+        result = await self._read(offset, deadline)
+        if result is None or self._messages or self._offset != offset:
             return
-        following, missed, blobs = answer
-        self._offset = following - len(blobs)
+        next_offset, missed, blobs = result
+        self._offset = next_offset - len(blobs)
         self._messages.extend(blobs)
         if missed:
-            self._tell_missed(missed)
+            self._report_missed(missed)
 
     async def _read(self, offset: int, deadline: Deadline) -> Any:
         """Return the messages from an offset on; None if the question must be repeated."""
         # Offset 0 is where the topic begins, which only the leader knows.
         if not (self._read_from_followers and offset) or deadline.timeout_s == 0:
             return await self._call(Read(self._key, offset, self._prefetch), deadline)
-        if not self._is_vouched_for:
-            return await self._vouch(offset, deadline.left_s())
-        return await self._follow(offset, deadline)
+        if not self._is_offset_validated:
+            return await self._validate_offset(offset, deadline.left_s())
+        return await self._read_from_follower(offset, deadline)
 
-    async def _vouch(self, offset: int, timeout_s: float | None) -> Any:
+    async def _validate_offset(self, offset: int, timeout_s: float | None) -> Any:
         """As `_read`, from the leader, without waiting: is the offset one of this store?"""
         try:
             operation = Read(self._key, offset, self._prefetch, wait=False)
@@ -319,33 +319,33 @@ class Sub(TypedHandle[T]):
                 raise
             return None
         if code and code != Code.EMPTY:
-            self._refuse(code, payload)
-        self._is_vouched_for = True
+            self._raise_for_code(code, payload)
+        self._is_offset_validated = True
         return payload
 
-    async def _follow(self, offset: int, deadline: Deadline) -> Any:
+    async def _read_from_follower(self, offset: int, deadline: Deadline) -> Any:
         """As `_read`, from any replica. If a call leaves its read unfinished, the next call uses it."""
-        following = self._following.here
-        if following is None or following.offset != offset:
-            task = await self._client.follow(Read(self._key, offset, self._prefetch))
-            following = self._following.here = _Following(offset, task)
-        await asyncio.wait({following.task}, timeout=deadline.left_s())
-        if not following.task.done():
-            raise self._late_error(_QUIET, deadline)
-        if self._following.here is following:
-            self._following.here = None
-        if following.task.cancelled():
+        read = self._follower_read.value
+        if read is None or read.offset != offset:
+            task = await self._client.subscribe(Read(self._key, offset, self._prefetch))
+            read = self._follower_read.value = _FollowerRead(offset, task)
+        await asyncio.wait({read.task}, timeout=deadline.left_s())
+        if not read.task.done():
+            raise self._timeout_error(_NO_NEW_MESSAGE, deadline)
+        if self._follower_read.value is read:
+            self._follower_read.value = None
+        if read.task.cancelled():
             if self._client.closed:
                 raise SessionLost("the client was closed")
             return None  # the program has cancelled all tasks of its loop
-        code, payload = following.task.result() or (Code.EMPTY, None)
+        code, payload = read.task.result() or (Code.EMPTY, None)
         if code == Code.NOT_LEADER:  # no replica can be reached for such reads: see `follower_reads.NOBODY`
             return await self._call(Read(self._key, offset, self._prefetch), deadline)
         if code and code != Code.EMPTY:
-            self._refuse(code, payload)
+            self._raise_for_code(code, payload)
         return payload
 
-    def _tell_missed(self, count: int) -> None:
+    def _report_missed(self, count: int) -> None:
         self._missed += count
         logger.warning("messages_missed topic=%r count=%d offset=%s", self._name, count, self._offset)
         if self._on_missed is not None:

@@ -25,23 +25,23 @@ from typing import Any, Final
 from msgspec import Struct, field
 
 from raftcoord.machine.context import LARGE_ANSWER_BYTES, Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import BEHIND, OK, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.sizes import PLACE_BYTES, size_of
+from raftcoord.machine.sizes import SLOT_BYTES, size_of
 from raftcoord.machine.waiting import Waiters, encode_waiters
 from raftcoord.objects.topic.operations import Delete, Publish, Read, Status
 from raftcoord.protocol.errors import Code
 
-_NOT_TO_FOLLOW: Final[Result] = (int(Code.MALFORMED), "only the leader knows where a topic begins")
+_LEADER_ONLY_OFFSET: Final[Result] = (int(Code.MALFORMED), "only the leader knows where a topic begins")
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
 _CLOSED: Final[Result] = (int(Code.CLOSED), None)
 # An answer ends before the message that would pass this. Over a slow network, answers to keep-alives wait
 # until it has arrived: that must not take as long as a session lives.
 READ_BYTES_MAX: Final = 1024 * 1024
-_STORED_MAX: Final = LARGE_ANSWER_BYTES // PLACE_BYTES  # an answer with more messages is not stored
-_GAP_BYTES: Final = 3 * PLACE_BYTES  # its begin and end
-_MESSAGE_BYTES: Final = 2 * PLACE_BYTES  # value and stamp, beside the bytes of the value
+_CACHED_MESSAGES_MAX: Final = LARGE_ANSWER_BYTES // SLOT_BYTES  # an answer with more messages is not stored
+_GAP_BYTES: Final = 3 * SLOT_BYTES  # its begin and end
+_MESSAGE_BYTES: Final = 2 * SLOT_BYTES  # value and stamp, beside the bytes of the value
 
 
 class Topic(Struct, eq=False):
@@ -90,16 +90,16 @@ class Topic(Struct, eq=False):
     @property
     def first_offset(self) -> int:
         """The offset of the oldest message that is kept."""
-        return self.next_offset - len(self.values) - sum(end - begin for begin, end in self.gaps)
+        return self.next_offset - len(self.values) - sum(end - first for first, end in self.gaps)
 
     def read(self, offset: int, count_max: int) -> list[Any] | None:
         """Return [next offset, missed, values], or None while there is nothing to read."""
-        begin, end, place = self._find(offset)
-        if begin >= end:
+        first, end, index = self._find(offset)
+        if first >= end:
             return None
         taken: list[bytes] = []
         size_bytes = 0
-        values = self._values_from(place, min(count_max, end - begin))
+        values = self._values_from(index, min(count_max, end - first))
         if self.message_bytes <= READ_BYTES_MAX:
             taken, values = list(values), ()
         for value in values:
@@ -107,46 +107,46 @@ class Topic(Struct, eq=False):
             if taken and size_bytes > READ_BYTES_MAX:
                 break
             taken.append(value)
-        return [begin + len(taken), begin - max(offset, self.start), taken]
+        return [first + len(taken), first - max(offset, self.start), taken]
 
     def has_more_than(self, count: int, offset: int) -> bool:
         """Whether a reader at this offset would get more messages than that, if it asked for them."""
-        begin, end, _ = self._find(offset)
-        return end - begin > count
+        first, end, _ = self._find(offset)
+        return end - first > count
 
     def _find(self, offset: int) -> tuple[int, int, int]:
         """Return where the messages from `offset` on begin, where they end, and the place of the first one.
 
         They end at the next gap: the answer to a reader has consecutive offsets.
         """
-        end, place = self.next_offset, len(self.values)
+        end, index = self.next_offset, len(self.values)
         for skipped, resumed in reversed(self.gaps):
             if offset >= skipped:
-                begin = max(offset, resumed)
+                first = max(offset, resumed)
                 break
-            place -= end - resumed
+            index -= end - resumed
             end = skipped
         else:
-            begin = max(offset, end - place)
-        return begin, end, place - (end - begin)
+            first = max(offset, end - index)
+        return first, end, index - (end - first)
 
-    def _values_from(self, place: int, count: int) -> Iterable[bytes]:
+    def _values_from(self, index: int, count: int) -> Iterable[bytes]:
         """Return `count` messages; a deque is walked from its nearer end."""
-        length, end = len(self.values), place + count
-        if place <= length - end:
-            return islice(self.values, place, end)
-        return reversed(list(islice(reversed(self.values), length - end, length - place)))
+        length, end = len(self.values), index + count
+        if index <= length - end:
+            return islice(self.values, index, end)
+        return reversed(list(islice(reversed(self.values), length - end, length - index)))
 
     def skip_to(self, offset: int) -> None:
         """Give the next message this offset."""
-        begin = self.next_offset
-        if self.gaps and self.gaps[-1][1] == begin:  # no message came since the last gap
-            begin, _ = self.gaps.pop()
-        self.gaps.append((begin, offset))
+        first = self.next_offset
+        if self.gaps and self.gaps[-1][1] == first:  # no message came since the last gap
+            first, _ = self.gaps.pop()
+        self.gaps.append((first, offset))
         self.next_offset = offset
-        self._forget_gaps()
+        self._trim_gaps()
 
-    def _forget_gaps(self) -> None:
+    def _trim_gaps(self) -> None:
         """Forget the gaps before the oldest message."""
         while self.gaps and self.first_offset >= self.gaps[0][0]:
             del self.gaps[0]
@@ -160,14 +160,14 @@ class Topic(Struct, eq=False):
         ):
             self.message_bytes -= len(self.values.popleft())
             self.stamps.popleft()
-        self._forget_gaps()
+        self._trim_gaps()
 
 
 class Topics(ObjectKind[Topic]):
     """All topics."""
 
     tag = "topics"
-    answers_whole_lines = True
+    wakes_all_waiters = True
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
@@ -176,13 +176,13 @@ class Topics(ObjectKind[Topic]):
         self.on(Delete, self._delete)
         self.on_read(Read, self._query_read)
         self.on_read(Status, self._status)
-        self.on_follow(Read, self._follow)
+        self.on_follower_read(Read, self._follower_read)
 
     # Operations.
 
     def _publish(self, session: Session, sequence: int, operation: Publish) -> Result:
         values = operation.values
-        topic = self.open_or_add(operation.name, Topic)
+        topic = self.get_or_create(operation.name, Topic)
         if topic is None:
             return TOO_MANY_OBJECTS
         if not topic.start:
@@ -200,10 +200,10 @@ class Topics(ObjectKind[Topic]):
         self._set_deadline(topic)
         self.context.applied.changed.append(operation.name)
         if topic.waiters:
-            if self.context.put_off is None:
+            if self.context.deferred_wakeups is None:
                 self._serve(topic)
             else:
-                self.context.put_off[topic] = self._serve
+                self.context.deferred_wakeups[topic] = self._serve
         return OK, [offset, topic.next_offset]
 
     def _set_deadline(self, topic: Topic) -> None:
@@ -216,19 +216,19 @@ class Topics(ObjectKind[Topic]):
     def _serve(self, topic: Topic) -> None:
         """Answer every reader for which there is a message."""
         # Most of them read the same.
-        answers: dict[tuple[int, int], tuple[list[Any], int] | None] = {}
+        results: dict[tuple[int, int], tuple[list[Any], int] | None] = {}
         for waiter in list(topic.waiters.values()):
             assert isinstance(waiter.operation, Read)
-            place = waiter.operation.offset, waiter.operation.count_max
-            if place[1] > _STORED_MAX and topic.has_more_than(_STORED_MAX, place[0]):
-                self.context.complete(topic.waiters, waiter, int(Code.READ_AGAIN), None)
+            key = waiter.operation.offset, waiter.operation.count_max
+            if key[1] > _CACHED_MESSAGES_MAX and topic.has_more_than(_CACHED_MESSAGES_MAX, key[0]):
+                self.context.complete_wait(topic.waiters, waiter, int(Code.READ_AGAIN), None)
                 continue
-            if place not in answers:
-                found = topic.read(*place)
-                answers[place] = None if found is None else (found, size_of(found))
-            answer = answers[place]
-            if answer is not None:
-                self.context.complete(topic.waiters, waiter, OK, *answer)
+            if key not in results:
+                found = topic.read(*key)
+                results[key] = None if found is None else (found, size_of(found))
+            result = results[key]
+            if result is not None:
+                self.context.complete_wait(topic.waiters, waiter, OK, *result)
 
     def _read(self, session: Session, sequence: int, operation: Read) -> Result:
         return self._query_read(operation) or self.wait_for(Topic, session, sequence, operation)
@@ -254,22 +254,22 @@ class Topics(ObjectKind[Topic]):
         start = 0 if topic is None else topic.start
         if offset and (not start or offset < start):
             return _CLOSED  # the offset belongs to a deleted topic
-        answer = None if topic is None else topic.read(offset, operation.count_max)
-        if answer is not None:
-            return OK, answer
+        result = None if topic is None else topic.read(offset, operation.count_max)
+        if result is not None:
+            return OK, result
         return None if operation.wait else _EMPTY
 
-    def _follow(self, operation: Read) -> Result | None:
+    def _follower_read(self, operation: Read) -> Result | None:
         """Read from an offset above 0, in a state that may be older than the offset.
 
         If there is no topic, it was deleted, or this state does not know it yet. The counter of the store
         tells: it is past every offset that this state has given out.
         """
         if not operation.offset:
-            return _NOT_TO_FOLLOW
+            return _LEADER_ONLY_OFFSET
         topic = self.table.get(operation.name)
-        reached = topic.next_offset if topic is not None and topic.start else self.context.number
-        return self._query_read(operation) if operation.offset <= reached else BEHIND
+        high_watermark = topic.next_offset if topic is not None and topic.start else self.context.number
+        return self._query_read(operation) if operation.offset <= high_watermark else BEHIND
 
     def _status(self, operation: Status) -> Result:
         topic = self.table.get(operation.name)
@@ -277,11 +277,11 @@ class Topics(ObjectKind[Topic]):
             return OK, [0, 0, 0]
         return OK, [topic.first_offset, topic.next_offset, topic.message_bytes]
 
-    def view(self, name: bytes) -> View | None:
+    def view(self, name: bytes) -> ObjectView | None:
         topic = self.table[name]
         if not topic.start:
             return None
-        return View(topic.size_bytes, lines=(topic.waiters,), length=len(topic.values))
+        return ObjectView(topic.size_bytes, wait_queues=(topic.waiters,), length=len(topic.values))
 
     # Changes by time, cancellation and snapshots.
 
@@ -298,7 +298,7 @@ class Topics(ObjectKind[Topic]):
         if topic is not None and not topic.start and not topic.waiters:
             self.drop(name)
 
-    def skip_numbers(self, number: int) -> None:
+    def advance_counters(self, number: int) -> None:
         for topic in self.table.values():
             if topic.next_offset >= number:
                 raise ValueError(
@@ -312,13 +312,13 @@ class Topics(ObjectKind[Topic]):
 
     def decode(self, fields: list[Any]) -> Topic:
         name, start, next_offset, count_max, bytes_max, age_ms_max, values, stamps, readers, *gaps = fields
-        mark = self.context.copies.generation
+        mark = self.context.cow.generation
         topic = Topic(name, mark, start, next_offset, count_max, bytes_max, age_ms_max)
         self.table[name] = topic
         topic.values.extend(values)
         topic.stamps.extend(stamps)
         topic.message_bytes = sum(map(len, values))
-        topic.gaps = [(begin, end) for begin, end in gaps[0]] if gaps else []
+        topic.gaps = [(first, end) for first, end in gaps[0]] if gaps else []
         self._set_deadline(topic)
         self.restore_waiters(topic.waiters, name, readers)
         return topic

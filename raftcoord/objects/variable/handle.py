@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Any, ClassVar, Final, Generic, NamedTuple, cast, overload
 
 from raftcoord.client.callbacks import check_function
-from raftcoord.client.handle import LateTexts
+from raftcoord.client.handle import TimeoutMessages
 from raftcoord.client.timeouts import Timeout, parse_duration_ms, parse_timeout
 from raftcoord.client.typed_handle import TypedHandle
 from raftcoord.client.typed_values import D, T
@@ -67,7 +67,9 @@ def checked_revision(revision: int) -> int:
     return revision
 
 
-def condition_of(expected: Any, revision: int | None, pack: Callable[[Any], bytes] = pack_value) -> Condition:
+def pack_condition(
+    expected: Any, revision: int | None, pack: Callable[[Any], bytes] = pack_value
+) -> Condition:
     """Return the condition of a compare_and_set as it is sent. Raises TypeError or ValueError."""
     if (expected is NOT_GIVEN) == (revision is None):
         raise TypeError("compare_and_set needs either an expected value or revision=")
@@ -93,7 +95,7 @@ class Variable(TypedHandle[T]):
     """
 
     KIND: ClassVar[str] = "variable"
-    LATE: ClassVar[LateTexts] = {Get: "was not set", Watch: "did not change"}
+    TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {Get: "was not set", Watch: "did not change"}
 
     async def set(
         self, value: T, timeout: Timeout = None, *, ttl: Timeout = None, ephemeral: bool = False
@@ -113,11 +115,11 @@ class Variable(TypedHandle[T]):
             CallTimeout: the call timed out, and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        operation = setting(self, value, ttl, ephemeral)
+        operation = set_operation(self, value, ttl, ephemeral)
         timeout_s = None if timeout is None else self._seconds(timeout) or None
         code, payload = await self._client.request(operation, timeout_s)  # `_call` would add a coroutine
         if code:
-            self._refuse(code, payload)
+            self._raise_for_code(code, payload)
 
     @overload
     async def get(self, timeout: Timeout = None) -> T: ...
@@ -143,7 +145,7 @@ class Variable(TypedHandle[T]):
         if code in _STAYED_UNSET:
             return default
         if code:
-            self._refuse(code, payload)
+            self._raise_for_code(code, payload)
         return self._unpack(payload[0])
 
     async def get_versioned(self, timeout: Timeout = None) -> Versioned[T]:
@@ -174,7 +176,7 @@ class Variable(TypedHandle[T]):
         if value is NOT_GIVEN:
             raise TypeError("compare_and_set needs a new value")
         operation = CompareAndSet(
-            self._key, condition_of(expected, revision, self._pack), self._pack(value), ttl_ms_of(ttl)
+            self._key, pack_condition(expected, revision, self._pack), self._pack(value), parse_ttl_ms(ttl)
         )
         return await self._change(operation, timeout) is None
 
@@ -206,16 +208,16 @@ class Variable(TypedHandle[T]):
             OutcomeUnknown: the call timed out after it was sent, and may still take effect. Also as `set`.
         """
         check_function(function, "update")  # before it waits for a value
-        ttl_ms, deadline = ttl_ms_of(ttl), self._deadline(timeout)
-        present = await begin_update(self, default, deadline.left_s())
+        ttl_ms, deadline = parse_ttl_ms(ttl), self._deadline(timeout)
+        current = await read_for_update(self, default, deadline.left_s())
         while True:
-            value: Any = function(present.value)
+            value: Any = function(current.value)
             if inspect.isawaitable(value):
                 value = await value
-            newer = await try_update(self, present, value, default, ttl_ms, deadline.left_s())
+            newer = await try_update(self, current, value, default, ttl_ms, deadline.left_s())
             if newer is None:
                 return cast(T, value)
-            present = newer
+            current = newer
 
     async def _change(self, operation: Operation[Any], timeout: Timeout) -> tuple[bytes | None, int] | None:
         """Return None if the variable was as expected, else the present value and its revision."""
@@ -223,7 +225,7 @@ class Variable(TypedHandle[T]):
         if code == Code.CONFLICT:
             return (None, 0) if payload is None else payload
         if code:
-            self._refuse(code, payload)
+            self._raise_for_code(code, payload)
         return None
 
     async def _get_or_default(self, default: T, timeout: Timeout) -> Versioned[T]:
@@ -231,7 +233,7 @@ class Variable(TypedHandle[T]):
         if code == Code.UNSET:
             return Versioned(copy.deepcopy(default), 0)  # the function may change it, and be called again
         if code:
-            self._refuse(code, payload)
+            self._raise_for_code(code, payload)
         return Versioned(self._unpack(payload[0]), payload[1])
 
     async def add(self, n: float = 1, timeout: Timeout = None, *, ttl: Timeout = None) -> T:
@@ -269,7 +271,7 @@ class Variable(TypedHandle[T]):
         Args:
             ttl: unset the variable after this time; None for never.
         """
-        return await self._call(Touch(self._key, ttl_ms_of(ttl)), timeout)
+        return await self._call(Touch(self._key, parse_ttl_ms(ttl)), timeout)
 
     async def watch(
         self, timeout: Timeout = None, *, deleted: bool = True
@@ -304,16 +306,16 @@ class Variable(TypedHandle[T]):
         return Versioned(UNSET if blob is None else self._unpack(blob), revision)
 
 
-def setting(variable: Variable[T], value: T, ttl: Timeout, ephemeral: bool) -> Set:
+def set_operation(variable: Variable[T], value: T, ttl: Timeout, ephemeral: bool) -> Set:
     """Return the operation that sets a variable. Raises TypeError or ValueError."""
     if ttl is None and ephemeral is False:
         return Set(variable._key, variable._pack(value))
     if ephemeral not in (False, True):
         raise TypeError(f"ephemeral is True or False, not {ephemeral!r:.50}")
-    return Set(variable._key, variable._pack(value), ttl_ms_of(ttl), bool(ephemeral))
+    return Set(variable._key, variable._pack(value), parse_ttl_ms(ttl), bool(ephemeral))
 
 
-def ttl_ms_of(ttl: Timeout) -> int:
+def parse_ttl_ms(ttl: Timeout) -> int:
     """Return a time to live as it is sent. Raises TypeError or ValueError."""
     return 0 if ttl is None else parse_duration_ms(ttl, what="ttl")
 
@@ -327,11 +329,11 @@ def checked_number(n: float) -> float:
 
 async def add_packed(variable: Variable[T], number: bytes, timeout: Timeout, ttl: Timeout) -> T:
     """Add a packed number and return the sum."""
-    blob, _ = await variable._call(Add(variable._key, number, ttl_ms_of(ttl)), timeout)
+    blob, _ = await variable._call(Add(variable._key, number, parse_ttl_ms(ttl)), timeout)
     return variable._unpack(blob)
 
 
-async def begin_update(variable: Variable[T], default: T, timeout: Timeout) -> Versioned[T]:
+async def read_for_update(variable: Variable[T], default: T, timeout: Timeout) -> Versioned[T]:
     """Return the first argument for the function of an update."""
     if default is NOT_GIVEN:
         return await variable.get_versioned(timeout)
@@ -339,28 +341,28 @@ async def begin_update(variable: Variable[T], default: T, timeout: Timeout) -> V
 
 
 async def try_update(
-    variable: Variable[T], present: Versioned[T], value: Any, default: T, ttl_ms: int, timeout: Timeout
+    variable: Variable[T], current: Versioned[T], value: Any, default: T, ttl_ms: int, timeout: Timeout
 ) -> Versioned[T] | None:
     """Set what the function returned, unless the variable changed.
 
     Return None, or the argument for the next attempt.
     """
-    if value is None and present.value is not None:
+    if value is None and current.value is not None:
         raise TypeError(
             f"{variable._what}: the function of the update returned None, so nothing was changed. "
             "Return the new value, even if you changed the old one in place. UNSET deletes the variable"
         )
     if value is UNSET:
-        if not present.revision:
+        if not current.revision:
             return None  # it is unset
-        newer = await variable._change(Delete(variable._key, present.revision), timeout)
+        newer = await variable._change(Delete(variable._key, current.revision), timeout)
     else:
-        condition = present.revision or None
+        condition = current.revision or None
         operation = CompareAndSet(variable._key, condition, variable._pack(value), ttl_ms)
         newer = await variable._change(operation, timeout)
     if newer is None:
         return None
     blob, revision = newer
     if blob is None:
-        return await begin_update(variable, default, timeout)
+        return await read_for_update(variable, default, timeout)
     return Versioned(variable._unpack(blob), revision)

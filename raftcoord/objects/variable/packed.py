@@ -19,12 +19,12 @@ from msgspec import Struct
 from raftcoord.protocol.errors import BadRequest, Code
 from raftcoord.protocol.frames import PartCounter, TooManyParts
 from raftcoord.protocol.values import (
-    DAMAGE,
     DEPTH_MAX,
-    NEWER,
     TUPLE,
+    UNPACK_ERRORS,
+    VERSION_MARKER,
+    decode_scalar_extension,
     pack_value,
-    single_value,
     unpack_for_replica,
 )
 from raftcoord.protocol.versions import BOUNDED_COMPARISON_SINCE, SIGNED_ADD_SINCE
@@ -33,19 +33,19 @@ PARTS_MAX: Final = 400_000  # that one command compares, half of them on each si
 _TUPLE_COSTS: Final = range(8)  # as many parts take as long
 _SINGLE_COSTS: Final = range(50)
 _SMALL_BYTES: Final = 256
-_LONGER_MAX: Final = 10  # a list of floats takes 9 times as many bytes as one of ints
+_SIZE_RATIO_MAX: Final = 10  # a list of floats takes 9 times as many bytes as one of ints
 
 _INT_MIN: Final = -(2**63)
 _INT_MAX: Final = 2**63 - 1
 _UNSIGNED_MAX: Final = 2**64 - 1  # of sums in clusters of version 1
 _ZERO: Final = b"\x00"
-_LONGEST_NUMBER: Final = 16  # a packed number has at most 9, and the mark of a version before it
+_LONGEST_NUMBER_BYTES: Final = 16  # a packed number has at most 9, and the mark of a version before it
 _NUMBERS: Final = frozenset({bool, int, float, decimal.Decimal})
 
 
-def number_in(blob: bytes) -> int | float | None:
+def unpack_number(blob: bytes) -> int | float | None:
     """Return the number that is packed here; None if it is none."""
-    if len(blob) > _LONGEST_NUMBER:  # to unpack a large value takes long, and each replica would do it
+    if len(blob) > _LONGEST_NUMBER_BYTES:  # to unpack a large value takes long, and each replica would do it
         return None
     try:
         value = unpack_for_replica(blob)
@@ -60,7 +60,7 @@ def add_blobs(current: bytes | None, delta: bytes, version: int) -> bytes | Code
     Args:
         version: of the cluster.
     """
-    left, right = number_in(_ZERO if current is None else current), number_in(delta)
+    left, right = unpack_number(_ZERO if current is None else current), unpack_number(delta)
     if left is None or right is None:
         return Code.WRONG_TYPE
     total = left + right
@@ -73,7 +73,7 @@ def add_blobs(current: bytes | None, delta: bytes, version: int) -> bytes | Code
     return pack_value(total)
 
 
-class Comparison:
+class ValueComparator:
     """Tells whether packed values are equal as Python values; dicts by content, whatever their order.
 
     Sets are the exception: a replica compares them as they are packed, so {1} is not {1.0}.
@@ -92,29 +92,29 @@ class Comparison:
         self._parts = PartCounter(PARTS_MAX)
 
     def __repr__(self) -> str:
-        return f"<Comparison version={self._version}>"
+        return f"<ValueComparator version={self._version}>"
 
-    def is_same(self, left: bytes, right: bytes) -> bool:
+    def equal(self, left: bytes, right: bytes) -> bool:
         """Tell whether two packed values are equal."""
         if left == right:
             return True
         if self._version < BOUNDED_COMPARISON_SINCE:
-            return _same_in_steps(left, right)
+            return _legacy_equal(left, right)
         longer, shorter = max(len(left), len(right)), min(len(left), len(right))
-        if longer > _SMALL_BYTES and longer > _LONGER_MAX * shorter:
+        if longer > _SMALL_BYTES and longer > _SIZE_RATIO_MAX * shorter:
             return False
-        parts, parts_before = self._parts, self._parts.left
+        parts, parts_before = self._parts, self._parts.remaining
         try:
-            one = _decoded(left, parts.count)
-            if parts.left < parts_before // 2:  # an equal value has as many
+            left_value = _decode_comparable(left, parts.count)
+            if parts.remaining < parts_before // 2:  # an equal value has as many
                 return False
-            other = _decoded(right, parts.count)
-        except (TooManyParts, *DAMAGE):
+            right_value = _decode_comparable(right, parts.count)
+        except (TooManyParts, *UNPACK_ERRORS):
             return False
         try:
-            return bool(one == other) and _is_shallow(one)
+            return bool(left_value == right_value) and _is_shallow(left_value)
         except RecursionError:
-            if _is_shallow(one) and _is_shallow(other):
+            if _is_shallow(left_value) and _is_shallow(right_value):
                 raise  # it depends on this replica, and not on the values
             return False
 
@@ -125,7 +125,7 @@ class _Tuple(Struct, gc=False):
     items: Any
 
 
-class _Single(Struct, gc=False):
+class _ScalarExtension(Struct, gc=False):
     """Another value that msgpack lacks. As a tuple, it cannot be the key of a dict."""
 
     code: int
@@ -138,31 +138,31 @@ class _Number(decimal.Decimal):
     __hash__ = None  # type: ignore[assignment]
 
 
-def _decoded(blob: bytes, count: Callable[[Any], Any]) -> Any:
-    """Return a value that can be compared in one step. Raises `TooManyParts` or one of `DAMAGE`."""
+def _decode_comparable(blob: bytes, count: Callable[[Any], Any]) -> Any:
+    """Return a value that can be compared in one step. Raises `TooManyParts` or one of `UNPACK_ERRORS`."""
     tuples: list[_Tuple] = []
 
-    def part_of(code: int, data: bytes) -> Any:
+    def ext_hook(code: int, data: bytes) -> Any:
         count(_TUPLE_COSTS if code == TUPLE else _SINGLE_COSTS)
         if code == TUPLE:  # opened later: else the decoder would run inside of itself
-            tuples.append(opened_later := _Tuple(data))
-            return opened_later
-        value = single_value(code, data, for_replica=True)
-        return _Number(value) if type(value) is decimal.Decimal else _Single(code, value)
+            tuples.append(deferred := _Tuple(data))
+            return deferred
+        value = decode_scalar_extension(code, data, for_replica=True)
+        return _Number(value) if type(value) is decimal.Decimal else _ScalarExtension(code, value)
 
     def decode(data: bytes) -> Any:
         return msgpack.unpackb(
-            data, strict_map_key=False, ext_hook=part_of, list_hook=count, object_hook=count
+            data, strict_map_key=False, ext_hook=ext_hook, list_hook=count, object_hook=count
         )
 
-    value = decode(blob[2:] if blob[0] == NEWER else blob)
+    value = decode(blob[2:] if blob[0] == VERSION_MARKER else blob)
     for _ in range(DEPTH_MAX):
         if not tuples:
             break
         level, tuples = tuples, []
-        for each in level:
-            each.items = decode(each.items)
-            if type(each.items) is not list:
+        for packed_tuple in level:
+            packed_tuple.items = decode(packed_tuple.items)
+            if type(packed_tuple.items) is not list:
                 raise ValueError("a tuple does not hold a list")
     if tuples:
         raise ValueError("nested too deep")
@@ -188,15 +188,15 @@ def _is_shallow(value: Any) -> bool:
 _CONTAINERS: Final = frozenset({list, dict, _Tuple})
 
 
-def _same_in_steps(left: bytes, right: bytes) -> bool:
+def _legacy_equal(left: bytes, right: bytes) -> bool:
     """Compare two values as in clusters before version 3. Of a megabyte this may take seconds."""
     try:
-        return _same(unpack_for_replica(left), unpack_for_replica(right))
+        return _deep_equal(unpack_for_replica(left), unpack_for_replica(right))
     except BadRequest:
         return False
 
 
-def _same(left: Any, right: Any) -> bool:
+def _deep_equal(left: Any, right: Any) -> bool:
     pairs: Iterable[tuple[Any, Any]]
     if type(left) is not type(right):
         return type(left) in _NUMBERS and type(right) in _NUMBERS and bool(left == right)
@@ -210,7 +210,7 @@ def _same(left: Any, right: Any) -> bool:
         pairs = zip(left, right, strict=True)
     else:
         return bool(left == right)
-    for one, other in pairs:  # noqa: SIM110  # `all` would take some of the C stack for each level
-        if not _same(one, other):
+    for left_value, right_value in pairs:  # noqa: SIM110  # `all` would take some of the C stack for each level
+        if not _deep_equal(left_value, right_value):
             return False
     return True

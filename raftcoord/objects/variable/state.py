@@ -17,7 +17,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from raftcoord.machine.context import TOO_MANY_HOLDS, Context
-from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, View
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import OBJECT_BYTES
@@ -34,7 +34,7 @@ from raftcoord.objects.variable.operations import (
     Ttl,
     Watch,
 )
-from raftcoord.objects.variable.packed import Comparison, add_blobs, number_in
+from raftcoord.objects.variable.packed import ValueComparator, add_blobs, unpack_number
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.values import pack_value
@@ -42,7 +42,10 @@ from raftcoord.protocol.versions import DELETE_REVISION_SINCE
 
 _UNSET: Result = (int(Code.UNSET), None)
 _EMPTY: Result = (int(Code.EMPTY), None)
-_TIMES_MS: Final = 1_700_000_000_000, 4_000_000_000_000  # milliseconds since 1970: from 2023 to 2096
+_PLAUSIBLE_TIMES_MS: Final = (
+    1_700_000_000_000,
+    4_000_000_000_000,
+)  # milliseconds since 1970: from 2023 to 2096
 CHANGES_MAX: Final = 10_000  # of variables, that a replica remembers
 
 
@@ -76,7 +79,7 @@ class Variable(Struct, eq=False):
         return [self.name, self.value, self.revision, waiters, self.deadline_ms, self.owner]
 
 
-class Recent:
+class RecentChanges:
     """The newest changes of variables, each with the number that it was given, for those that watch a folder.
 
     This is no state: each replica remembers what it has applied since its start. Who asks for more is told.
@@ -85,22 +88,22 @@ class Recent:
         note: takes the number and the name of a variable that was set or deleted.
     """
 
-    __slots__ = ("_begins_at", "_changes", "note")
+    __slots__ = ("_changes", "_start_number", "record")
 
     def __init__(self) -> None:
         self._changes: deque[tuple[int, bytes]] = deque(maxlen=CHANGES_MAX)
-        self._begins_at = 0
-        self.note = self._changes.append  # for each `set`, so without a function in between
+        self._start_number = 0
+        self.record = self._changes.append  # for each `set`, so without a function in between
 
-    def begin(self, number: int) -> None:
+    def reset(self, number: int) -> None:
         """The changes up to this number are not known here."""
-        self._begins_at = number
+        self._start_number = number
 
     @property
     def complete_from(self) -> int:
         """All changes with larger numbers are here."""
         is_full = len(self._changes) == self._changes.maxlen
-        return max(self._begins_at, self._changes[0][0]) if is_full else self._begins_at
+        return max(self._start_number, self._changes[0][0]) if is_full else self._start_number
 
     def names_since(self, number: int, part: bytes) -> dict[bytes, int]:
         """Return the newest change of each name with these bytes in it, the newest first."""
@@ -117,11 +120,11 @@ class Variables(ObjectKind[Variable]):
     """All variables."""
 
     tag = "variables"
-    answers_whole_lines = True
+    wakes_all_waiters = True
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.recent = Recent()
+        self.recent = RecentChanges()
         self.on(Set, self._set)
         self.on(Get, self._get)
         self.on(CompareAndSet, self._compare_and_set)
@@ -137,7 +140,7 @@ class Variables(ObjectKind[Variable]):
 
     def _set(self, session: Session, sequence: int, operation: Set) -> Result:
         name = operation.name
-        if operation.ephemeral and not self.context.may_hold(session):
+        if operation.ephemeral and not self.context.can_hold(session):
             return TOO_MANY_HOLDS
         deadline_ms = self._deadline_ms(operation.ttl_ms) if operation.ttl_ms else 0
         code, revision = self._assign(name, operation.value, deadline_ms)
@@ -160,17 +163,17 @@ class Variables(ObjectKind[Variable]):
         if variable is None:
             if self.is_full:
                 return TOO_MANY_OBJECTS
-            variable = self.add(name, Variable(name, context.copies.generation))
+            variable = self.add(name, Variable(name, context.cow.generation))
         else:
             context.touch(variable)
             if variable.deadline_ms or variable.owner:
-                self._make_plain(variable)
+                self._clear_ttl_and_owner(variable)
         growth = len(value) - len(variable.value or b"")
         if growth:
             context.grow(variable, growth)
         variable.value = value
         context.number = variable.revision = context.number + 1
-        self.recent.note((context.number, name))
+        self.recent.record((context.number, name))
         context.applied.changed.append(name)
         if deadline_ms:
             variable.deadline_ms = deadline_ms
@@ -186,7 +189,7 @@ class Variables(ObjectKind[Variable]):
         return self._query_watch(operation) or self._wait(session, sequence, operation)
 
     def _compare_and_set(self, session: Session, sequence: int, operation: CompareAndSet) -> Result:
-        if self.matches(operation.name, operation.condition, Comparison(self.context.version)):
+        if self.matches(operation.name, operation.condition, ValueComparator(self.context.version)):
             return self._assign(operation.name, operation.value, self._deadline_ms(operation.ttl_ms))
         current = self._current(operation.name)
         return int(Code.CONFLICT), None if current is None else current.state
@@ -213,21 +216,21 @@ class Variables(ObjectKind[Variable]):
 
     def _unset(self, variable: Variable) -> None:
         self.context.touch(variable)
-        self._make_plain(variable)
+        self._clear_ttl_and_owner(variable)
         self.context.grow(variable, -len(variable.value or b""))
         variable.value, variable.revision = None, 0
         if self.context.version >= DELETE_REVISION_SINCE:
             self.context.number += 1
-        self.recent.note((self.context.number, variable.name))
+        self.recent.record((self.context.number, variable.name))
         self.context.applied.changed.append(variable.name)
 
-    def _make_plain(self, variable: Variable) -> None:
+    def _clear_ttl_and_owner(self, variable: Variable) -> None:
         """Drop the deadline and the owner."""
         if variable.deadline_ms:
             self.context.deadlines.clear(self, variable.name)
             variable.deadline_ms = 0
         if variable.owner:
-            self.context.let_go(variable.owner, variable.revision)
+            self.context.remove_hold(variable.owner, variable.revision)
             variable.owner = 0
 
     def _touch(self, session: Session, sequence: int, operation: Touch) -> Result:
@@ -248,7 +251,7 @@ class Variables(ObjectKind[Variable]):
         What is taken spreads evenly over time; up to the whole limit may be taken at once.
         """
         current, now_us = self._current(operation.name), self.context.now_ms * 1000
-        taken_until = now_us if current is None else number_in(current.value or b"")
+        taken_until = now_us if current is None else unpack_number(current.value or b"")
         if type(taken_until) is not int:
             return int(Code.WRONG_TYPE), None
         if not operation.cost:
@@ -261,46 +264,50 @@ class Variables(ObjectKind[Variable]):
         code, payload = self._assign(operation.name, pack_value(until), _deadline_of_limit(until))
         return code, [wait_ms, payload] if code == OK else payload
 
-    def limit_taken_until_us(self, name: bytes) -> int:
+    def legacy_limit_until_us(self, name: bytes) -> int:
         """Return until when a rate limit is taken by what `reserve` has stored here; 0 if it has not."""
         current = self._current(name)
-        until = None if current is None or not current.deadline_ms else number_in(current.value or b"")
+        until = None if current is None or not current.deadline_ms else unpack_number(current.value or b"")
         if current is None or type(until) is not int or current.deadline_ms != _deadline_of_limit(until):
             return 0  # it is a variable of the user
         return until
 
-    def take_over_limit(self, name: bytes) -> int:
-        """Return what `limit_taken_until_us` does, and unset that variable."""
-        until_us = self.limit_taken_until_us(name)
+    def migrate_legacy_limit(self, name: bytes) -> int:
+        """Return what `legacy_limit_until_us` does, and unset that variable."""
+        until_us = self.legacy_limit_until_us(name)
         if until_us:
             self._unset(self.table[name])
             self.serve(name)
         return until_us
 
-    def schedule_done_ms(self, name: bytes) -> int:
+    def schedule_marker_ms(self, name: bytes) -> int:
         """Return until when programs of release 0.2.0 are done with a schedule; 0 if none runs it."""
         current = self._current(name)
         if current is None or current.deadline_ms or current.owner:
             return 0
-        time_ms = number_in(current.value or b"")
-        return time_ms if type(time_ms) is int and _TIMES_MS[0] < time_ms < _TIMES_MS[1] else 0
+        time_ms = unpack_number(current.value or b"")
+        return (
+            time_ms
+            if type(time_ms) is int and _PLAUSIBLE_TIMES_MS[0] < time_ms < _PLAUSIBLE_TIMES_MS[1]
+            else 0
+        )
 
-    def note_schedule(self, name: bytes, done_ms: int, *, is_free: bool) -> None:
+    def set_schedule_marker(self, name: bytes, done_ms: int, *, overwrite: bool) -> None:
         """Tell programs of release 0.2.0 until when a schedule is done.
 
         Args:
             is_free: whether the variable has such a time already; otherwise it must be unset.
         """
-        if is_free or self._current(name) is None:
+        if overwrite or self._current(name) is None:
             self._assign(name, pack_value(done_ms), 0)
 
-    def forget_schedule(self, name: bytes, done_ms: int) -> None:
+    def clear_schedule_marker(self, name: bytes, done_ms: int) -> None:
         """Unset what `note_schedule` has set."""
-        if done_ms and self.schedule_done_ms(name) == done_ms:
+        if done_ms and self.schedule_marker_ms(name) == done_ms:
             self._unset(self.table[name])
             self.serve(name)
 
-    def foresee(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
+    def precheck(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
         current = self._current(change.name) if isinstance(change, Add | Delete) else None
         if isinstance(change, Add):
             value = None if current is None else current.value
@@ -313,14 +320,14 @@ class Variables(ObjectKind[Variable]):
             return int(Code.CONFLICT), None if current is None else current.state
         return None
 
-    def matches(self, name: bytes, condition: Condition, comparison: Comparison) -> bool:
+    def matches(self, name: bytes, condition: Condition, comparator: ValueComparator) -> bool:
         """Whether a variable is as expected; a command has one comparison for all its conditions."""
         current = self._current(name)
         if condition is None or current is None or current.value is None:
             return condition is None and current is None
         if isinstance(condition, int):
             return current.revision == condition
-        return comparison.is_same(current.value, condition)
+        return comparator.equal(current.value, condition)
 
     # Queries.
 
@@ -343,18 +350,18 @@ class Variables(ObjectKind[Variable]):
             return OK, state
         return None if operation.wait else _EMPTY
 
-    def view(self, name: bytes) -> View | None:
+    def view(self, name: bytes) -> ObjectView | None:
         variable = self._current(name)
         if variable is None:
             return None
         holders = [variable.owner] if variable.owner else []
-        lines = (variable.waiters,) if variable.waiters else ()
-        return View(variable.size_bytes, variable.revision, holders, lines, variable.value)
+        wait_queues = (variable.waiters,) if variable.waiters else ()
+        return ObjectView(variable.size_bytes, variable.revision, holders, wait_queues, variable.value)
 
     # Waiting.
 
     def _wait(self, session: Session, sequence: int, operation: Get | Watch) -> Result:
-        variable = self.open_or_add(operation.name, Variable)
+        variable = self.get_or_create(operation.name, Variable)
         if variable is not None and variable.waiters is None:
             variable.waiters = OrderedDict()
         return self.wait_for(Variable, session, sequence, operation)
@@ -378,14 +385,14 @@ class Variables(ObjectKind[Variable]):
         schedule = None if variable.value is not None else self.context.kinds["schedules"].table.get(name)
         if schedule is not None and schedule.last_ms:
             # Else a program of release 0.2.0 that comes before the next turn would begin to count anew.
-            self.note_schedule(name, schedule.last_ms, is_free=True)
-        if variable.waiters is not None and self._is_news(variable, next(iter(variable.waiters.values()))):
+            self.set_schedule_marker(name, schedule.last_ms, overwrite=True)
+        if variable.waiters is not None and self._can_serve(variable, next(iter(variable.waiters.values()))):
             self._serve_all(variable)
         if variable.value is None and not variable.waiters:
             self.drop(name)
 
     @staticmethod
-    def _is_news(variable: Variable, waiter: Waiter) -> bool:
+    def _can_serve(variable: Variable, waiter: Waiter) -> bool:
         if isinstance(waiter.operation, Watch):
             return variable.revision != waiter.operation.seen_revision
         return variable.value is not None
@@ -401,12 +408,12 @@ class Variables(ObjectKind[Variable]):
 
     # Snapshots.
 
-    def restored(self) -> None:
-        self.recent.begin(self.context.number)
+    def on_restored(self) -> None:
+        self.recent.reset(self.context.number)
 
     def load(self, stored: Iterable[list[Any]]) -> None:
         """A store may have millions of variables, and most have only a value: these take the short way."""
-        load, mark, loaded_bytes = self.table.load, self.context.copies.generation, 0
+        load, mark, loaded_bytes = self.table.load, self.context.cow.generation, 0
         for fields in stored:
             name, value, revision, waiters, deadline_ms, owner = fields
             if value is None or waiters or deadline_ms or owner:
@@ -419,7 +426,7 @@ class Variables(ObjectKind[Variable]):
 
     def decode(self, fields: list[Any]) -> Variable:
         name, value, revision, waiters, deadline_ms, owner = fields
-        variable = Variable(name, self.context.copies.generation, value, revision, deadline_ms, owner)
+        variable = Variable(name, self.context.cow.generation, value, revision, deadline_ms, owner)
         self.table.load(name, variable)
         if deadline_ms:
             self.context.deadlines.set(self, name, deadline_ms, revision)

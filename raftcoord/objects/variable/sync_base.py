@@ -41,21 +41,23 @@ class SyncVariable(SyncTypedHandle):
 
     def _update(self, function: Callable[[T], T | Unset], timeout: Timeout, *, default: T, ttl: Timeout) -> T:
         check_function(function, "update")
-        aio, run, ttl_ms = self._aio, self._client.run, handle.ttl_ms_of(ttl)
+        aio, run, ttl_ms = self._aio, self._client.run, handle.parse_ttl_ms(ttl)
         deadline = Deadline(timeout, self._client.aio.clock.now, f"variable {self.name!r}")
-        instead = default if default is NOT_GIVEN else UNSET  # the loop thread copies no value of the user
-        present = run(handle.begin_update(aio, instead, deadline.left_s()), self._value)
+        placeholder = (
+            default if default is NOT_GIVEN else UNSET
+        )  # the loop thread copies no value of the user
+        current = run(handle.read_for_update(aio, placeholder, deadline.left_s()), self._value)
         while True:
-            if present.value is UNSET:
-                present = Versioned(copy.deepcopy(default), 0)
-            value = function(present.value)
+            if current.value is UNSET:
+                current = Versioned(copy.deepcopy(default), 0)
+            value = function(current.value)
             stored = value if value is None else self._stored(value)
             newer = run(
-                handle.try_update(aio, present, stored, instead, ttl_ms, deadline.left_s()), self._value
+                handle.try_update(aio, current, stored, placeholder, ttl_ms, deadline.left_s()), self._value
             )
             if newer is None:
                 return cast(T, value)
-            present = newer
+            current = newer
 
     def _watch(self, timeout: Timeout, *, deleted: bool) -> Iterator[Versioned[Any]]:
         seen = 0
@@ -75,4 +77,4 @@ class SyncService(SyncHandle):
         return self._aio
 
     def _still_holds(self) -> Callable[[], bool]:
-        return lambda: self._aio._offer.here is not None
+        return lambda: self._aio._registration.value is not None

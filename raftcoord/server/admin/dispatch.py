@@ -1,7 +1,7 @@
 """What operators can ask of a replica: requests that take a while, and need no session.
 
 A new one is a method with annotated parameters, and an entry in `requests`. The annotations are the check of
-its arguments; a parameter of the type `Asker` gets the connection. It returns a plain value, or raises:
+its arguments; a parameter of the type `Requester` gets the connection. It returns a plain value, or raises:
 `NotLeaderError` sends the operator to the leader, `RequestImpossible` says why it cannot be done.
 
 Invariants:
@@ -24,14 +24,16 @@ from raftcoord.protocol.errors import RequestImpossible
 from raftcoord.protocol.operation import Counter, Duration
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.raft.interface import Engine
-from raftcoord.server.admin.backup import Asker, Backups
-from raftcoord.server.admin.members import KnownName, MemberRequests
+from raftcoord.server.admin.backup import Backups, Requester
+from raftcoord.server.admin.members import MemberName, MemberRequests
 from raftcoord.server.admin.upgrade import Upgrades
 from raftcoord.server.health.reports import Reports
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
-Ask: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
-FREQUENT: Final = frozenset({"backup_read", "token_list", "access_notes", "refusals"})  # they change nothing
+AdminHandler: TypeAlias = Callable[..., Coroutine[Any, Any, Any]]
+READ_ONLY_REQUESTS: Final = frozenset(
+    {"backup_read", "token_list", "access_notes", "refusals"}
+)  # they change nothing
 
 
 class AdminApi:
@@ -49,16 +51,16 @@ class AdminApi:
         *,
         engine: Engine,
         machine: Machine,
-        leader_log: InternalProposer,
+        proposer: InternalProposer,
         reports: Reports,
-        verify: Ask,
-        guarded: Mapping[str, Ask],
+        verify: AdminHandler,
+        auth_required: Mapping[str, AdminHandler],
     ) -> None:
-        self._engine, self._leader_log = engine, leader_log
+        self._engine, self._proposer = engine, proposer
         self._machine = machine
-        self._backups = Backups(engine, leader_log)
-        upgrades = Upgrades(engine=engine, machine=machine, leader_log=leader_log, reports=reports)
-        self.requests: Mapping[str, Ask] = {
+        self._backups = Backups(engine, proposer)
+        upgrades = Upgrades(engine=engine, machine=machine, proposer=proposer, reports=reports)
+        self.requests: Mapping[str, AdminHandler] = {
             "transfer": self._transfer,
             "snapshot": self._snapshot,
             "session_end": self._end_session,
@@ -66,13 +68,13 @@ class AdminApi:
             **self._backups.requests,
             "upgrade": upgrades.upgrade,
             "verify": verify,
-            "backup_taken": self.note_backup,
-            **guarded,
+            "backup_taken": self.record_backup,
+            **auth_required,
         }
-        self.guarded = frozenset(guarded)
+        self.auth_required = frozenset(auth_required)
 
     def __repr__(self) -> str:
-        return f"<Operators {sorted(self.requests)}>"
+        return f"<AdminApi {sorted(self.requests)}>"
 
     @property
     def is_at_rest(self) -> bool:
@@ -83,42 +85,42 @@ class AdminApi:
         """Close everything that is open; no request is under way."""
         await self._backups.stop()
 
-    async def note_backup(self, ago_ms: Duration) -> None:
+    async def record_backup(self, ago_ms: Duration) -> None:
         """Note that somebody has taken a backup, which is good."""
         if self._machine.version < NoteBackup.since:
             raise RequestImpossible("the cluster needs version 2: run `raftcoord upgrade`")
-        await self._leader_log.apply(NoteBackup(ago_ms))
+        await self._proposer.apply(NoteBackup(ago_ms))
 
-    async def _transfer(self, target: KnownName | None) -> bool:
+    async def _transfer(self, target: MemberName | None) -> bool:
         """Transfer leadership to a member, or to the most up-to-date one."""
         return await self._engine.transfer_leadership(target)
 
     async def _end_session(self, session: Counter) -> None:
         """End the session of a client, and release all that it holds."""
-        await self._leader_log.apply(ExpireSessions([session]))
+        await self._proposer.apply(ExpireSessions([session]))
 
     async def _snapshot(self) -> int:
         """Write a snapshot of this replica; return its index."""
         return await self._engine.snapshot()
 
 
-def checked_arguments(request: Ask, arguments: list[Any], asker: Asker) -> dict[str, Any]:
+def validate_arguments(handler: AdminHandler, arguments: list[Any], requester: Requester) -> dict[str, Any]:
     """Return the arguments in the types of the parameters, by name.
 
     Raises:
         ValueError: they do not fit; the text says which and why.
     """
-    parameters = _parameters_of(getattr(request, "__func__", request))
-    checked: dict[str, Any] = {name: asker for name, kind in parameters if kind is Asker}
-    told = [(name, kind) for name, kind in parameters if kind is not Asker]
-    if len(arguments) != len(told):
-        raise ValueError(f"takes {len(told)} arguments, not {len(arguments)}")
-    for (name, kind), argument in zip(told, arguments, strict=True):
+    parameters = _parameters_of(getattr(handler, "__func__", handler))
+    validated: dict[str, Any] = {name: requester for name, kind in parameters if kind is Requester}
+    wire_parameters = [(name, kind) for name, kind in parameters if kind is not Requester]
+    if len(arguments) != len(wire_parameters):
+        raise ValueError(f"takes {len(wire_parameters)} arguments, not {len(arguments)}")
+    for (name, kind), argument in zip(wire_parameters, arguments, strict=True):
         try:
-            checked[name] = msgspec.convert(argument, kind)
+            validated[name] = msgspec.convert(argument, kind)
         except msgspec.ValidationError as error:
             raise ValueError(f"{name}: {error}") from None
-    return checked
+    return validated
 
 
 @functools.cache

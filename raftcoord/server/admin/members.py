@@ -12,14 +12,23 @@ from typing import Annotated, Any, TypeAlias
 
 from msgspec import Meta
 
-from raftcoord.members.membership import Change, expecting, moving, once, removing, replacing
+from raftcoord.members.membership import (
+    MembershipChange,
+    add_member,
+    apply_once,
+    move_member,
+    remove_member,
+    replace_member,
+)
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.raft.interface import Engine
 from raftcoord.server.config.settings import check_name
 
-KnownName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
+MemberName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 Address: TypeAlias = Annotated[str, Meta(min_length=1, max_length=300)]
-Order: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64)]  # the same when a request is repeated
+RequestId: TypeAlias = Annotated[
+    str, Meta(min_length=1, max_length=64)
+]  # the same when a request is repeated
 
 
 class MemberRequests:
@@ -37,36 +46,36 @@ class MemberRequests:
     def __repr__(self) -> str:
         return f"<MemberRequests {sorted(self.requests)}>"
 
-    async def _add(self, name: KnownName, address: Address, learner: bool, order: Order) -> list[str]:
+    async def _add(self, name: MemberName, address: Address, learner: bool, order: RequestId) -> list[str]:
         """Let a new replica join."""
         check_name(name)
         parse_address(address)
-        await self._change(order, partial(expecting, name=name, address=address, learner=learner))
-        if learner or self._voters() != 1:
+        await self._change_members(order, partial(add_member, name=name, address=address, learner=learner))
+        if learner or self._voter_count() != 1:
             return []
         return ["with two voters, the cluster stops if either of them fails; add a third one soon"]
 
-    async def _remove(self, name: KnownName, order: Order) -> list[str]:
+    async def _remove(self, name: MemberName, order: RequestId) -> list[str]:
         """Remove a member, or withdraw the order that it may join."""
-        await self._change(order, partial(removing, name=name))
-        if self._voters() != 2:
+        await self._change_members(order, partial(remove_member, name=name))
+        if self._voter_count() != 2:
             return []
         return ["two voters remain: the cluster stops if either of them fails"]
 
-    async def _replace(self, name: KnownName, address: Address, order: Order) -> list[str]:
+    async def _replace(self, name: MemberName, address: Address, order: RequestId) -> list[str]:
         """Let a new replica take the place of a member."""
         parse_address(address)
-        await self._change(order, partial(replacing, name=name, address=address))
+        await self._change_members(order, partial(replace_member, name=name, address=address))
         return []
 
-    async def _move(self, name: KnownName, address: Address, order: Order) -> list[str]:
+    async def _move(self, name: MemberName, address: Address, order: RequestId) -> list[str]:
         """Note the new address of a member."""
         parse_address(address)
-        await self._change(order, partial(moving, name=name, address=address))
+        await self._change_members(order, partial(move_member, name=name, address=address))
         return []
 
-    async def _change(self, order: str, change: Change) -> None:
-        await self._engine.change_members(partial(once, order=order, change=change))
+    async def _change_members(self, order: str, change: MembershipChange) -> None:
+        await self._engine.change_members(partial(apply_once, request_id=order, change=change))
 
-    def _voters(self) -> int:
+    def _voter_count(self) -> int:
         return len(self._engine.status().members(voters=True))

@@ -18,7 +18,7 @@ from raftcoord.raft.interface import Engine
 from raftcoord.server.health.reports import Report, Reports
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
-AGAIN: Final = "then repeat `raftcoord upgrade`"
+RETRY_HINT: Final = "then repeat `raftcoord upgrade`"
 logger = logging.getLogger(__name__)
 
 
@@ -26,10 +26,10 @@ class Upgrades:
     """The request "upgrade"."""
 
     def __init__(
-        self, *, engine: Engine, machine: Machine, leader_log: InternalProposer, reports: Reports
+        self, *, engine: Engine, machine: Machine, proposer: InternalProposer, reports: Reports
     ) -> None:
         self._engine, self._machine = engine, machine
-        self._leader_log, self._reports = leader_log, reports
+        self._proposer, self._reports = proposer, reports
 
     def __repr__(self) -> str:
         return f"<Upgrades version={self._machine.version}>"
@@ -41,12 +41,12 @@ class Upgrades:
             NotLeaderError: this replica does not lead.
             RequestImpossible: a member holds the version back; the text says which and why.
         """
-        await self._reports.arrive()
+        await self._reports.wait_for_all()
         before = self._machine.version
         after = next_version(before, self._engine.status().members(), self._reports.all())
         if after > before and not check:
-            release = self._machine.release.brought[after - 1]
-            _, after = await self._leader_log.apply(RaiseVersion(after, release))
+            release = self._machine.release.first_releases[after - 1]
+            _, after = await self._proposer.apply(RaiseVersion(after, release))
             logger.info("version_raised from=%d to=%d", before, after)
         return {"before": before, "after": after}
 
@@ -57,19 +57,25 @@ def next_version(version: int, members: Mapping[str, str], reports: Mapping[str,
     Raises:
         RequestImpossible: a member holds the version back.
     """
-    silent = sorted(members[one] for one in members if one not in reports or not reports[one].release)
-    if silent:
+    unreported = sorted(
+        members[member_id]
+        for member_id in members
+        if member_id not in reports or not reports[member_id].release
+    )
+    if unreported:
         raise RequestImpossible(
-            f"the version stays {version}: {', '.join(silent)} did not report to the leader, which does not "
-            f"know what release runs there; start it, {AGAIN}"
+            f"the version stays {version}: {', '.join(unreported)} did not report to the leader, which does not "
+            f"know what release runs there; start it, {RETRY_HINT}"
         )
-    known = {one: reports[one].version for one in members}
-    possible, newest = min(known.values()), max(known.values())
-    if possible > version or newest <= version:
-        return max(possible, version)
-    old = sorted(one for one in members if known[one] < newest)
-    releases = ", ".join(f"{members[one]} runs raftcoord {reports[one].release}" for one in old)
+    max_versions = {member_id: reports[member_id].version for member_id in members}
+    common, newest = min(max_versions.values()), max(max_versions.values())
+    if common > version or newest <= version:
+        return max(common, version)
+    outdated = sorted(member_id for member_id in members if max_versions[member_id] < newest)
+    releases = ", ".join(
+        f"{members[member_id]} runs raftcoord {reports[member_id].release}" for member_id in outdated
+    )
     raise RequestImpossible(
         f"the version stays {version}: {releases}, which does not know version {newest}; "
-        f"install the new release there, {AGAIN}"
+        f"install the new release there, {RETRY_HINT}"
     )

@@ -15,12 +15,12 @@ from typing import Any
 from raftcoord.machine import Machine
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX, Needs, Operation, name_of
-from raftcoord.protocol.permissions import needed_by
+from raftcoord.protocol.permissions import required_permissions
 from raftcoord.protocol.requests import (
     ReceivedRequest,
-    Unreadable,
-    refusal_of,
+    UndecodedRequest,
     request_decoder,
+    validate_operation,
 )
 from raftcoord.server.api.control import Control
 from raftcoord.server.api.read_barrier import ReadBarrier
@@ -48,7 +48,7 @@ class Requests:
         control: Control,
         machine: Machine,
         metrics: Metrics,
-        judge: Authorizer,
+        authorizer: Authorizer,
         reads: Reads,
     ) -> None:
         self._batcher = batcher
@@ -56,9 +56,9 @@ class Requests:
         self._control = control
         self._machine = machine
         self._metrics = metrics
-        self._judge = judge
+        self._authorizer = authorizer
         self._reads = reads
-        self._read = partial(reads.at_leader, self._log)
+        self._read = partial(reads.leader_read, self._propose)
         self.decode = request_decoder(machine.requests)
 
     def __repr__(self) -> str:
@@ -70,86 +70,93 @@ class Requests:
             self._handle_other(connection, message)
             return
         sequence = message.sequence
-        if not connection.accept(sequence):
+        if not connection.admit_request(sequence):
             connection.send((sequence, Code.BUSY, TOO_MANY_REQUESTS))
-        elif self._judge.is_needed and self._judge.lack_for(connection.bearer, message.operation) is not None:
-            if not self._barrier.add(self._refuse, connection, message):  # others may know of more grants
-                connection.answer(sequence, Code.BUSY, TOO_MUCH_WORK)
+        elif (
+            self._authorizer.is_enabled
+            and self._authorizer.missing_permission(connection.principal, message.operation) is not None
+        ):
+            if not self._barrier.add(self._deny, connection, message):  # others may know of more grants
+                connection.respond(sequence, Code.BUSY, TOO_MUCH_WORK)
         elif message.operation.is_read:
-            self._read_later(connection, message)
+            self._read_after_barrier(connection, message)
         else:
-            self._log(connection, message)
+            self._propose(connection, message)
 
-    def _read_later(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+    def _read_after_barrier(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         if not self._barrier.add(self._read, connection, request, is_read=True):
-            connection.answer(request.sequence, Code.BUSY, TOO_MUCH_WORK)
+            connection.respond(request.sequence, Code.BUSY, TOO_MUCH_WORK)
 
-    def _refuse(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+    def _deny(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         """Refuse what the token of the client does not permit; behind a barrier only."""
         if connection.state is not ConnectionState.SESSION:
             return
-        lack = self._judge.lack_for(connection.bearer, request.operation)
-        if lack is None:
-            begin = self._read_later if request.operation.is_read else self._log
-            begin(connection, request)
+        missing = self._authorizer.missing_permission(connection.principal, request.operation)
+        if missing is None:
+            dispatch = self._read_after_barrier if request.operation.is_read else self._propose
+            dispatch(connection, request)
             return
         operation: type[Operation[Any]] = type(request.operation)
-        self._judge.audit.refused(connection.bearer, connection.peer, name_of(operation), lack.option)
+        self._authorizer.audit.record_denial(
+            connection.principal, connection.peer, name_of(operation), missing.option
+        )
         self._metrics.operations[operation, int(Code.DENIED)] += 1
-        connection.answer(request.sequence, Code.DENIED, lack.text(connection.bearer))
+        connection.respond(request.sequence, Code.DENIED, missing.message(connection.principal))
 
-    def _log(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
-        answer: OnResult = connection.answer
-        if self._judge.audit.all_writes and _changes_objects(request.operation):
-            answer = self._noting(connection, request.operation)
+    def _propose(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+        respond: OnResult = connection.respond
+        if self._authorizer.audit.all_writes and _changes_objects(request.operation):
+            respond = self._with_audit(connection, request.operation)
         packed = connection.session, request.packed
-        if not self._batcher.submit(answer, request, packed, bearer=connection.bearer):
-            connection.answer(request.sequence, Code.BUSY, TOO_MUCH_WORK)
+        if not self._batcher.submit(respond, request, packed, principal=connection.principal):
+            connection.respond(request.sequence, Code.BUSY, TOO_MUCH_WORK)
 
-    def _noting(self, connection: Connection, operation: Operation[Any]) -> OnResult:
+    def _with_audit(self, connection: Connection, operation: Operation[Any]) -> OnResult:
         """Return what answers a change, and puts it into the audit log."""
 
-        def answer(sequence: int, code: int, payload: Any) -> None:
-            bearer, peer, session = connection.bearer, connection.peer, connection.session
-            self._judge.audit.wrote(bearer, peer, session, operation, code)
-            connection.answer(sequence, code, payload)
+        def respond(sequence: int, code: int, payload: Any) -> None:
+            principal, peer, session = connection.principal, connection.peer, connection.session
+            self._authorizer.audit.record_write(principal, peer, session, operation, code)
+            connection.respond(sequence, code, payload)
 
-        return answer
+        return respond
 
     def _handle_other(self, connection: Connection, message: Any) -> None:
         """Handle a connection-level request, or answer why a request did not decode."""
-        if type(message) is Unreadable:
-            connection.answer(message.number, *message.refusal)
+        if type(message) is UndecodedRequest:
+            connection.respond(message.number, *message.rejection)
             return
-        sequence = _number_of(message)
+        sequence = _sequence_of(message)
         if sequence <= 0:
             self._control.handle(connection, message)
             return
         if sequence > SEQUENCE_MAX:
             raise ProtocolViolation("request", "a sequence is over its bound")
-        refusal = refusal_of(message[2], self._machine.requests) if len(message) == 3 else None
-        connection.answer(sequence, *refusal or (Code.MALFORMED, "a request is [sequence, acked, operation]"))
+        rejection = validate_operation(message[2], self._machine.requests) if len(message) == 3 else None
+        connection.respond(
+            sequence, *rejection or (Code.MALFORMED, "a request is [sequence, acked, operation]")
+        )
 
     def handle_observer(self, connection: Connection, message: Any) -> None:
         """Handle a message of a connection without a session: only reads and connection-level requests."""
         if type(message) is ReceivedRequest:
-            self._reads.at_follower(connection, message)
+            self._reads.follower_read(connection, message)
             return
-        if type(message) is Unreadable:
-            connection.answer(message.number, *message.refusal)
+        if type(message) is UndecodedRequest:
+            connection.respond(message.number, *message.rejection)
             return
-        sequence = _number_of(message)
+        sequence = _sequence_of(message)
         if sequence > 0:
-            connection.answer(sequence, Code.MALFORMED, "an observer has no session")
+            connection.respond(sequence, Code.MALFORMED, "an observer has no session")
         else:
             self._control.handle(connection, message)
 
 
 def _changes_objects(operation: Operation[Any]) -> bool:
-    return any(needed.needs is Needs.WRITE for needed in needed_by(operation))
+    return any(needed.needs is Needs.WRITE for needed in required_permissions(operation))
 
 
-def _number_of(message: Any) -> int:
+def _sequence_of(message: Any) -> int:
     if type(message) is not list or len(message) < 2 or type(message[0]) is not int:
         raise ProtocolViolation("request", "a request is an array that starts with its number")
     return message[0]

@@ -33,12 +33,12 @@ from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 from raftcoord.protocol.operation import SEQUENCE_MAX
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, NONCE_BYTES, OpenSession
-from raftcoord.protocol.tokens import NO_BEARER
+from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.raft.interface import Engine
 from raftcoord.server.api.dispatch import Requests
 from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.auth.authenticator import Authenticator
-from raftcoord.server.auth.authorizer import ADMINISTRATION, KNOWS_NOTHING, TOKEN_NEEDED, Authorizer
+from raftcoord.server.auth.authorizer import ADMIN_PERMISSION, NO_AUTH_STATE, TOKEN_NEEDED, Authorizer
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.leader.session_expiry import SessionEntry, SessionExpirer
 from raftcoord.server.net.connection import (
@@ -47,14 +47,14 @@ from raftcoord.server.net.connection import (
     ConnectionState,
     ProtocolViolation,
     refuse,
-    shown,
+    short_repr,
 )
 from raftcoord.server.net.connection_table import Connections
 from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
 
-HELD_S: Final = 0.1  # how long a hello waits for a leader
+HELLO_HOLD_S: Final = 0.1  # how long a hello waits for a leader
 _TTL_MS_SANE_MAX: Final = 2**40
 
 
@@ -85,26 +85,26 @@ class HelloHandler:
         limits: Limits,
         batcher: Batcher,
         barrier: ReadBarrier,
-        session_clock: SessionExpirer,
+        session_expirer: SessionExpirer,
         requests: Requests,
         engine: Engine,
         machine: Machine,
         connections: Connections,
         authenticator: Authenticator,
-        judge: Authorizer,
+        authorizer: Authorizer,
     ) -> None:
         self.phase = Phase.STARTING
         self._server_name = server_name
         self._limits = limits
         self._batcher = batcher
         self._barrier = barrier
-        self._session_clock = session_clock
+        self._session_expirer = session_expirer
         self._requests = requests
         self._engine = engine
         self._machine = machine
         self._connections = connections
         self._authenticator = authenticator
-        self._judge = judge
+        self._authorizer = authorizer
         self._has_warned = False
         self._held: list[tuple[Connection, Any]] = []  # hellos that wait for the end of an election
         self._held_timer: asyncio.TimerHandle | None = None
@@ -118,7 +118,7 @@ class HelloHandler:
             self._connections.count_rejection(connection, "hello", "the first message is not a hello")
             refuse(connection, Code.MALFORMED, "the first message is not a hello")
         elif type(message[1]) is not int or message[1] != PROTOCOL_VERSION:
-            self._connections.count_rejection(connection, "version", f"version {shown(message[1])}")
+            self._connections.count_rejection(connection, "version", f"version {short_repr(message[1])}")
             refuse(
                 connection,
                 Code.UNSUPPORTED_VERSION,
@@ -126,8 +126,8 @@ class HelloHandler:
             )
         elif self.phase is Phase.STOPPING:
             refuse(connection, Code.SHUTTING_DOWN, "this replica is shutting down")
-        elif self._is_of_another_cluster(message):
-            self._warn_of_another_cluster()
+        elif self._has_cluster_mismatch(message):
+            self._warn_cluster_mismatch()
             refuse(
                 connection,
                 Code.OTHER_CLUSTER,
@@ -136,28 +136,28 @@ class HelloHandler:
         elif len(message) == 4 and message[2] == PROVE and type(message[3]) is dict:
             self._challenge(connection, message[3])
         elif not self._authenticator.authenticate(connection, message[-1]):
-            name = "" if connection.proving is None else connection.proving.name
+            name = "" if connection.auth_exchange is None else connection.auth_exchange.name
             self._connections.count_rejection(connection, "proof", f"token {name}")
             self._authenticator.refuse_wrong_proof(connection, name)
         elif (
-            connection.is_surplus
-            and not self._judge.refuses(connection.bearer)
-            and not (self._is_administrator(connection) or self._connections.has_place(connection))
+            connection.is_over_limit
+            and not self._authorizer.lacks_required_token(connection.principal)
+            and not (self._is_administrator(connection) or self._connections.has_reserved_slot(connection))
         ):
             refuse(connection, Code.LIMIT, f"this replica serves {self._limits.connections_max} connections")
         else:
-            self._handle_kind(connection, message)
+            self._admit(connection, message)
 
     def _is_administrator(self, connection: Connection) -> bool:
-        return self._judge.rights_of(connection.bearer).permits(ADMINISTRATION)
+        return self._authorizer.permissions_of(connection.principal).permits(ADMIN_PERMISSION)
 
-    def _is_of_another_cluster(self, hello: list[Any]) -> bool:
+    def _has_cluster_mismatch(self, hello: list[Any]) -> bool:
         """Whether the client knows its cluster, and this is not it."""
-        options, own = hello[-1], self._machine.identity
-        wanted = options.get("cluster") if type(options) is dict else None
-        return bool(wanted) and own is not None and wanted != own
+        options, cluster_id = hello[-1], self._machine.identity
+        expected_id = options.get("cluster") if type(options) is dict else None
+        return bool(expected_id) and cluster_id is not None and expected_id != cluster_id
 
-    def _warn_of_another_cluster(self) -> None:
+    def _warn_cluster_mismatch(self) -> None:
         """Tell the operator once: perhaps all replicas have lost their folders, and have begun anew."""
         if not self._has_warned:
             self._has_warned = True
@@ -177,62 +177,64 @@ class HelloHandler:
             connection.state = ConnectionState.ATTACHING
             connection.handler = _handle_early_message
         else:
-            self._refuse_for_now(connection, f"does not know the token {unknown_token!r} yet")
+            self._refuse_temporarily(connection, f"does not know the token {unknown_token!r} yet")
 
-    def _refuse_for_now(self, connection: Connection, why: str) -> None:
+    def _refuse_temporarily(self, connection: Connection, reason: str) -> None:
         """This replica cannot judge the client. Whoever that is, he learns no names: only that none leads."""
         waits = "" if self._engine.leader_hint() else "waits for a leader, and "
-        refuse(connection, Code.BUSY, f"this replica {waits}{why}")
+        refuse(connection, Code.BUSY, f"this replica {waits}{reason}")
 
-    def _handle_kind(self, connection: Connection, message: list[Any]) -> None:
+    def _admit(self, connection: Connection, message: list[Any]) -> None:
         kind = message[2] if len(message) == 4 else None
-        if self._judge.is_ignorant(connection.bearer):
-            self._refuse_for_now(connection, KNOWS_NOTHING)
+        if self._authorizer.lacks_auth_state(connection.principal):
+            self._refuse_temporarily(connection, NO_AUTH_STATE)
             return
-        connection.who = _who(connection, message[-1])
-        refusal = self._judge.refusal_of(connection.bearer, connection.who)
-        refusal = refusal or self._judge.refusal_of_user(connection)
-        if refusal is not None:
-            refuse(connection, Code.UNAUTHENTICATED, refusal)
+        connection.client_label = _client_label(connection, message[-1])
+        error = self._authorizer.connect_error(connection.principal, connection.client_label)
+        error = error or self._authorizer.local_user_error(connection)
+        if error is not None:
+            refuse(connection, Code.UNAUTHENTICATED, error)
             return
         if kind == "observer" and self.phase is Phase.STARTING:
             refuse(connection, Code.BUSY, "this replica is starting")
             return
         if kind == "observer" and type(message[3]) is dict:
-            connection.become(ConnectionState.OBSERVER, self._requests.handle_observer, self._requests.decode)
-            self._welcome(connection)
+            connection.set_state(
+                ConnectionState.OBSERVER, self._requests.handle_observer, self._requests.decode
+            )
+            self._send_welcome(connection)
             return
         if kind == "standby" and type(message[3]) is dict:
-            if connection.is_surplus:
+            if connection.is_over_limit:
                 refuse(connection, Code.LIMIT, "others need the places of connections that stand by")
                 return
-            connection.stand_by(self.handle)
-            self._welcome(connection)
+            connection.enter_standby(self.handle)
+            self._send_welcome(connection)
             return
         options = _parse_options(message[3]) if kind == "session" else "the kind is session or observer"
         if isinstance(options, str):
             self._connections.count_rejection(connection, "hello", options)
             refuse(connection, Code.MALFORMED, options)
         elif not self._batcher.is_leading:
-            if message[3].get("stays") is True and not connection.is_surplus:
-                connection.may_stand_by(self.handle)
-            self._answer_without_leading(connection, message)
-        elif connection.bearer != NO_BEARER and self._machine.version < OpenTokenSession.since:
+            if message[3].get("stays") is True and not connection.is_over_limit:
+                connection.allow_standby(self.handle)
+            self._redirect_or_hold(connection, message)
+        elif connection.principal != ANONYMOUS and self._machine.version < OpenTokenSession.since:
             text = f"tokens need version {OpenTokenSession.since} of the cluster: run `raftcoord upgrade`"
             refuse(connection, Code.UPGRADE_NEEDED, text)
         elif self._machine.identity is None and message[3].get("cluster"):  # it may be another one
             refuse(connection, Code.BUSY, "this cluster is just beginning")
-        elif not (options.session or self._session_clock.has_room_for(connection.bearer)):
-            text = f"the token {connection.bearer!r} has too many sessions: end some, or let them expire"
+        elif not (options.session or self._session_expirer.has_room_for(connection.principal)):
+            text = f"the token {connection.principal!r} has too many sessions: end some, or let them expire"
             refuse(connection, Code.LIMIT, text)
         else:
             connection.state = ConnectionState.ATTACHING
             connection.handler = _handle_early_message
-            begin = self._begin_attach if options.session else self._begin_open
-            if not begin(connection, options):
+            start = self._begin_attach if options.session else self._begin_open
+            if not start(connection, options):
                 refuse(connection, Code.BUSY, TOO_MUCH_WORK)
 
-    def _answer_without_leading(self, connection: Connection, message: Any) -> None:
+    def _redirect_or_hold(self, connection: Connection, message: Any) -> None:
         """Name the leader. If there will be one soon, wait for it: else all clients ask again and again."""
         if not self._engine.expects_leader:
             refuse(connection, Code.NOT_LEADER, self._engine.leader_hint())
@@ -241,14 +243,14 @@ class HelloHandler:
         connection.handler = _handle_early_message
         self._held.append((connection, message))
         if self._held_timer is None:
-            self._held_timer = asyncio.get_running_loop().call_later(HELD_S, self.answer_held)
+            self._held_timer = asyncio.get_running_loop().call_later(HELLO_HOLD_S, self.release_held)
 
-    def look(self) -> None:
+    def retry_held(self) -> None:
         """Answer those who wait for a leader if there is one; one of the chores."""
         if self._held and not self._engine.expects_leader:
-            self.answer_held()
+            self.release_held()
 
-    def answer_held(self) -> None:
+    def release_held(self) -> None:
         """Answer those who wait for a leader, whether there is one or not."""
         held, self._held = self._held, []
         if self._held_timer is not None:
@@ -258,21 +260,23 @@ class HelloHandler:
             if connection.state is not ConnectionState.ATTACHING:
                 continue
             if self._batcher.is_leading:
-                self._handle_kind(connection, message)
+                self._admit(connection, message)
             else:
                 refuse(connection, Code.NOT_LEADER, self._engine.leader_hint())
 
     def _begin_open(self, connection: Connection, options: SessionOptions) -> bool:
         limits = self._limits
-        wanted_ms = options.ttl_ms or limits.session_ttl_ms_default
-        ttl_ms = min(max(wanted_ms, limits.session_ttl_ms_min), limits.session_ttl_ms_max)
+        requested_ms = options.ttl_ms or limits.session_ttl_ms_default
+        ttl_ms = min(max(requested_ms, limits.session_ttl_ms_min), limits.session_ttl_ms_max)
         operation: OpenSession | OpenTokenSession = OpenSession(options.nonce, ttl_ms, options.name)
-        if connection.bearer != NO_BEARER:
-            operation = OpenTokenSession(options.nonce, ttl_ms, options.name, connection.bearer)
+        if connection.principal != ANONYMOUS:
+            operation = OpenTokenSession(options.nonce, ttl_ms, options.name, connection.principal)
         command: Command[Any] = Command(0, 0, 0, operation)
-        return self._batcher.submit(partial(self._opened, connection, options.nonce), command)
+        return self._batcher.submit(partial(self._on_session_opened, connection, options.nonce), command)
 
-    def _opened(self, connection: Connection, nonce: bytes, sequence: int, code: int, payload: Any) -> None:
+    def _on_session_opened(
+        self, connection: Connection, nonce: bytes, sequence: int, code: int, payload: Any
+    ) -> None:
         """The log has an answer to `OpenSession`: an identifier, or that there are too many."""
         if code == Code.OK:
             # If the client has gone, its session expires unless the client reconnects with the nonce.
@@ -283,34 +287,38 @@ class HelloHandler:
             refuse(connection, Code.LIMIT, str(payload or "the store has too many sessions"))
 
     def _begin_attach(self, connection: Connection, options: SessionOptions) -> bool:
-        entry = self._entry_of(connection, options.session, options.nonce)
+        entry = self._find_owned_session(connection, options.session, options.nonce)
         if entry is not None:
-            entry.renewed_at = connection.heard_at  # the barrier may take long, and its client is there
+            entry.renewed_at = (
+                connection.last_received_at
+            )  # the barrier may take long, and its client is there
         return self._barrier.add(self._attach, connection, (options.session, options.nonce))
 
     def _attach(self, connection: Connection, session_and_nonce: tuple[int, bytes]) -> None:
         """Accept a client of a live session; behind the log or a barrier only."""
         if connection.state is not ConnectionState.ATTACHING:
             return
-        if self._judge.refuses(connection.bearer):  # the log has closed the cluster meanwhile
+        if self._authorizer.lacks_required_token(
+            connection.principal
+        ):  # the log has closed the cluster meanwhile
             refuse(connection, Code.UNAUTHENTICATED, TOKEN_NEEDED)
             return
-        entry = self._entry_of(connection, *session_and_nonce)
+        entry = self._find_owned_session(connection, *session_and_nonce)
         if entry is None:
             refuse(connection, Code.SESSION_LOST, f"session {session_and_nonce[0]} has ended")
             return
-        self._session_clock.attach(entry, connection)
-        connection.become(ConnectionState.SESSION, self._requests.handle, self._requests.decode)
-        self._welcome(connection)
+        self._session_expirer.attach(entry, connection)
+        connection.set_state(ConnectionState.SESSION, self._requests.handle, self._requests.decode)
+        self._send_welcome(connection)
 
-    def _entry_of(self, connection: Connection, session: int, nonce: bytes) -> SessionEntry | None:
+    def _find_owned_session(self, connection: Connection, session: int, nonce: bytes) -> SessionEntry | None:
         """Return the session that a client asks for, if it is alive and its own."""
-        entry = self._session_clock.alive(session)
-        is_own = entry is not None and entry.nonce == nonce and entry.token == connection.bearer
+        entry = self._session_expirer.find_live(session)
+        is_own = entry is not None and entry.nonce == nonce and entry.token == connection.principal
         return entry if is_own else None
 
-    def _welcome(self, connection: Connection) -> None:
-        connection.told_replicas, connection.told_version = (
+    def _send_welcome(self, connection: Connection) -> None:
+        connection.announced_replicas, connection.announced_version = (
             self._engine.client_addresses(),
             self._machine.version,
         )
@@ -319,14 +327,14 @@ class HelloHandler:
             "ttl_ms": connection.ttl_ms,
             "server": self._server_name,
             "frame_bytes_max": self._limits.frame_bytes_max,
-            "replicas": list(connection.told_replicas),
+            "replicas": list(connection.announced_replicas),
             "cluster": self._machine.identity or "",
-            "version": connection.told_version,
+            "version": connection.announced_version,
         }
         connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), payload))
 
 
-def _who(connection: Connection, options: Any) -> str:
+def _client_label(connection: Connection, options: Any) -> str:
     """Return where a client is, and what it calls itself, for the audit log."""
     name = options.get("name") if type(options) is dict else None
     host = connection.peer.rpartition(":")[0]

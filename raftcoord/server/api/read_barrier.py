@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-from raftcoord.protocol.tokens import NO_BEARER
+from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.server.net.connection import Connection
 
 READS_PENDING_MAX: Final = 200_000
@@ -34,21 +34,21 @@ class ReadBarrier:
         collected: work without a barrier so far.
     """
 
-    __slots__ = ("_of_tokens", "_pending", "_wake", "collected")
+    __slots__ = ("_pending", "_pending_by_token", "_wake", "queued")
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._pending = 0
-        self._of_tokens: Counter[str] = Counter()  # of `_pending`
-        self.collected: list[Work] = []
+        self._pending_by_token: Counter[str] = Counter()  # of `_pending`
+        self.queued: list[Work] = []
 
     def __repr__(self) -> str:
-        return f"<DeferredWork pending={self._pending}>"
+        return f"<ReadBarrier pending={self._pending}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether no work waits, and none is counted."""
-        return not (self._pending or self.collected)
+        return not (self._pending or self.queued)
 
     def add(
         self,
@@ -62,49 +62,49 @@ class ReadBarrier:
         free = (READS_PENDING_MAX if is_read else OTHERS_PENDING_MAX) - self._pending
         if free <= 0:
             return False
-        if connection.bearer:
-            if self._of_tokens[connection.bearer] >= free:
+        if connection.principal:
+            if self._pending_by_token[connection.principal] >= free:
                 return False
-            self._of_tokens[connection.bearer] += 1
-        if not self.collected:  # else that turn is to come
+            self._pending_by_token[connection.principal] += 1
+        if not self.queued:  # else that turn is to come
             self._wake()
-        self.collected.append((function, connection, argument, is_read))
+        self.queued.append((function, connection, argument, is_read))
         self._pending += 1
         return True
 
     def take(self) -> list[Work]:
         """Return the collected work; pass it to `run` once a barrier that is requested now was passed."""
-        collected, self.collected = self.collected, []
-        return collected
+        queued, self.queued = self.queued, []
+        return queued
 
-    def run(self, works: list[Work]) -> None:
+    def run(self, items: list[Work]) -> None:
         """Run work whose barrier was passed. Reads for which the turn has no room wait for the next one."""
-        put_off: list[Work] = []
-        is_full, had_one = False, {NO_BEARER}
-        for work in works:
+        deferred: list[Work] = []
+        is_full, served = False, {ANONYMOUS}
+        for work in items:
             function, connection, argument, is_read = work
-            bearer = connection.bearer
-            if is_read and is_full and bearer in had_one:
-                put_off.append(work)
+            principal = connection.principal
+            if is_read and is_full and principal in served:
+                deferred.append(work)
                 continue
-            self._count_down(bearer)
+            self._decrement_pending(principal)
             function(connection, argument)
             if is_read:
-                had_one.add(bearer)
+                served.add(principal)
                 is_full = connection.is_turn_full
-        if put_off:
-            self.collected = put_off + self.collected
+        if deferred:
+            self.queued = deferred + self.queued
 
-    def give_up(self, works: list[Work], instead: Callable[[Connection, Any], None]) -> None:
+    def abort(self, items: list[Work], fallback: Callable[[Connection, Any], None]) -> None:
         """No barrier can be passed for this work: call another function with its arguments."""
-        for _, connection, argument, _ in works:
-            self._count_down(connection.bearer)
-            instead(connection, argument)
+        for _, connection, argument, _ in items:
+            self._decrement_pending(connection.principal)
+            fallback(connection, argument)
 
-    def _count_down(self, bearer: str) -> None:
+    def _decrement_pending(self, principal: str) -> None:
         self._pending -= 1
-        if bearer:
-            self._of_tokens[bearer] -= 1
+        if principal:
+            self._pending_by_token[principal] -= 1
 
     def promote(self) -> None:
         """Do nothing: a term starts with no pending work."""
@@ -112,5 +112,5 @@ class ReadBarrier:
     def demote(self) -> None:
         """Forget everything: this replica is not the leader any more."""
         self._pending = 0
-        self._of_tokens.clear()
-        self.collected = []
+        self._pending_by_token.clear()
+        self.queued = []

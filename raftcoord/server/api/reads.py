@@ -1,9 +1,9 @@
 """All reads of clients: which replica answers one, when, and from how new a state.
 
     request             who answers   when                                the state is
-    of a session        the leader    behind a barrier                    linearizable    `Reads.at_leader`
-    without a session   a follower    once it has applied what it must    linearizable    `Reads.at_follower`
-    look (for people)   any replica   at once, also without a leader      of a told age   `Reads.look`
+    of a session        the leader    behind a barrier                    linearizable    `Reads.leader_read`
+    without a session   a follower    once it has applied what it must    linearizable    `Reads.follower_read`
+    look (for people)   any replica   at once, also without a leader      of a told age   `Reads.stale_read`
     follow              any replica   with news, or after a time          final           `Subscribers.add`
 
 `raft/read_index.py` decides when a state is new enough; meanwhile reads wait in `read_barrier.py`. A request
@@ -19,7 +19,7 @@ Invariants:
   3. A follower answers a read only for a session that lives in this cluster, and was opened with the same
      token. A copy of the cluster does not know that session.
   4. Subscribers are sent only messages that are committed and applied here.
-  5. A subscriber is answered within `FOLLOW_HOLD_S`. If this replica has lost its leader, or is behind the
+  5. A subscriber is answered within `LONG_POLL_S`. If this replica has lost its leader, or is behind the
      subscriber all that time, the answer is NOT_LEADER: the subscriber then tries another replica.
   6. The number of waiting subscribers is bounded, for each connection and for all. They end with their
      connection. A token does not get more of them than it leaves free for others.
@@ -43,25 +43,30 @@ from raftcoord.objects.queue.operations import Items
 from raftcoord.objects.store.operations import Changes, Find, List, TimeOfDay
 from raftcoord.objects.topic.operations import Read, Status
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.folders import folder_key, folders_of
+from raftcoord.protocol.folders import prefix_key, prefix_keys_of
 from raftcoord.protocol.operation import Operation
-from raftcoord.protocol.requests import FOLLOW_HOLD_S, ReceivedRequest
+from raftcoord.protocol.requests import LONG_POLL_S, ReceivedRequest
 from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.server.api.read_barrier import ReadBarrier
 from raftcoord.server.auth.authorizer import Authorizer
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net.connection import TOO_MANY_REQUESTS, TOO_MUCH_WORK, Connection, ConnectionState
 
-BY_CLOCK: Final = frozenset({Find, Items, List, TimeOfDay, Until})  # their answers need the leader's clock
+LEADER_CLOCK_READS: Final = frozenset(
+    {Find, Items, List, TimeOfDay, Until}
+)  # their answers need the leader's clock
 WAITS_MAX: Final = 10_000  # of one connection
 WAITS_IN_ALL_MAX: Final = 200_000
 TOPICS_MAX: Final = 100  # that are noted of one connection
 CONNECTIONS_MAX: Final = 10_000  # that are looked at
 READERS_MAX: Final = 1000  # in one answer
 
-_NOTHING: Final[Result] = (int(Code.EMPTY), None)
-_GO_ELSEWHERE: Final[Result] = (int(Code.NOT_LEADER), None)
-_TOO_MANY: Final[Result] = (int(Code.BUSY), "this replica has too many subscribers; try another one")
+_EMPTY: Final[Result] = (int(Code.EMPTY), None)
+_NOT_LEADER: Final[Result] = (int(Code.NOT_LEADER), None)
+_TOO_MANY_SUBSCRIBERS: Final[Result] = (
+    int(Code.BUSY),
+    "this replica has too many subscribers; try another one",
+)
 _CONGESTED: Final[Result] = (int(Code.BUSY), "too many answers wait for the client to read them")
 
 
@@ -72,96 +77,101 @@ class Reads:
         waiting: those that wait until this follower may answer them.
     """
 
-    def __init__(self, engine: Engine, machine: Machine, judge: Authorizer, metrics: Metrics) -> None:
-        self._engine, self._machine, self._judge, self._metrics = engine, machine, judge, metrics
-        self._at_followers = machine.reads - BY_CLOCK
-        self.waiting = ReadBarrier(engine.expect_read)
+    def __init__(self, engine: Engine, machine: Machine, authorizer: Authorizer, metrics: Metrics) -> None:
+        self._engine, self._machine, self._authorizer, self._metrics = engine, machine, authorizer, metrics
+        self._follower_operations = machine.read_operations - LEADER_CLOCK_READS
+        self.follower_barrier = ReadBarrier(engine.expect_read)
 
     def __repr__(self) -> str:
-        return f"<Reads {self.waiting!r}>"
+        return f"<Reads {self.follower_barrier!r}>"
 
-    def at_leader(
-        self, log: Callable[[Connection, Any], None], connection: Connection, request: ReceivedRequest[Any]
+    def leader_read(
+        self,
+        propose: Callable[[Connection, Any], None],
+        connection: Connection,
+        request: ReceivedRequest[Any],
     ) -> None:
         """Answer a read of a session; behind a barrier only. If it waits for a change, it goes to `log`."""
         if connection.state is not ConnectionState.SESSION:
             return
-        if self._judge.is_needed and self._judge.has_lost_right(connection.bearer, request.operation):
+        if self._authorizer.is_enabled and self._authorizer.has_lost_permission(
+            connection.principal, request.operation
+        ):
             return  # the client is told that its session has ended
-        if not self._answer(connection, request):
-            log(connection, request)
+        if not self._try_respond(connection, request):
+            propose(connection, request)
 
-    def _answer(self, connection: Connection, request: ReceivedRequest[Any]) -> bool:
+    def _try_respond(self, connection: Connection, request: ReceivedRequest[Any]) -> bool:
         """Answer a read from the state, which is new enough for it. Return False if it has no answer yet."""
         operation = request.operation
         if connection.is_congested:
-            connection.answer(request.sequence, *_CONGESTED)
+            connection.respond(request.sequence, *_CONGESTED)
             return True
         if type(operation) is Read:
-            _note_offset(connection, operation)
-        answer = self._machine.query(operation)
-        if answer is None:
+            _record_offset(connection, operation)
+        result = self._machine.query(operation)
+        if result is None:
             return False
-        code, payload = answer
+        code, payload = result
         self._metrics.operations[type(operation), code] += 1
-        connection.answer_read(request.sequence, code, payload)
+        connection.respond_to_read(request.sequence, code, payload)
         return True
 
-    def at_follower(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+    def follower_read(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         """Answer a request of a connection without a session, now or later."""
         sequence = request.sequence
         if not request.operation.is_read or type(request.acked) is not int:
-            connection.answer(sequence, Code.MALFORMED, "an observer has no session")
-        elif type(request.operation) not in self._at_followers:
-            connection.answer(sequence, Code.UNKNOWN_OPERATION, "only the leader answers this")
-        elif not connection.accept(sequence):
+            connection.respond(sequence, Code.MALFORMED, "an observer has no session")
+        elif type(request.operation) not in self._follower_operations:
+            connection.respond(sequence, Code.UNKNOWN_OPERATION, "only the leader answers this")
+        elif not connection.admit_request(sequence):
             connection.send((sequence, Code.BUSY, TOO_MANY_REQUESTS))
-        elif not self.waiting.add(self._answer_as_follower, connection, request, is_read=True):
-            connection.answer(sequence, Code.BUSY, TOO_MUCH_WORK)
+        elif not self.follower_barrier.add(self._finish_follower_read, connection, request, is_read=True):
+            connection.respond(sequence, Code.BUSY, TOO_MUCH_WORK)
 
-    def serve(self, happened: TurnEvents) -> None:
+    def serve(self, events: TurnEvents) -> None:
         """Answer the reads at this follower that have ended, and begin others."""
-        for works, is_confirmed in happened.follower_reads:
+        for items, is_confirmed in events.follower_reads:
             if is_confirmed:
-                self.waiting.run(works)
+                self.follower_barrier.run(items)
             else:
-                self.waiting.give_up(works, self._leave_to_leader)
-        if self.waiting.collected:
-            works = self.waiting.take()
-            if not self._engine.read_at_follower(works):
-                self.waiting.give_up(works, self._leave_to_leader)
+                self.follower_barrier.abort(items, self._redirect_to_leader)
+        if self.follower_barrier.queued:
+            items = self.follower_barrier.take()
+            if not self._engine.follower_read_barrier(items):
+                self.follower_barrier.abort(items, self._redirect_to_leader)
 
-    def _leave_to_leader(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
-        connection.answer(request.sequence, Code.NOT_LEADER, self._engine.leader_hint())
+    def _redirect_to_leader(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+        connection.respond(request.sequence, Code.NOT_LEADER, self._engine.leader_hint())
 
-    def _answer_as_follower(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
+    def _finish_follower_read(self, connection: Connection, request: ReceivedRequest[Any]) -> None:
         if connection.closed:
             return
-        assert isinstance(request.acked, int)  # `at_follower` has checked it
-        if self._machine.token_of(request.acked) != connection.bearer:
-            self._leave_to_leader(connection, request)
-        elif self._judge.lack_for(connection.bearer, request.operation) is not None:
-            connection.answer(request.sequence, Code.DENIED, "as far as this replica knows: ask the leader")
-        elif not self._answer(connection, request):
-            connection.answer(request.sequence, Code.WAITING, None)  # only the leader can log that
+        assert isinstance(request.acked, int)  # `follower_read` has checked it
+        if self._machine.token_of(request.acked) != connection.principal:
+            self._redirect_to_leader(connection, request)
+        elif self._authorizer.missing_permission(connection.principal, request.operation) is not None:
+            connection.respond(request.sequence, Code.DENIED, "as far as this replica knows: ask the leader")
+        elif not self._try_respond(connection, request):
+            connection.respond(request.sequence, Code.WAITING, None)  # only the leader can log that
 
-    def look(self, connection: Connection, identifier: int, operation: Any) -> None:
+    def stale_read(self, connection: Connection, request_id: int, operation: Any) -> None:
         """Answer a checked request with [age in milliseconds, or None if that is unknown; its answer]."""
-        code, payload = self._machine.query(operation) or _NOTHING
+        code, payload = self._machine.query(operation) or _EMPTY
         self._metrics.operations[type(operation), code] += 1
         if code == Code.OK:
-            age_s = self._engine.age_s
+            age_s = self._engine.staleness_s
             payload = [None if age_s is None else round(age_s * 1000), payload]
-        connection.answer_read(identifier, code, payload)
+        connection.respond_to_read(request_id, code, payload)
 
 
 class _Wait(msgspec.Struct, eq=False):
     """A request that waits for a message. `until` is in seconds of the event loop."""
 
     connection: Connection
-    identifier: int
+    request_id: int
     operation: Any
-    until: float
+    deadline: float
 
 
 class Subscribers:
@@ -174,31 +184,31 @@ class Subscribers:
     __slots__ = (
         "_by_connection",
         "_by_name",
-        "_in_touch",
+        "_has_leader_contact",
         "_machine",
         "_metrics",
-        "_of_tokens",
         "_timer",
         "_waits",
-        "_watches",
+        "_waits_by_token",
+        "_watch_count",
     )
 
     def __init__(
         self,
         *,
         machine: Machine,
-        in_touch: Callable[[], bool],
+        has_leader_contact: Callable[[], bool],
         metrics: Metrics,
     ) -> None:
         self._machine = machine
-        self._in_touch = in_touch
+        self._has_leader_contact = has_leader_contact
         self._metrics = metrics
         # In the order in which they time out: all wait for the same time.
         self._waits: OrderedDict[_Wait, None] = OrderedDict()
         self._by_name: dict[bytes, dict[_Wait, None]] = {}
         self._by_connection: dict[Connection, dict[int, _Wait]] = {}
-        self._of_tokens: Counter[str] = Counter()  # how many of `_waits`
-        self._watches = 0  # requests for changes in folders
+        self._waits_by_token: Counter[str] = Counter()  # how many of `_waits`
+        self._watch_count = 0  # requests for changes in folders
         self._timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
@@ -209,108 +219,108 @@ class Subscribers:
         """Whether no request waits."""
         return not (self._waits or self._by_name or self._by_connection)
 
-    def add(self, connection: Connection, identifier: int, operation: Any) -> None:
+    def add(self, connection: Connection, request_id: int, operation: Any) -> None:
         """Answer a checked request, now or when there is a message."""
         if isinstance(operation, Read):
-            _note_offset(connection, operation)
+            _record_offset(connection, operation)
         waits = self._by_connection.get(connection, {})
-        answer = self._machine.follow(operation) if self._in_touch() else _GO_ELSEWHERE
-        if answer is BEHIND:
-            answer = None  # this replica may catch up
-        if identifier in waits:
-            answer = int(Code.MALFORMED), "a request with this id waits already"
-        elif answer is None and not (len(waits) < WAITS_MAX and self._has_room_for(connection.bearer)):
-            answer = _TOO_MANY
-        if answer is not None:
-            self._answer(connection, identifier, operation, answer)
+        result = self._machine.follower_query(operation) if self._has_leader_contact() else _NOT_LEADER
+        if result is BEHIND:
+            result = None  # this replica may catch up
+        if request_id in waits:
+            result = int(Code.MALFORMED), "a request with this id waits already"
+        elif result is None and not (len(waits) < WAITS_MAX and self._has_room_for(connection.principal)):
+            result = _TOO_MANY_SUBSCRIBERS
+        if result is not None:
+            self._respond(connection, request_id, operation, result)
             return
-        until = asyncio.get_running_loop().time() + FOLLOW_HOLD_S
-        wait = _Wait(connection, identifier, operation, until)
-        connection.set_aside(identifier)
+        deadline = asyncio.get_running_loop().time() + LONG_POLL_S
+        wait = _Wait(connection, request_id, operation, deadline)
+        connection.park_request(request_id)
         self._waits[wait] = None
-        self._of_tokens[connection.bearer] += 1
+        self._waits_by_token[connection.principal] += 1
         self._by_name.setdefault(_name_of(operation), {})[wait] = None
-        self._watches += isinstance(operation, Changes)
-        self._by_connection.setdefault(connection, {})[identifier] = wait
+        self._watch_count += isinstance(operation, Changes)
+        self._by_connection.setdefault(connection, {})[request_id] = wait
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_at(until, self._end)
+            self._timer = asyncio.get_running_loop().call_at(deadline, self._expire_waits)
 
-    def _has_room_for(self, bearer: str) -> bool:
+    def _has_room_for(self, principal: str) -> bool:
         free = WAITS_IN_ALL_MAX - len(self._waits)
-        return free > (self._of_tokens[bearer] if bearer else 0)
+        return free > (self._waits_by_token[principal] if principal else 0)
 
-    def forget(self, connection: Connection) -> None:
+    def remove_connection(self, connection: Connection) -> None:
         """A connection has ended: forget its requests."""
         for wait in list(self._by_connection.get(connection, {}).values()):
             self._remove(wait)
 
-    def restored(self) -> None:
+    def on_restored(self) -> None:
         """The whole state was replaced: any topic may have new messages, or may be deleted."""
-        self.changed(list(self._by_name))
+        self.on_changed(list(self._by_name))
 
-    def changed(self, names: Iterable[bytes]) -> None:
+    def on_changed(self, names: Iterable[bytes]) -> None:
         """Answer requests: these topics have new messages, or were deleted, or these variables changed."""
         if not self._waits:
             return
         names = dict.fromkeys(names)
-        if self._watches:
-            names = dict.fromkeys([*names, *(folder for name in names for folder in folders_of(name))])
+        if self._watch_count:
+            names = dict.fromkeys([*names, *(prefix for name in names for prefix in prefix_keys_of(name))])
         for name in names:
-            answers: dict[Any, Result | None] = {}  # most requests are equal
+            results: dict[Any, Result | None] = {}  # most requests are equal
             for wait in list(self._by_name.get(name, ())):
                 operation = wait.operation
-                question = type(operation), astuple(operation)
-                if question not in answers:
-                    answers[question] = self._machine.follow(operation)
-                answer = answers[question]
-                if answer is not None and answer is not BEHIND:
+                query_key = type(operation), astuple(operation)
+                if query_key not in results:
+                    results[query_key] = self._machine.follower_query(operation)
+                result = results[query_key]
+                if result is not None and result is not BEHIND:
                     self._remove(wait)
-                    answer = _CONGESTED if wait.connection.is_congested else answer
-                    self._answer(wait.connection, wait.identifier, operation, answer)
+                    result = _CONGESTED if wait.connection.is_congested else result
+                    self._respond(wait.connection, wait.request_id, operation, result)
 
     def clear(self) -> None:
         """Forget everything: the connections are being closed."""
-        for waits in (self._waits, self._by_name, self._by_connection, self._of_tokens):
+        for waits in (self._waits, self._by_name, self._by_connection, self._waits_by_token):
             waits.clear()
-        self._watches = 0
+        self._watch_count = 0
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _end(self) -> None:
+    def _expire_waits(self) -> None:
         """Answer requests that have timed out."""
-        loop, in_touch = asyncio.get_running_loop(), self._in_touch()
+        loop, has_leader_contact = asyncio.get_running_loop(), self._has_leader_contact()
         self._timer = None
         while self._waits:
             wait = next(iter(self._waits))
-            if wait.until > loop.time():
-                self._timer = loop.call_at(wait.until, self._end)
+            if wait.deadline > loop.time():
+                self._timer = loop.call_at(wait.deadline, self._expire_waits)
                 return
             self._remove(wait)
-            is_fresh = in_touch and self._machine.follow(wait.operation) is not BEHIND
-            nothing = self._machine.query(wait.operation) or _NOTHING
-            answer = nothing if is_fresh else _GO_ELSEWHERE
-            self._answer(wait.connection, wait.identifier, wait.operation, answer)
+            is_fresh = has_leader_contact and self._machine.follower_query(wait.operation) is not BEHIND
+            empty = self._machine.query(wait.operation) or _EMPTY
+            result = empty if is_fresh else _NOT_LEADER
+            self._respond(wait.connection, wait.request_id, wait.operation, result)
 
     def _remove(self, wait: _Wait) -> None:
         del self._waits[wait]
-        self._of_tokens[wait.connection.bearer] -= 1
+        self._waits_by_token[wait.connection.principal] -= 1
         _drop(self._by_name, _name_of(wait.operation), wait)
-        self._watches -= isinstance(wait.operation, Changes)
-        _drop(self._by_connection, wait.connection, wait.identifier)
+        self._watch_count -= isinstance(wait.operation, Changes)
+        _drop(self._by_connection, wait.connection, wait.request_id)
 
-    def _answer(
-        self, connection: Connection, identifier: int, operation: Operation[Any], answer: Result
+    def _respond(
+        self, connection: Connection, request_id: int, operation: Operation[Any], result: Result
     ) -> None:
-        code, payload = answer
+        code, payload = result
         self._metrics.operations[type(operation), code] += 1
-        connection.answer_read(identifier, code, payload)
+        connection.respond_to_read(request_id, code, payload)
 
 
 def _name_of(operation: Any) -> bytes:
     """Return the name of the topic, or the key of the folder, that a request is about."""
     if isinstance(operation, Changes):
-        return folder_key(operation.namespace, operation.prefix)
+        return prefix_key(operation.namespace, operation.prefix)
     name: bytes = operation.name
     return name
 
@@ -322,44 +332,44 @@ def _drop(table: dict[Any, dict[Any, Any]], key: object, item: object) -> None:
         del table[key]
 
 
-class Reader(NamedTuple):
+class SubscriberLag(NamedTuple):
     """A subscriber of a topic.
 
     Attributes:
         behind: how many messages it had not asked for yet, at most.
     """
 
-    behind: int
+    lag: int
     topic: bytes
-    who: str
+    client: str
 
 
-def _note_offset(connection: Connection, operation: Read) -> None:
+def _record_offset(connection: Connection, operation: Read) -> None:
     """A subscriber asks for messages, and so has those before them."""
     offsets = connection.offsets
     if operation.name in offsets or len(offsets) < TOPICS_MAX:
         offsets[operation.name] = operation.offset
 
 
-def readers_of(
-    connections: Iterable[Connection], machine: Machine, judge: Authorizer, bearer: str
-) -> list[Reader]:
+def subscriber_lags_of(
+    connections: Iterable[Connection], machine: Machine, authorizer: Authorizer, principal: str
+) -> list[SubscriberLag]:
     """Return the subscribers of the topics that somebody may read, those that are most behind first."""
     topics: dict[bytes, tuple[int, int] | None] = {}  # next offset, and messages
-    rights = judge.rights_in_force(bearer)
-    found = []
+    rights = authorizer.effective_permissions(principal)
+    lags = []
     for connection in islice(connections, CONNECTIONS_MAX):
         for name, offset in connection.offsets.items():
             if name not in topics:
-                may_read = rights.lack_for(Status(name)) is None
-                topics[name] = _end_of(machine, name) if may_read else None
+                can_read = rights.missing_permission(Status(name)) is None
+                topics[name] = _topic_extent(machine, name) if can_read else None
             if (end := topics[name]) is not None:
-                behind = max(0, min(end[0] - offset, end[1]))
-                found.append(Reader(behind, name, connection.who or connection.host))
-    return sorted(found, reverse=True)[:READERS_MAX]
+                lag = max(0, min(end[0] - offset, end[1]))
+                lags.append(SubscriberLag(lag, name, connection.client_label or connection.host))
+    return sorted(lags, reverse=True)[:READERS_MAX]
 
 
-def _end_of(machine: Machine, name: bytes) -> tuple[int, int] | None:
+def _topic_extent(machine: Machine, name: bytes) -> tuple[int, int] | None:
     status: Any = machine.query(Status(name))
     entries: Any = machine.query(Find([name]))
     lengths = [entry.length for entry in entries[1] if entry.kind == "topics"]

@@ -5,9 +5,9 @@ objects, but no value, and no secret.
 
 Invariants:
   1. Every request of an operator that changes something has an entry, and every refusal counts in one.
-  2. Refusals of one host for one reason make one entry in `COUNTED_S`, which says how many there were. Beyond
-     `COUNTED_MAX` of these in that time, the rest have one entry in common. So nobody fills the file.
-  3. What is noted for `raftcoord auth` is bounded: beyond `NOTES_MAX`, only the entry is written.
+  2. Refusals of one host for one reason make one entry in `AGGREGATION_WINDOW_S`, which says how many there were. Beyond
+     `AGGREGATES_MAX` of these in that time, the rest have one entry in common. So nobody fills the file.
+  3. What is noted for `raftcoord auth` is bounded: beyond `PERMISSIVE_DENIALS_MAX`, only the entry is written.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.protocol.operation import Needs, Operation, name_of
-from raftcoord.protocol.permissions import needed_by
-from raftcoord.runtime.load_shedding import of_busiest_host
+from raftcoord.protocol.permissions import required_permissions
+from raftcoord.runtime.load_shedding import from_busiest_host
 
 audit_logger = logging.getLogger("raftcoord.audit")
 
-OPERATOR: Final = "operator"  # the event of what administrators do
-NOTES_MAX: Final = 1000
-REFUSALS_MAX: Final = 50
-COUNTED_S: Final = 60.0
-COUNTED_MAX: Final = 50
+ADMIN_EVENT: Final = "operator"  # the event of what administrators do
+PERMISSIVE_DENIALS_MAX: Final = 1000
+RECENT_DENIALS_MAX: Final = 50
+AGGREGATION_WINDOW_S: Final = 60.0
+AGGREGATES_MAX: Final = 50
 ARGUMENTS_LENGTH_MAX: Final = 4000  # of a request in its entry, as text
 OTHERS: Final = "others"  # in place of their addresses
 
 
-class _Counted(msgspec.Struct):
+class _Aggregate(msgspec.Struct):
     """Refusals of one host for one reason: the last one, and how many have no entry yet."""
 
     written_at: float
@@ -42,7 +42,7 @@ class _Counted(msgspec.Struct):
     count: int = 0
 
 
-class _Refusal(msgspec.Struct):
+class _Denial(msgspec.Struct):
     """The last one of its kind, by the time of the event loop, and how many there were."""
 
     at: float
@@ -65,98 +65,104 @@ class Audit:
 
     def __init__(self, *, all_writes: bool = False) -> None:
         self.all_writes = all_writes
-        self.notes: dict[tuple[str, str], int] = {}
-        self.refusals: OrderedDict[tuple[str, str, str, str], _Refusal] = OrderedDict()
-        self.refusals_total = 0
-        self._counted: dict[tuple[str, ...], _Counted] = {}  # in the order in which they were written
+        self.permissive_denials: dict[tuple[str, str], int] = {}
+        self.recent_denials: OrderedDict[tuple[str, str, str, str], _Denial] = OrderedDict()
+        self.denials_total = 0
+        self._aggregates: dict[tuple[str, ...], _Aggregate] = {}  # in the order in which they were written
         self._timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
-        return f"<Audit all_writes={self.all_writes} notes={len(self.notes)}>"
+        return f"<Audit all_writes={self.all_writes} notes={len(self.permissive_denials)}>"
 
-    def refused(self, bearer: str, peer: str, what: str, missing: str) -> None:
+    def record_denial(self, principal: str, peer: str, what: str, missing: str) -> None:
         """A client was refused."""
-        self.refusals_total += 1
+        self.denials_total += 1
         host, now = _host_of(peer), asyncio.get_running_loop().time()
-        refusal = bearer, "" if bearer else peer, what, missing
-        before = self.refusals.pop(refusal, None)
-        self.refusals[refusal] = _Refusal(now, host, before.times + 1 if before else 1)
-        if len(self.refusals) > REFUSALS_MAX:
-            oldest = of_busiest_host(self.refusals.values())[0]
-            del self.refusals[next(key for key, each in self.refusals.items() if each is oldest)]
-        self._count(("refused", host, what, missing), bearer, peer, what=what, missing=missing)
+        denial_key = principal, "" if principal else peer, what, missing
+        previous = self.recent_denials.pop(denial_key, None)
+        self.recent_denials[denial_key] = _Denial(now, host, previous.times + 1 if previous else 1)
+        if len(self.recent_denials) > RECENT_DENIALS_MAX:
+            oldest = from_busiest_host(self.recent_denials.values())[0]
+            del self.recent_denials[next(key for key, each in self.recent_denials.items() if each is oldest)]
+        self._aggregate(("refused", host, what, missing), principal, peer, what=what, missing=missing)
 
-    def would_refuse(self, bearer: str, who: str, missing: str) -> None:
+    def record_permissive_denial(self, principal: str, client: str, missing: str) -> None:
         """A client would be refused if the cluster was closed."""
-        note = f"token {bearer!r}" if bearer else who, missing
-        if note not in self.notes:
-            self._count(("would_refuse", _host_of(who), missing), bearer, who, missing=missing)
-            if len(self.notes) >= NOTES_MAX:
+        denial_key = f"token {principal!r}" if principal else client, missing
+        if denial_key not in self.permissive_denials:
+            self._aggregate(("would_refuse", _host_of(client), missing), principal, client, missing=missing)
+            if len(self.permissive_denials) >= PERMISSIVE_DENIALS_MAX:
                 return
-        self.notes[note] = self.notes.get(note, 0) + 1
+        self.permissive_denials[denial_key] = self.permissive_denials.get(denial_key, 0) + 1
 
-    def _count(self, key: tuple[str, ...], bearer: str, peer: str, **more: str) -> None:
+    def _aggregate(self, key: tuple[str, ...], principal: str, peer: str, **fields: str) -> None:
         """Write an entry for a refusal at once if it is the first one of its kind, else with the others."""
         event = key[0]
-        if key not in self._counted and len(self._counted) >= COUNTED_MAX:
-            key, bearer, peer, more = (event, OTHERS), "", OTHERS, dict.fromkeys(more, "")
-        entry = {"event": event, "token": bearer, "peer": peer, **more}
-        counted = self._counted.get(key)
-        if counted is None:
+        if key not in self._aggregates and len(self._aggregates) >= AGGREGATES_MAX:
+            key, principal, peer, fields = (event, OTHERS), "", OTHERS, dict.fromkeys(fields, "")
+        entry = {"event": event, "token": principal, "peer": peer, **fields}
+        aggregate = self._aggregates.get(key)
+        if aggregate is None:
             loop = asyncio.get_running_loop()
-            self._counted[key] = _Counted(loop.time(), entry)
+            self._aggregates[key] = _Aggregate(loop.time(), entry)
             _write(entry | {"count": 1})
             if self._timer is None:
-                self._timer = loop.call_later(COUNTED_S, self._write_counted)
+                self._timer = loop.call_later(AGGREGATION_WINDOW_S, self._flush_aggregates)
         else:
-            counted.entry, counted.count = entry, counted.count + 1
+            aggregate.entry, aggregate.count = entry, aggregate.count + 1
 
-    def _write_counted(self) -> None:
+    def _flush_aggregates(self) -> None:
         """Write an entry for each kind whose last one is old enough, and forget those without any since."""
         loop, self._timer = asyncio.get_running_loop(), None
         now = loop.time()
-        for key, counted in list(self._counted.items()):
-            if now < counted.written_at + COUNTED_S:
-                self._timer = loop.call_at(counted.written_at + COUNTED_S, self._write_counted)
+        for key, aggregate in list(self._aggregates.items()):
+            if now < aggregate.written_at + AGGREGATION_WINDOW_S:
+                self._timer = loop.call_at(
+                    aggregate.written_at + AGGREGATION_WINDOW_S, self._flush_aggregates
+                )
                 return
-            del self._counted[key]
-            if counted.count:
-                _write(counted.entry | {"count": counted.count})
-                self._counted[key] = _Counted(now, counted.entry)
-        if self._counted:
-            self._timer = loop.call_later(COUNTED_S, self._write_counted)
+            del self._aggregates[key]
+            if aggregate.count:
+                _write(aggregate.entry | {"count": aggregate.count})
+                self._aggregates[key] = _Aggregate(now, aggregate.entry)
+        if self._aggregates:
+            self._timer = loop.call_later(AGGREGATION_WINDOW_S, self._flush_aggregates)
 
     def close(self) -> None:
         """Write what was counted, and count no more."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        counted, self._counted = self._counted, {}
-        for each in counted.values():
-            if each.count:
-                _write(each.entry | {"count": each.count})
+        aggregates, self._aggregates = self._aggregates, {}
+        for aggregate in aggregates.values():
+            if aggregate.count:
+                _write(aggregate.entry | {"count": aggregate.count})
 
-    def asked(self, bearer: str, peer: str, request: str, arguments: list[Any], outcome: str) -> None:
+    def record_admin_request(
+        self, principal: str, peer: str, request: str, arguments: list[Any], outcome: str
+    ) -> None:
         """A request of an operator has ended."""
-        shown = loggable(arguments)
-        if (length := len(repr(shown))) > ARGUMENTS_LENGTH_MAX:
-            shown = [f"<{length} characters>"]
+        redacted = redact_arguments(arguments)
+        if (length := len(repr(redacted))) > ARGUMENTS_LENGTH_MAX:
+            redacted = [f"<{length} characters>"]
         _write(
             {
-                "event": OPERATOR,
-                "token": bearer,
+                "event": ADMIN_EVENT,
+                "token": principal,
                 "peer": peer,
                 "request": request,
-                "arguments": shown,
+                "arguments": redacted,
                 "outcome": outcome,
             }
         )
 
-    def wrote(self, bearer: str, peer: str, session: int, operation: Operation[Any], code: int) -> None:
+    def record_write(
+        self, principal: str, peer: str, session: int, operation: Operation[Any], code: int
+    ) -> None:
         """A client has changed an object, or tried to."""
-        names = [needed.grant for needed in needed_by(operation) if needed.needs is Needs.WRITE]
+        names = [needed.pattern for needed in required_permissions(operation) if needed.needs is Needs.WRITE]
         kind = name_of(type(operation))
-        entry = {"event": "write", "token": bearer, "peer": peer, "session": session}
+        entry = {"event": "write", "token": principal, "peer": peer, "session": session}
         _write(entry | {"operation": kind, "names": names, "code": code})
 
 
@@ -171,9 +177,13 @@ def _host_of(peer: str) -> str:
     return host if host.endswith("]") or ":" not in host else host.rpartition(":")[0]
 
 
-def loggable(arguments: list[Any]) -> list[Any]:
+def redact_arguments(arguments: list[Any]) -> list[Any]:
     """Return what an operator has sent, without secrets: all of these are bytes."""
     return [
-        f"<{len(each)} bytes>" if type(each) is bytes else loggable(each) if type(each) is list else each
+        f"<{len(each)} bytes>"
+        if type(each) is bytes
+        else redact_arguments(each)
+        if type(each) is list
+        else each
         for each in arguments
     ]

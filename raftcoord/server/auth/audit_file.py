@@ -15,13 +15,13 @@ from logging.handlers import RotatingFileHandler
 from typing import Any, Final
 
 from raftcoord.runtime.disk import make_file
-from raftcoord.server.auth.audit import OPERATOR, audit_logger
+from raftcoord.server.auth.audit import ADMIN_EVENT, audit_logger
 from raftcoord.server.logs import timestamp
 
 FILE_NAME: Final = "audit.jsonl"
 FILE_BYTES_MAX: Final = 32 * 1024 * 1024
-OPERATORS_FILE_NAME: Final = "audit-administrators.jsonl"
-OPERATORS_FILE_BYTES_MAX: Final = 8 * 1024 * 1024
+ADMIN_FILE_NAME: Final = "audit-administrators.jsonl"
+ADMIN_FILE_BYTES_MAX: Final = 8 * 1024 * 1024
 OLD_FILES_MAX: Final = 4
 
 
@@ -37,15 +37,15 @@ class _Formatter(logging.Formatter):
         return json.dumps({"time": timestamp(record), **entry}, ensure_ascii=True)
 
 
-def _is_of_operator(record: logging.LogRecord) -> bool:
+def _is_admin_event(record: logging.LogRecord) -> bool:
     entry: Any = record.args
-    return bool(entry["event"] == OPERATOR)
+    return bool(entry["event"] == ADMIN_EVENT)
 
 
-def write_audit_log(data_dir: str) -> None:
+def configure_audit_log(data_dir: str) -> None:
     """Write the entries of this process to files in the data folder, and no more to its log."""
     handlers = []
-    for name, bytes_max in ((FILE_NAME, FILE_BYTES_MAX), (OPERATORS_FILE_NAME, OPERATORS_FILE_BYTES_MAX)):
+    for name, bytes_max in ((FILE_NAME, FILE_BYTES_MAX), (ADMIN_FILE_NAME, ADMIN_FILE_BYTES_MAX)):
         handler = _Handler(
             os.path.join(data_dir, name),
             maxBytes=bytes_max,
@@ -55,7 +55,7 @@ def write_audit_log(data_dir: str) -> None:
         )
         handler.setFormatter(_Formatter())
         handlers.append(handler)
-    handlers[1].addFilter(_is_of_operator)
+    handlers[1].addFilter(_is_admin_event)
     audit_logger.handlers = [*handlers]
     audit_logger.propagate = False
     audit_logger.setLevel(logging.INFO)

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftcoord.protocol.authentication import KEYS_MAX, NONCE_BYTES, ReplicaSide
+from raftcoord.protocol.authentication import KEYS_MAX, NONCE_BYTES, ReplicaAuthExchange
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.protocol.tokens import SECRET_BEARER, is_bearer
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL, is_principal
 from raftcoord.runtime import Rng
 from raftcoord.server.auth.audit import Audit
 from raftcoord.server.auth.keyring import Keyring
@@ -27,7 +27,7 @@ class Authenticator:
     """Verifies that a client knows the secret of the token that it names.
 
     Args:
-        secrets: the cluster secrets. A client that knows one of them is authenticated as `SECRET_BEARER`.
+        secrets: the cluster secrets. A client that knows one of them is authenticated as `SECRET_PRINCIPAL`.
     """
 
     def __init__(self, *, rng: Rng, secrets: tuple[bytes, ...], keyring: Keyring, audit: Audit) -> None:
@@ -50,7 +50,7 @@ class Authenticator:
             ProtocolViolation: the client's challenge is malformed, or is its second one.
         """
         name, nonce = options.get("token"), options.get("nonce")
-        if type(name) is not str or not is_bearer(name) or connection.proving is not None:
+        if type(name) is not str or not is_principal(name) or connection.auth_exchange is not None:
             raise ProtocolViolation("proof", "the question for a proof is malformed")
         if type(nonce) is not bytes or len(nonce) != NONCE_BYTES:
             raise ProtocolViolation("proof", f"the nonce is not {NONCE_BYTES} bytes")
@@ -58,14 +58,14 @@ class Authenticator:
         if not certificate:
             refuse(connection, Code.UNAUTHENTICATED, "a token is proved over TLS only")
             return None
-        keys = (self._secrets if name == SECRET_BEARER else self._keyring.keys_of(name))[:KEYS_MAX]
+        keys = (self._secrets if name == SECRET_PRINCIPAL else self._keyring.keys_of(name))[:KEYS_MAX]
         if keys:
             own_nonce = self._rng.token(NONCE_BYTES)
-            connection.proving = ReplicaSide(name, keys, nonce, own_nonce, certificate)
-            answer = connection.proving.answer(leads=is_leader)
-            connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), answer))
+            connection.auth_exchange = ReplicaAuthExchange(name, keys, nonce, own_nonce, certificate)
+            response = connection.auth_exchange.respond(leads=is_leader)
+            connection.send_at_once((MAGIC, PROTOCOL_VERSION, int(Code.OK), response))
             return None
-        if name == SECRET_BEARER:
+        if name == SECRET_PRINCIPAL:
             refuse(connection, Code.UNAUTHENTICATED, f"no `secret` of {SECRET_BYTES_MIN} bytes is set here")
             return None
         return name
@@ -75,17 +75,17 @@ class Authenticator:
 
         A client that was not challenged passes, and stays unauthenticated.
         """
-        proving = connection.proving
-        if proving is None:
+        exchange = connection.auth_exchange
+        if exchange is None:
             return True
-        if type(options) is not dict or not proving.is_proven(options.get("proof")):
+        if type(options) is not dict or not exchange.verify_proof(options.get("proof")):
             return False
-        connection.bearer = proving.name
+        connection.principal = exchange.name
         return True
 
     def refuse_wrong_proof(self, connection: Connection, name: str) -> None:
         """Audit and refuse a client that failed to authenticate with the token `name`."""
-        self._audit.refused(name, connection.peer, "connect", "the secret of this token")
+        self._audit.record_denial(name, connection.peer, "connect", "the secret of this token")
         refuse(connection, Code.UNAUTHENTICATED, "the proof is wrong: this client does not know the token")
 
     def refuse_unknown_token(self, connection: Connection, name: str) -> None:
@@ -94,5 +94,5 @@ class Authenticator:
         Call it only behind a read barrier: a deposed leader would deny a token that its successor has added.
         """
         if connection.state is ConnectionState.ATTACHING:
-            self._audit.refused(name, connection.peer, "connect", "a token of this cluster")
+            self._audit.record_denial(name, connection.peer, "connect", "a token of this cluster")
             refuse(connection, Code.UNAUTHENTICATED, f"the cluster has no token {name!r}")

@@ -20,7 +20,7 @@ from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
 
-_NOT_OPENED: Final = "rotate them, or set secret_old to the `secret` with which they were made"
+_UNSEAL_FAILED_HINT: Final = "rotate them, or set secret_old to the `secret` with which they were made"
 
 
 class Keyring:
@@ -30,7 +30,7 @@ class Keyring:
         self._machine, self._batcher, self.sealer = machine, batcher, sealer
 
     def __repr__(self) -> str:
-        return f"<TokenKeys {self.sealer!r} {self._machine.tokens!r}>"
+        return f"<Keyring {self.sealer!r} {self._machine.tokens!r}>"
 
     @property
     def is_at_rest(self) -> bool:
@@ -43,24 +43,26 @@ class Keyring:
         Ask again when a proof arrives: a secret that was removed meanwhile proves nothing.
         """
         token = self._machine.tokens.find(name)
-        opened = [] if token is None else [self.sealer.open(name, key.seals) for key in token.keys]
-        return tuple(secret for secret in opened if secret is not None)
+        unsealed = [] if token is None else [self.sealer.unseal(name, key.seals) for key in token.keys]
+        return tuple(secret for secret in unsealed if secret is not None)
 
     def promote(self) -> None:
         """This replica is a ready leader: seal what was sealed with other secrets than its own."""
-        lost = []
+        unreadable = []
         for token in list(self._machine.tokens.table.values()):
             for key in token.keys:
-                secret = self.sealer.open(token.name, key.seals)
+                secret = self.sealer.unseal(token.name, key.seals)
                 if secret is None:
-                    lost.append(token.name)
+                    unreadable.append(token.name)
                     continue
                 seals = self.sealer.seal(token.name, secret)
                 if tuple(seals) != key.seals:
                     command = Command(0, 0, 0, SealToken(token.name, key.seals[0], seals))
                     self._batcher.submit(lambda sequence, code, payload: None, command, bounded=False)
-        if lost:
-            logger.warning("tokens_not_opened names=%.200r text=%r", sorted(set(lost)), _NOT_OPENED)
+        if unreadable:
+            logger.warning(
+                "tokens_not_opened names=%.200r text=%r", sorted(set(unreadable)), _UNSEAL_FAILED_HINT
+            )
 
     def demote(self) -> None:
         """Do nothing: the next leader seals the tokens again."""

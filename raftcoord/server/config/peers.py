@@ -17,7 +17,7 @@ RANGE_MAX: Final = 100
 _RANGE: Final = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}", re.ASCII)
 
 
-def expanded(text: str) -> Iterator[str]:
+def expand_ranges(text: str) -> Iterator[str]:
     """Yield a text once for each number of its ranges: "r{1..2}=h{1..2}:7" is "r1=h1:7" and "r2=h2:7".
 
     Raises:
@@ -32,7 +32,7 @@ def expanded(text: str) -> Iterator[str]:
         yield _RANGE.sub(lambda _, numbers=numbers: next(numbers), text)  # type: ignore[misc]
 
 
-def peers_of(parts: Iterable[str]) -> dict[str, str]:
+def parse_peers(parts: Iterable[str]) -> dict[str, str]:
     """Return name and address of each replica in these texts.
 
     Raises:
@@ -40,10 +40,10 @@ def peers_of(parts: Iterable[str]) -> dict[str, str]:
     """
     peers: dict[str, str] = {}
     for part in parts:
-        for each in expanded(part.strip()):
+        for each in expand_ranges(part.strip()):
             name, equals, address = each.partition("=")
             if not equals:
-                name, address = _name_of_host(each), each
+                name, address = _short_hostname(each), each
             if not name or not address:
                 raise ValueError(f"{each!r} is not NAME=HOST:PORT")
             if name in peers:
@@ -52,7 +52,7 @@ def peers_of(parts: Iterable[str]) -> dict[str, str]:
     return peers
 
 
-def _name_of_host(address: str) -> str:
+def _short_hostname(address: str) -> str:
     """Return the first part of a host's name; "" if the address has no such name."""
     try:
         host, _ = parse_address(address)
@@ -65,10 +65,12 @@ def _name_of_host(address: str) -> str:
     return ""
 
 
-def name_on(host: str, peers: Mapping[str, str]) -> str | None:
+def find_peer_on_host(host: str, peers: Mapping[str, str]) -> str | None:
     """Return the name of the one replica whose address is on the host of this name, or None."""
     host = host.lower()
     addresses = {name: address.lower() for name, address in peers.items()}
-    whole = [name for name, address in addresses.items() if address.rpartition(":")[0] == host]
-    short = [name for name, address in addresses.items() if _name_of_host(address) == host.partition(".")[0]]
-    return next((found[0] for found in (whole, short) if len(found) == 1), None)
+    full_matches = [name for name, address in addresses.items() if address.rpartition(":")[0] == host]
+    short_matches = [
+        name for name, address in addresses.items() if _short_hostname(address) == host.partition(".")[0]
+    ]
+    return next((matches[0] for matches in (full_matches, short_matches) if len(matches) == 1), None)

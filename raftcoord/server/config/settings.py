@@ -31,9 +31,9 @@ MEMBERS_MAX: Final = 9
 ELECTION_HEARTBEATS_MIN: Final = 4
 NO_SECRET: Final = "none"  # as secret_old, while replicas that had no secret get one
 SECRET_BYTES_MIN: Final = 16  # a replica proves its secret to anybody, so that strangers can try short ones
-MARK: Final = "\ufeff"  # the byte-order mark, with which some editors begin a file
+BOM: Final = "\ufeff"  # the byte-order mark, with which some editors begin a file
 # What manuals of raftcoord have shown as a secret. Whoever has read them knows it.
-SECRETS_OF_MANUALS: Final = frozenset({"shared by all members", "the same long random text on all members"})
+EXAMPLE_SECRETS: Final = frozenset({"shared by all members", "the same long random text on all members"})
 
 _MIB: Final = 1024 * 1024
 TtlMs = Annotated[int, Meta(ge=SESSION_TTL_MS_MIN, le=SESSION_TTL_MS_MAX)]
@@ -226,13 +226,13 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             return self.advertise
         host, port = parse_address(self.listen)
         own = parse_address(self.members[self.name])[0]
-        return join_address(own, port) if _stands_for_all(host) else self.listen
+        return join_address(own, port) if _is_wildcard(host) else self.listen
 
     @property
     def local_address(self) -> str:
         """The address to which programs on this machine connect, whatever the others use."""
         host, port = parse_address(self.listen)
-        if _stands_for_all(host):
+        if _is_wildcard(host):
             return join_address("::1" if ":" in host else "127.0.0.1", port)
         return self.listen
 
@@ -259,7 +259,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             return ""
         if not self.secret:
             return "is not set, so every program that reaches the peer port can join as a member"
-        if self.secret in SECRETS_OF_MANUALS:
+        if self.secret in EXAMPLE_SECRETS:
             return "is an example of the manual, so every reader of that knows it"
         return "" if self.client_secrets else f"is shorter than {SECRET_BYTES_MIN} characters"
 
@@ -290,7 +290,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         )
 
 
-def _stands_for_all(host: str) -> bool:
+def _is_wildcard(host: str) -> bool:
     """Whether a host is that of a listener on all addresses, in any spelling."""
     try:
         return ipaddress.ip_address(host).is_unspecified
@@ -301,7 +301,7 @@ def _stands_for_all(host: str) -> bool:
 def _is_reachable(address: str) -> bool:
     """Whether others can connect to this host."""
     host, _ = parse_address(address)
-    return not (_stands_for_all(host) or is_loopback(host))
+    return not (_is_wildcard(host) or is_loopback(host))
 
 
 def check_name(name: str) -> None:
@@ -324,7 +324,7 @@ def _check_join(config: ServerConfig) -> None:
     for address in config.engine_config().join:
         _check_setting("join", parse_address, address)
     own = config.members.get(config.name, "")
-    if config.join and _stands_for_all(_check_setting("peers", parse_address, own)[0]):
+    if config.join and _is_wildcard(_check_setting("peers", parse_address, own)[0]):
         raise ConfigError(
             f"peers: members cannot connect to {own}; add --peer {config.name}=HOST:PORT with the address of "
             "this replica as others see it"
@@ -352,7 +352,7 @@ def _check_addresses(config: ServerConfig) -> None:
     host, _ = _check_setting("listen", parse_address, config.listen)
     if config.advertise:
         _check_setting("advertise", parse_address, config.advertise)
-    elif _stands_for_all(host) and not _is_reachable(config.members[config.name]):
+    elif _is_wildcard(host) and not _is_reachable(config.members[config.name]):
         raise ConfigError(f"advertise: must be set, because clients cannot connect to {config.listen}")
     peer_listen = config.peer_listen or config.members[config.name]
     listeners = {"listen": config.listen, "peer_listen": peer_listen}
@@ -398,7 +398,7 @@ def _check_backup_dir(config: ServerConfig) -> None:
         raise ConfigError(f"backup_dir: {config.backup_dir} is in the data folder, and would be lost with it")
 
 
-def checked(config: ServerConfig) -> ServerConfig:
+def validate_config(config: ServerConfig) -> ServerConfig:
     """Return `config` if its settings fit together.
 
     Raises:
@@ -416,7 +416,7 @@ def checked(config: ServerConfig) -> ServerConfig:
     return config
 
 
-def refuse_open_beginning(config: ServerConfig, *, is_new: bool, is_ours: bool = False) -> None:
+def check_bootstrap_secret(config: ServerConfig, *, is_new: bool, has_bootstrapped: bool = False) -> None:
     """Refuse a new cluster whose secret strangers can guess. Those of older releases go on with theirs.
 
     Args:
@@ -427,9 +427,9 @@ def refuse_open_beginning(config: ServerConfig, *, is_new: bool, is_ours: bool =
     Raises:
         ConfigError: the secret is too short, or in a manual.
     """
-    if not (is_ours or (is_new and not config.join)):
+    if not (has_bootstrapped or (is_new and not config.join)):
         return
-    if config.secret in SECRETS_OF_MANUALS:
+    if config.secret in EXAMPLE_SECRETS:
         raise ConfigError(
             "secret: this one is an example of the manual, so every reader knows it; "
             "`openssl rand -hex 16` makes one for all replicas"
@@ -443,7 +443,7 @@ def refuse_open_beginning(config: ServerConfig, *, is_new: bool, is_ours: bool =
         )
 
 
-def warnings_of(config: ServerConfig) -> list[str]:
+def config_warnings(config: ServerConfig) -> list[str]:
     """Return warnings about settings that are allowed but probably a mistake, one line each."""
     warnings = []
     count = len(config.members)
@@ -461,7 +461,7 @@ def warnings_of(config: ServerConfig) -> list[str]:
             f"secret: {config.secret_flaw}; set a long random one, and {before} as secret_old until all "
             "replicas have the new one"
         )
-    if config.secret_old == MARK + config.secret:
+    if config.secret_old == BOM + config.secret:
         warnings.append(
             "secret: its file begins with a byte-order mark, which raftcoord 0.2.0 takes for a part of the "
             "secret, so both are accepted; save the file without it once no replica runs that release"

@@ -22,12 +22,19 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from raftcoord.runtime.bom import text_of
+from raftcoord.runtime.bom import decode_text
 from raftcoord.runtime.network import bind_any_port
-from raftcoord.server.config.peers import expanded, name_on, peers_of
-from raftcoord.server.config.settings import MARK, ConfigError, Limits, ServerConfig, checked, warnings_of
+from raftcoord.server.config.peers import expand_ranges, find_peer_on_host, parse_peers
+from raftcoord.server.config.settings import (
+    BOM,
+    ConfigError,
+    Limits,
+    ServerConfig,
+    config_warnings,
+    validate_config,
+)
 from raftcoord.server.config.toml_file import read_file
-from raftcoord.server.config.units import value_of
+from raftcoord.server.config.units import parse_value
 
 ENVIRONMENT_PREFIX: Final = "RAFTCOORD_"
 _PEERS_VARIABLE: Final = f"{ENVIRONMENT_PREFIX}PEERS"
@@ -37,7 +44,9 @@ _FOREIGN_ENVIRONMENT: Final = (  # of clients, and of commands that the command 
     *(f"RAFTCOORD_{kind}_" for kind in ("LOCK", "MULTILOCK", "QUEUE", "RWLOCK", "SEMAPHORE")),
 )
 _MAY_BE_EMPTY: Final = ("ops_listen",)
-_IN_FILE: Final = "_FILE"  # ends the name of a variable whose value is the path of a file with the setting
+_FILE_SUFFIX: Final = (
+    "_FILE"  # ends the name of a variable whose value is the path of a file with the setting
+)
 _VALUE_BYTES_MAX: Final = 64 * 1024
 _ANY_PORT: Final = ":0"
 _VARIABLE: Final = re.compile(r"\$\{?[A-Za-z_]")
@@ -88,17 +97,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             continue
         flag = "--" + "-".join(path).replace("_", "-")
         options: dict[str, Any] = {"nargs": "?", "const": "true"} if _DEFAULTS[path] is False else {}
-        parser.add_argument(flag, dest=".".join(path), metavar="VALUE", help=_help_on(path), **options)
+        parser.add_argument(flag, dest=".".join(path), metavar="VALUE", help=_help_text(path), **options)
 
 
-def _help_on(path: tuple[str, ...]) -> str:
+def _help_text(path: tuple[str, ...]) -> str:
     """Return the meaning of a setting, and its default."""
-    meaning = next(meta.description for meta in get_args(_TEXT_SETTINGS[path])[1:] if meta.description)
+    description = next(meta.description for meta in get_args(_TEXT_SETTINGS[path])[1:] if meta.description)
     default = _DEFAULTS[path]
     return (
-        meaning
+        description
         if default is False or default in ("", msgspec.NODEFAULT)
-        else f"{meaning} (default: {default})"
+        else f"{description} (default: {default})"
     )
 
 
@@ -116,15 +125,17 @@ def load_config(arguments: argparse.Namespace, environment: Mapping[str, str] = 
         _convert_texts(values, source)
     warnings = _merge_environment(values, environment)
     _merge_flags(values, vars(arguments))
-    _accept_marked_secret(values)
-    _name_by_host(values)
+    _accept_bom_secret(values)
+    _infer_name_from_host(values)
     if "data_dir" not in values:
         raise ConfigError(f"data_dir: must be set, by --data-dir, {ENVIRONMENT_PREFIX}DATA_DIR or the file")
     config = convert(values, source)
-    folders = {name: _folder(name, getattr(config, name)) for name in ("data_dir", "backup_dir")}
-    config = msgspec.structs.replace(config, **folders, **_free_ports(config))
-    config = checked(config)
-    return LoadedConfig(config, (*warnings, *warnings_of(config)))
+    directories = {
+        name: _expand_directory(name, getattr(config, name)) for name in ("data_dir", "backup_dir")
+    }
+    config = msgspec.structs.replace(config, **directories, **_allocate_free_ports(config))
+    config = validate_config(config)
+    return LoadedConfig(config, (*warnings, *config_warnings(config)))
 
 
 def convert(values: Mapping[str, Any], source: str) -> ServerConfig:
@@ -136,16 +147,16 @@ def convert(values: Mapping[str, Any], source: str) -> ServerConfig:
     try:
         return msgspec.convert(values, ServerConfig)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"{source}: {_readable(error)}") from None
+        raise ConfigError(f"{source}: {_format_validation_error(error)}") from None
 
 
-def _name_by_host(values: dict[str, Any]) -> None:
+def _infer_name_from_host(values: dict[str, Any]) -> None:
     """Name this replica as `peers` names the one on this machine, unless it has a name."""
     if "name" in values:
         return
     host, peers = socket.gethostname(), values.get("peers")
     named = isinstance(peers, dict) and all(isinstance(each, str) for each in peers.values())
-    name = name_on(host, peers) if named and peers else None
+    name = find_peer_on_host(host, peers) if named and peers else None
     if name is None:
         hint = f"; none of `peers` alone is on this machine, {host!r}" if peers else ""
         raise ConfigError(f"name: must be set, by --name, {ENVIRONMENT_PREFIX}NAME or the file{hint}")
@@ -162,19 +173,19 @@ def _convert_texts(values: dict[str, Any], source: str) -> None:
     for path in _TEXT_SETTINGS:
         table = values.get(path[0]) if path[1:] else values
         if isinstance(table, dict) and isinstance(text := table.get(path[-1]), str):
-            table[path[-1]] = _value_of(path, text, f"{source}: {'.'.join(path)}")
+            table[path[-1]] = _parse_setting(path, text, f"{source}: {'.'.join(path)}")
 
 
-def _value_of(path: tuple[str, ...], text: str, source: str) -> Any:
+def _parse_setting(path: tuple[str, ...], text: str, source: str) -> Any:
     try:
         if path == ("join",):
-            text = ",".join(each for part in text.split(",") for each in expanded(part))
-        return value_of(path[-1], _TEXT_SETTINGS[path], text)
+            text = ",".join(each for part in text.split(",") for each in expand_ranges(part))
+        return parse_value(path[-1], _TEXT_SETTINGS[path], text)
     except ValueError as error:
         raise ConfigError(f"{source}: {error}") from None
 
 
-def _folder(setting: str, text: str) -> str:
+def _expand_directory(setting: str, text: str) -> str:
     """Return the folder that a text means, as in a shell: `~` is a home folder, and never the name of one."""
     if _VARIABLE.match(text) and not os.path.lexists(text):
         raise ConfigError(
@@ -182,34 +193,34 @@ def _folder(setting: str, text: str) -> str:
         )
     if not text.startswith("~"):
         return text
-    folder = os.path.expanduser(text)
-    if folder == text:
+    directory = os.path.expanduser(text)
+    if directory == text:
         raise ConfigError(f"{setting}: {text!r} names no home folder; write the whole path")
     if setting == "data_dir" and os.path.lexists(text):
         raise ConfigError(
             f"data_dir: release 0.1.0 has stored the data in {os.path.abspath(text)!r}; move that folder to "
-            f"{folder!r}, or set data_dir to {os.path.join('.', text)!r}"
+            f"{directory!r}, or set data_dir to {os.path.join('.', text)!r}"
         )
-    return folder
+    return directory
 
 
-def _free_ports(config: ServerConfig) -> dict[str, str]:
+def _allocate_free_ports(config: ServerConfig) -> dict[str, str]:
     """Return the addresses of the listeners that are to have any free port, with such a port."""
     addresses = {"listen": config.listen, "ops_listen": config.ops_listen}
     if not config.peers:  # else the others know the port
         addresses["peer_listen"] = config.peer_listen
-    found = {}
-    with contextlib.ExitStack() as held:  # until all are found, so that no port is given twice
+    allocated = {}
+    with contextlib.ExitStack() as sockets:  # until all are found, so that no port is given twice
         for setting, address in addresses.items():
             if not address.endswith(_ANY_PORT):
                 continue
             host = address.removesuffix(_ANY_PORT)
             try:
-                bound = held.enter_context(bind_any_port(host.strip("[]")))
+                bound = sockets.enter_context(bind_any_port(host.strip("[]")))
             except OSError as error:
                 raise ConfigError(f"{setting}: cannot listen on {address}: {error.strerror}") from None
-            found[setting] = f"{host}:{bound.getsockname()[1]}"
-    return found
+            allocated[setting] = f"{host}:{bound.getsockname()[1]}"
+    return allocated
 
 
 def _merge_environment(values: dict[str, Any], environment: Mapping[str, str]) -> list[str]:
@@ -220,41 +231,41 @@ def _merge_environment(values: dict[str, Any], environment: Mapping[str, str]) -
         if not name.startswith(ENVIRONMENT_PREFIX) or name.startswith(_FOREIGN_ENVIRONMENT):
             continue
         path = by_name.get(name)
-        if path is None and (path := by_name.get(name.removesuffix(_IN_FILE))):
-            text = _text_of_file(name, text, is_secret=path[-1].startswith("secret"))
+        if path is None and (path := by_name.get(name.removesuffix(_FILE_SUFFIX))):
+            text = _read_value_file(name, text, is_secret=path[-1].startswith("secret"))
         if _is_empty(text) and (path or name == _PEERS_VARIABLE) and path != _MAY_BE_EMPTY:
             warnings.append(f"{name}: is ignored, because it is empty")
             continue
         if name == _PEERS_VARIABLE:
             values["peers"] = _parse_peers(text, name)
         elif path:
-            _put(values, path, text, name)
+            _set_value(values, path, text, name)
         else:
             warnings.append(f"{name}: is ignored, because there is no such setting")
     return warnings
 
 
-def _text_of_file(name: str, path: str, *, is_secret: bool) -> str:
+def _read_value_file(name: str, path: str, *, is_secret: bool) -> str:
     """Return the value of a setting from the file that a variable names: containers get secrets like that."""
     try:
         with open(path, "rb") as file:
             data = file.read(_VALUE_BYTES_MAX)
-        text = text_of(data).strip()
+        text = decode_text(data).strip()
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or f"it {error}"
         raise ConfigError(f"{name}: cannot read {path!r}: {reason}") from None
-    return MARK + text if is_secret and data.startswith(codecs.BOM_UTF8) else text
+    return BOM + text if is_secret and data.startswith(codecs.BOM_UTF8) else text
 
 
-def _accept_marked_secret(values: dict[str, Any]) -> None:
+def _accept_bom_secret(values: dict[str, Any]) -> None:
     """Take a `secret` without its byte-order mark, and let older replicas prove it with the mark.
 
     Release 0.2.0 counts the mark of a file in UTF-8 as a part of the secret. If this one did not know that
     secret, an upgrade would part the replicas.
     """
     secret = values.get("secret")
-    if isinstance(secret, str) and secret.startswith(MARK) and not values.get("secret_old"):
-        values["secret"], values["secret_old"] = secret.removeprefix(MARK), secret
+    if isinstance(secret, str) and secret.startswith(BOM) and not values.get("secret_old"):
+        values["secret"], values["secret_old"] = secret.removeprefix(BOM), secret
 
 
 def _merge_flags(values: dict[str, Any], flags: Mapping[str, Any]) -> None:
@@ -266,9 +277,9 @@ def _merge_flags(values: dict[str, Any], flags: Mapping[str, Any]) -> None:
         texts = given if isinstance(given, list) else [given]
         if any(map(_is_empty, texts)) and path != _MAY_BE_EMPTY:
             raise ConfigError(f"{flag}: is empty; give it a value, or leave it out")
-        _put(values, path, ",".join(texts), flag)
+        _set_value(values, path, ",".join(texts), flag)
     if flags.get("peer"):
-        values["peers"] = _peers_of(flags["peer"], "--peer")
+        values["peers"] = _parse_peer_list(flags["peer"], "--peer")
 
 
 def _is_empty(text: str) -> bool:
@@ -276,12 +287,12 @@ def _is_empty(text: str) -> bool:
     return not text.replace(",", "").strip()
 
 
-def _put(values: dict[str, Any], path: tuple[str, ...], text: str, source: str) -> None:
-    value = _value_of(path, text, source)
+def _set_value(values: dict[str, Any], path: tuple[str, ...], text: str, source: str) -> None:
+    value = _parse_setting(path, text, source)
     try:
         msgspec.convert(value, _TEXT_SETTINGS[path])
     except msgspec.ValidationError as error:
-        raise ConfigError(f"{source}: {_readable(error)}") from None
+        raise ConfigError(f"{source}: {_format_validation_error(error)}") from None
     for key in path[:-1]:
         inner = values.setdefault(key, {})
         if not isinstance(inner, dict):
@@ -291,17 +302,17 @@ def _put(values: dict[str, Any], path: tuple[str, ...], text: str, source: str) 
 
 
 def _parse_peers(text: str, source: str) -> dict[str, str]:
-    return _peers_of([part for part in text.split(",") if part.strip()], source)
+    return _parse_peer_list([part for part in text.split(",") if part.strip()], source)
 
 
-def _peers_of(parts: Iterable[str], source: str) -> dict[str, str]:
+def _parse_peer_list(parts: Iterable[str], source: str) -> dict[str, str]:
     try:
-        return peers_of(parts)
+        return parse_peers(parts)
     except ValueError as error:
         raise ConfigError(f"{source}: {error}") from None
 
 
-def _readable(error: msgspec.ValidationError) -> str:
+def _format_validation_error(error: msgspec.ValidationError) -> str:
     """Turn "Expected `int`, got `str` - at `$.a.b`" into "a.b: expected int, got str"."""
     text, _, place = " ".join(str(error).split()).replace("`", "").partition(" - at ")
     text = text[:1].lower() + text[1:]

@@ -14,12 +14,12 @@ import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
-from raftcoord.runtime.bom import mark_of
+from raftcoord.runtime.bom import detect_bom
 from raftcoord.server.config.settings import ConfigError
 
 CONFIG_FILE_BYTES_MAX: Final = 1024 * 1024
-_LINE_OF_ERROR: Final = re.compile(r"\(at line (\d+), column \d+\)")
-_KEY_OF_LINE: Final = re.compile(r"""\s*(\[*)\s*((?:[\w.\s-]|"[^"]*"|'[^']*')+?)\s*[]=]""", re.ASCII)
+_ERROR_LINE: Final = re.compile(r"\(at line (\d+), column \d+\)")
+_LINE_KEY: Final = re.compile(r"""\s*(\[*)\s*((?:[\w.\s-]|"[^"]*"|'[^']*')+?)\s*[]=]""", re.ASCII)
 _LOOKALIKES: Final = {
     **dict.fromkeys("\u201c\u201d\u201e\u00ab\u00bb", 'typographic quotes; write "'),
     **dict.fromkeys("\u2018\u2019\u201a", "typographic quotes; write '"),
@@ -43,23 +43,23 @@ def read_file(path: str, tables: Mapping[str, Collection[str]]) -> dict[str, Any
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
     if len(data) > CONFIG_FILE_BYTES_MAX:
         raise ConfigError(f"{path}: is larger than {CONFIG_FILE_BYTES_MAX} bytes")
-    text = _decoded(data, path)
+    text = _decode(data, path)
     try:
         values = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"{path}: {_why_not_toml(text, str(error))}") from None
+        raise ConfigError(f"{path}: {_explain_syntax_error(text, str(error))}") from None
     for table, known in tables.items():
         inner = values.get(table) if table else values
         if isinstance(inner, dict):
             for key, value in inner.items():
-                if problem := _problem_of(key, value, table, known, tables):
+                if problem := _key_error(key, value, table, known, tables):
                     raise ConfigError(f"{path}: {problem}")
     return values
 
 
-def _decoded(data: bytes, path: str) -> str:
-    mark, encoding = mark_of(data)
-    data = data.removeprefix(mark)
+def _decode(data: bytes, path: str) -> str:
+    bom, encoding = detect_bom(data)
+    data = data.removeprefix(bom)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
@@ -70,15 +70,15 @@ def _decoded(data: bytes, path: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _why_not_toml(text: str, error: str) -> str:
+def _explain_syntax_error(text: str, error: str) -> str:
     """Say what is wrong with a text that is not TOML, in words that name the cause if it is a common one."""
     lines = text.split("\n")
-    found = _LINE_OF_ERROR.search(error)
-    number = int(found[1]) if found else len(text.rstrip().split("\n"))
-    places = list(_keys_of(lines[:number]))
-    if places and places[-1][0] == number:
-        key = places[-1][1]
-        earlier = [line for line, other in places[:-1] if other == key]
+    match = _ERROR_LINE.search(error)
+    number = int(match[1]) if match else len(text.rstrip().split("\n"))
+    keys = list(_keys_of(lines[:number]))
+    if keys and keys[-1][0] == number:
+        key = keys[-1][1]
+        earlier = [line for line, other in keys[:-1] if other == key]
         if earlier:
             return f"{'.'.join(key)!r} is there twice, in lines {earlier[0]} and {number}; remove one of them"
     if number <= len(lines):
@@ -92,24 +92,24 @@ def _keys_of(lines: list[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
     """Yield the number of each line that has a key or begins a table, and the whole path of that."""
     table: tuple[str, ...] = ()
     for number, line in enumerate(lines, 1):
-        found = _KEY_OF_LINE.match(line)
-        if found is None:
+        match = _LINE_KEY.match(line)
+        if match is None:
             continue
         try:
-            inner: Any = tomllib.loads(f"{found[2]} = 0")
+            inner: Any = tomllib.loads(f"{match[2]} = 0")
         except tomllib.TOMLDecodeError:
             continue
         names = []
         while isinstance(inner, dict):
             ((name, inner),) = inner.items()
             names.append(name)
-        path = tuple(names) if found[1] else (*table, *names)
-        if found[1]:
+        path = tuple(names) if match[1] else (*table, *names)
+        if match[1]:
             table = path
         yield number, path
 
 
-def _problem_of(
+def _key_error(
     key: str, value: Any, table: str, known: Collection[str], tables: Mapping[str, Collection[str]]
 ) -> str | None:
     """Say what is wrong with a key, if it is unknown or belongs into another table."""
@@ -126,9 +126,11 @@ def _problem_of(
     plain, is_table = key.lower().replace("-", "_"), isinstance(value, dict)
     import difflib  # only for a mistake
 
-    close = difflib.get_close_matches(plain, [each for each in known if is_table <= (each in tables)], n=1)
-    if close:
-        hint = f"; did you mean {full_name.removesuffix(key) + close[0]!r}?"
+    suggestions = difflib.get_close_matches(
+        plain, [each for each in known if is_table <= (each in tables)], n=1
+    )
+    if suggestions:
+        hint = f"; did you mean {full_name.removesuffix(key) + suggestions[0]!r}?"
     else:
         hint = "; settings stand above the first [table]" if is_table else ""
     return f"unknown key {full_name!r}{hint}"

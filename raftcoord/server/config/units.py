@@ -23,10 +23,10 @@ _UNITS: Final[dict[str, tuple[int, dict[str, int], str]]] = {
     "s": (1000, _TIMES_MS, "a time: write a number of seconds, or a unit: ms, s, min, h"),
 }
 _COUNT: Final[tuple[int, dict[str, int], str]] = (1, {}, "a number")
-_OTHER_WORDS: Final = {"warn": "warning"}
+_ALIASES: Final = {"warn": "warning"}
 
 
-def value_of(name: str, kind: Any, text: str) -> Any:
+def parse_value(name: str, kind: Any, text: str) -> Any:
     """Return the value that a text means for a setting; its range is not checked.
 
     Args:
@@ -35,30 +35,30 @@ def value_of(name: str, kind: Any, text: str) -> Any:
     Raises:
         ValueError: it means none; the message says what to write.
     """
-    plain = get_args(kind)[0] if hasattr(kind, "__metadata__") else kind
-    if get_origin(plain) is Literal:
-        return _choice(get_args(plain), text)
-    if plain is bool:
-        return _choice(("true", "false"), text) == "true"
-    return text if plain is str else _number(name, plain, text)
+    base_type = get_args(kind)[0] if hasattr(kind, "__metadata__") else kind
+    if get_origin(base_type) is Literal:
+        return _parse_choice(get_args(base_type), text)
+    if base_type is bool:
+        return _parse_choice(("true", "false"), text) == "true"
+    return text if base_type is str else _parse_number(name, base_type, text)
 
 
-def _choice(choices: tuple[str, ...], text: str) -> str:
+def _parse_choice(choices: tuple[str, ...], text: str) -> str:
     word = text.strip().lower()
-    word = _OTHER_WORDS.get(word, word)
+    word = _ALIASES.get(word, word)
     if word not in choices:
         raise ValueError(f"{text!r} is unknown; write {', '.join(choices[:-1])} or {choices[-1]}")
     return word
 
 
-def _number(name: str, plain: Any, text: str) -> Any:
+def _parse_number(name: str, base_type: Any, text: str) -> Any:
     unit, units, meaning = next((_UNITS[part] for part in name.split("_") if part in _UNITS), _COUNT)
-    found = _NUMBER.fullmatch(text.strip().lower())
-    factor = None if found is None else units.get(found[2]) if found[2] else unit
-    if found is None or factor is None:
+    match = _NUMBER.fullmatch(text.strip().lower())
+    factor = None if match is None else units.get(match[2]) if match[2] else unit
+    if match is None or factor is None:
         raise ValueError(f"{text!r} is not {meaning}")
-    number = Decimal(found[1]) * factor / unit
-    if plain is float:
+    number = Decimal(match[1]) * factor / unit
+    if base_type is float:
         return float(number)
     if number != int(number):
         raise ValueError(f"{text!r} is not a whole number")

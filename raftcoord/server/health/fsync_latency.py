@@ -10,7 +10,7 @@ from raftcoord.runtime.histogram import Histogram
 
 SYNCS_MIN: Final = 10
 WINDOW_S: Final = 10.0
-_BEYOND_MS: Final = 5000  # for what is above the last bound
+_OVERFLOW_BUCKET_MS: Final = 5000  # for what is above the last bound
 
 
 class FsyncLatency:
@@ -21,25 +21,29 @@ class FsyncLatency:
     """
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[float, list[int]]] = deque()  # when, and the counts until then
+        self._samples: deque[tuple[float, list[int]]] = deque()  # when, and the counts until then
         self.sync_ms = 0
 
     def __repr__(self) -> str:
-        return f"<DiskPace sync_ms={self.sync_ms}>"
+        return f"<FsyncLatency sync_ms={self.sync_ms}>"
 
-    def look(self, now: float, syncs: Histogram) -> None:
+    def sample(self, now: float, syncs: Histogram) -> None:
         """Take note of the syncs until now; they are only ever counted up."""
-        seen, counts = self._seen, list(syncs.counts)
+        samples, counts = self._samples, list(syncs.counts)
         total = sum(counts)
-        if seen and total == sum(seen[-1][1]):
+        if samples and total == sum(samples[-1][1]):
             return  # nobody writes, and there is nothing to remember
-        seen.append((now, counts))
-        while len(seen) > 2 and now - seen[1][0] >= WINDOW_S and total - sum(seen[1][1]) >= SYNCS_MIN:
-            seen.popleft()
-        newest = [count - before for count, before in zip(counts, seen[0][1], strict=True)]
-        if sum(newest) >= SYNCS_MIN:
-            bounds = (*(round(1000 * bound) or 1 for bound in syncs.bounds), _BEYOND_MS)
-            reached = accumulate(newest)
+        samples.append((now, counts))
+        while (
+            len(samples) > 2 and now - samples[1][0] >= WINDOW_S and total - sum(samples[1][1]) >= SYNCS_MIN
+        ):
+            samples.popleft()
+        window_counts = [count - before for count, before in zip(counts, samples[0][1], strict=True)]
+        if sum(window_counts) >= SYNCS_MIN:
+            bounds = (*(round(1000 * bound) or 1 for bound in syncs.bounds), _OVERFLOW_BUCKET_MS)
+            cumulative = accumulate(window_counts)
             self.sync_ms = next(
-                bound for bound, count in zip(bounds, reached, strict=True) if 2 * count >= sum(newest)
+                bound
+                for bound, count in zip(bounds, cumulative, strict=True)
+                if 2 * count >= sum(window_counts)
             )

@@ -30,7 +30,7 @@ class HealthMonitor:
     def start(self) -> None:
         """Publish the first report. The engine must have started."""
         release = self._machine.release
-        self._reports.update(release=release.name, version=release.newest, run=self._machine.run)
+        self._reports.update(release=release.name, version=release.max_version, run=self._machine.run_id)
 
     def poll(self) -> bool:
         """Update the report. Return whether this call sampled the fsync latency."""
@@ -40,7 +40,7 @@ class HealthMonitor:
         if now < self._next_disk_sample_at:
             return False
         self._next_disk_sample_at = now + DISK_SAMPLE_EVERY_S
-        self._fsync_latency.look(now, self._engine.status().sync_s)
+        self._fsync_latency.sample(now, self._engine.status().sync_s)
         if self._fsync_latency.sync_ms != self._reports.own.sync_ms:
             self._reports.update(sync_ms=self._fsync_latency.sync_ms)
         return True

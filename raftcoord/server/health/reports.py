@@ -13,8 +13,8 @@ import msgspec
 
 from raftcoord.raft.interface import Engine, NotLeaderError
 
-ARRIVAL_LOOKS: Final = 50
-ARRIVAL_LOOK_EVERY_S: Final = 0.1
+REPORT_POLLS: Final = 50
+REPORT_POLL_EVERY_S: Final = 0.1
 _encode: Final = msgspec.msgpack.Encoder().encode
 logger = logging.getLogger(__name__)
 
@@ -70,12 +70,12 @@ class Reports:
     def __repr__(self) -> str:
         return f"<Reports own={self.own!r}>"
 
-    def update(self, **facts: Any) -> None:
+    def update(self, **fields: Any) -> None:
         """Change facts of this replica; the engine must have started."""
-        self.own = msgspec.structs.replace(self.own, **facts)
+        self.own = msgspec.structs.replace(self.own, **fields)
         self._engine.report(_encode(self.own))
 
-    async def arrive(self) -> None:
+    async def wait_for_all(self) -> None:
         """Return once all members have reported, or have had a moment for it.
 
         They may just have started, or just have found this leader.
@@ -83,13 +83,15 @@ class Reports:
         Raises:
             NotLeaderError: this replica does not lead, or has lost the leadership: it gets no reports.
         """
-        for looks_left in reversed(range(ARRIVAL_LOOKS)):
+        for polls_left in reversed(range(REPORT_POLLS)):
             if not self._engine.is_ready_leader:
                 raise NotLeaderError("this replica does not lead")
             reports, members = self.all(), self._engine.status().members()
-            if not looks_left or all(one in reports and reports[one].release for one in members):
+            if not polls_left or all(
+                member_id in reports and reports[member_id].release for member_id in members
+            ):
                 return
-            await asyncio.sleep(ARRIVAL_LOOK_EVERY_S)
+            await asyncio.sleep(REPORT_POLL_EVERY_S)
 
     def all(self) -> dict[str, Report]:
         """Return the report of this replica and, on the leader, of each connected one, by name."""

@@ -17,8 +17,8 @@ from contextlib import closing
 from typing import Final
 
 from raftcoord.machine import Machine
-from raftcoord.machine.outcome import Agreed, Frozen
-from raftcoord.machine.snapshot import SnapshotEnded
+from raftcoord.machine.outcome import HashCheckFinished, HashCheckStarted
+from raftcoord.machine.snapshot import SnapshotSuperseded
 from raftcoord.protocol.cluster import DIGEST_BYTES
 from raftcoord.server.health.reports import Reports
 from raftcoord.server.metrics import Metrics
@@ -34,44 +34,49 @@ class StateHasher:
     """
 
     def __init__(
-        self, *, machine: Machine, reports: Reports, metrics: Metrics, differs: Callable[[int], None]
+        self, *, machine: Machine, reports: Reports, metrics: Metrics, on_divergence: Callable[[int], None]
     ) -> None:
-        self._machine, self._reports, self._metrics, self._differs = machine, reports, metrics, differs
-        self._begun = 0  # the last comparison in which this process takes part
-        self._agreed = Agreed(0, b"", 0)
+        self._machine, self._reports, self._metrics, self._on_divergence = (
+            machine,
+            reports,
+            metrics,
+            on_divergence,
+        )
+        self._current_check = 0  # the last comparison in which this process takes part
+        self._agreed = HashCheckFinished(0, b"", 0)
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def __repr__(self) -> str:
-        return f"<SelfCheck tasks={len(self._tasks)} agreed={self._agreed.number}>"
+        return f"<StateHasher tasks={len(self._tasks)} agreed={self._agreed.number}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether nothing is being hashed."""
         return not self._tasks
 
-    def handle(self, comparisons: Iterable[Frozen | Agreed]) -> None:
+    def handle(self, comparisons: Iterable[HashCheckStarted | HashCheckFinished]) -> None:
         """Take in the comparisons that the log began or ended."""
         loop = asyncio.get_running_loop()
         for event in comparisons:
-            if isinstance(event, Agreed):
+            if isinstance(event, HashCheckFinished):
                 self._agreed = event
-                if event.number == self._begun:  # else it is from a time before the last start
+                if event.number == self._current_check:  # else it is from a time before the last start
                     self._metrics.comparisons["different" if event.different else "same"] += 1
-                loop.call_soon(self._judge)  # an engine cannot be stopped in the middle of a turn
+                loop.call_soon(self._check_divergence)  # an engine cannot be stopped in the middle of a turn
                 continue
-            self._begun = event.number
+            self._current_check = event.number
             if event.slices is None:
-                self._finish(event.number, b"")
+                self._report_digest(event.number, b"")
             else:
                 task = loop.create_task(self._hash(event))
                 self._tasks[task] = None
                 task.add_done_callback(lambda task: self._tasks.pop(task, None))
 
-    def restored(self) -> None:
+    def on_restored(self) -> None:
         """A snapshot has replaced the state: the comparisons that it covers are skipped."""
-        self._finish(self._machine.comparisons, b"")
+        self._report_digest(self._machine.comparisons, b"")
 
-    async def _hash(self, frozen: Frozen) -> None:
+    async def _hash(self, frozen: HashCheckStarted) -> None:
         assert frozen.slices is not None
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         with closing(frozen.slices) as slices:
@@ -79,21 +84,21 @@ class StateHasher:
                 for data in slices:
                     digest.update(data)
                     await asyncio.sleep(PAUSE_S)
-            except SnapshotEnded:  # the log must be shortened now; there will be another comparison
-                self._finish(frozen.number, b"")
+            except SnapshotSuperseded:  # the log must be shortened now; there will be another comparison
+                self._report_digest(frozen.number, b"")
                 return
-        self._finish(frozen.number, digest.digest())
-        self._judge()
+        self._report_digest(frozen.number, digest.digest())
+        self._check_divergence()
 
-    def _finish(self, number: int, digest: bytes) -> None:
+    def _report_digest(self, number: int, digest: bytes) -> None:
         if number > self._reports.own.compared:
             self._reports.update(compared=number, digest=digest)
 
-    def _judge(self) -> None:
+    def _check_divergence(self) -> None:
         """Compare the own hash with that of a majority; whichever is known later calls this."""
         own = self._reports.own
         if own.digest and own.compared == self._agreed.number and own.digest != self._agreed.digest:
-            self._differs(own.compared)
+            self._on_divergence(own.compared)
 
     async def stop(self) -> None:
         """Give up what is being hashed."""

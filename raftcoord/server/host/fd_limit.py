@@ -18,17 +18,19 @@ from typing import Final
 import msgspec
 
 from raftcoord.raft.engine import PEER_FILES
-from raftcoord.runtime.listener import Bounds
+from raftcoord.runtime.listener import ListenerLimits
 
-OWN_FILES: Final = (
+INTERNAL_FILES: Final = (
     128  # the log, snapshots, look-ups, listening sockets, and what the system has not closed yet
 )
 OPS_REQUESTS_MAX: Final = 64  # connections that the ops port serves at a time
 # Accept only a few connections per turn, so that a flood on the ops port does not stall the replica.
 # A probe still gets through a full accept queue within a second.
-OPS_BOUNDS: Final = Bounds(waiting_max=32, accepted_of_turn=2, patience_s=0.0, rest_s=0.001)
-OPS_FILES: Final = OPS_REQUESTS_MAX + OPS_BOUNDS.waiting_max
-_SHARE: Final = 8  # of the files for clients, if there are too few: for those that wait, and for the surplus
+OPS_BOUNDS: Final = ListenerLimits(pending_max=32, accepts_per_turn=2, grace_s=0.0, accept_pause_s=0.001)
+OPS_FILES: Final = OPS_REQUESTS_MAX + OPS_BOUNDS.pending_max
+_RESERVE_DIVISOR: Final = (
+    8  # of the files for clients, if there are too few: for those that wait, and for the surplus
+)
 _CLIENTS_MIN: Final = 8
 
 logger = logging.getLogger(__name__)
@@ -45,20 +47,23 @@ class FdBudget(msgspec.Struct, frozen=True):
 
     clients: int
     surplus: int = 256
-    waiting: int = Bounds().waiting_max
+    waiting: int = ListenerLimits().pending_max
 
     @property
     def files(self) -> int:
         """How many files the replica needs with these."""
-        return self.clients + self.surplus + self.waiting + PEER_FILES + OPS_FILES + OWN_FILES
+        return self.clients + self.surplus + self.waiting + PEER_FILES + OPS_FILES + INTERNAL_FILES
 
 
-def shares_within(files: int, wanted: FdBudget) -> FdBudget:
+def fit_fd_budget(files: int, wanted: FdBudget) -> FdBudget:
     """Return what can be had of the wanted shares if the system allows so many files."""
     if files >= wanted.files:
         return wanted
-    left = max(_CLIENTS_MIN, files - PEER_FILES - OPS_FILES - OWN_FILES)
-    surplus, waiting = min(wanted.surplus, left // _SHARE), min(wanted.waiting, left // _SHARE)
+    left = max(_CLIENTS_MIN, files - PEER_FILES - OPS_FILES - INTERNAL_FILES)
+    surplus, waiting = (
+        min(wanted.surplus, left // _RESERVE_DIVISOR),
+        min(wanted.waiting, left // _RESERVE_DIVISOR),
+    )
     return FdBudget(min(wanted.clients, left - surplus - waiting), surplus, waiting)
 
 
@@ -72,13 +77,13 @@ def raise_file_limit(connections_max: int) -> FdBudget:
     with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
         soft = allowed
-    shares = shares_within(soft, wanted)
-    if shares != wanted:
+    fd_budget = fit_fd_budget(soft, wanted)
+    if fd_budget != wanted:
         logger.warning(
             "file_limit_low files=%d needed=%d connections_max=%d wanted=%d",
             soft,
             wanted.files,
-            shares.clients,
+            fd_budget.clients,
             connections_max,
         )
-    return shares
+    return fd_budget

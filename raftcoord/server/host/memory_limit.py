@@ -25,7 +25,7 @@ _ESCAPED: Final = re.compile(r"\\([0-7]{3})")
 
 def memory_bytes(root: Path = Path("/")) -> int:
     """Return the smallest limit; `root` is where `/proc` and `/sys` are."""
-    limits = [machine_memory_bytes(), *group_limits(root)]
+    limits = [machine_memory_bytes(), *cgroup_limits(root)]
     for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
         soft, _ = resource.getrlimit(kind)
         if soft != resource.RLIM_INFINITY:
@@ -41,29 +41,29 @@ def machine_memory_bytes() -> int:
         return int(subprocess.check_output(["sysctl", "-n", "hw.memsize"]))
 
 
-def group_limits(root: Path) -> Iterator[int]:
+def cgroup_limits(root: Path) -> Iterator[int]:
     """Yield the memory limits of the control group of this process, and of all groups above it."""
     try:
         groups = (root / "proc/self/cgroup").read_text("utf-8", "surrogateescape").splitlines()
         mounts = (root / "proc/self/mountinfo").read_text("utf-8", "surrogateescape").splitlines()
     except OSError:  # not on this system, or hidden
         return
-    paths = dict(_path_of_group(line) for line in groups if line.count(":") >= 2)
-    hierarchies = [found for line in mounts if (found := _Hierarchy.of(line)) is not None]
+    paths = dict(_parse_cgroup_line(line) for line in groups if line.count(":") >= 2)
+    hierarchies = [parsed for line in mounts if (parsed := _Hierarchy.parse(line)) is not None]
     for is_v2, names in ((True, _FILES_V2), (False, _FILES_V1)):
-        mounted = [each for each in hierarchies if each.is_v2 is is_v2]
+        mounted = [hierarchy for hierarchy in hierarchies if hierarchy.is_v2 is is_v2]
         if is_v2 not in paths:
             continue
-        visible = [each for each in mounted if each.shows(paths[is_v2])]
-        for each in visible or mounted:
-            for folder in each.folders(paths[is_v2]):
+        visible = [hierarchy for hierarchy in mounted if hierarchy.contains(paths[is_v2])]
+        for hierarchy in visible or mounted:
+            for directory in hierarchy.directories(paths[is_v2]):
                 for name in names:
                     # There is no file in the root group, and the text "max" is no number.
                     with contextlib.suppress(OSError, ValueError):
-                        yield int((root / folder.relative_to("/") / name).read_text("ascii"))
+                        yield int((root / directory.relative_to("/") / name).read_text("ascii"))
 
 
-def _path_of_group(line: str) -> tuple[bool | None, PurePosixPath]:
+def _parse_cgroup_line(line: str) -> tuple[bool | None, PurePosixPath]:
     """Return whether a line of `/proc/self/cgroup` is of version 2, or None if it is not about memory."""
     _, controllers, path = line.split(":", 2)
     is_v2 = True if not controllers else False if "memory" in controllers.split(",") else None
@@ -78,7 +78,7 @@ class _Hierarchy(msgspec.Struct, frozen=True):
     mount: PurePosixPath
 
     @classmethod
-    def of(cls, line: str) -> _Hierarchy | None:
+    def parse(cls, line: str) -> _Hierarchy | None:
         """Read a line of `/proc/self/mountinfo`; return None if it is of another file system."""
         place, _, kind = line.partition(" - ")
         fields, kinds = place.split(" "), kind.split(" ")
@@ -87,17 +87,17 @@ class _Hierarchy(msgspec.Struct, frozen=True):
         is_v2 = kinds[0] == "cgroup2"
         if not is_v2 and not (kinds[0] == "cgroup" and "memory" in kinds[2].split(",")):
             return None
-        top, mount = (_ESCAPED.sub(lambda found: chr(int(found[1], 8)), text) for text in fields[3:5])
+        top, mount = (_ESCAPED.sub(lambda match: chr(int(match[1], 8)), text) for text in fields[3:5])
         return cls(is_v2, PurePosixPath(top), PurePosixPath(mount))
 
-    def shows(self, group: PurePosixPath) -> bool:
+    def contains(self, group: PurePosixPath) -> bool:
         return ".." not in group.parts and group.is_relative_to(self.top)
 
-    def folders(self, group: PurePosixPath) -> Iterator[PurePosixPath]:
+    def directories(self, group: PurePosixPath) -> Iterator[PurePosixPath]:
         """Yield the folder of a group, and of each above it that is visible; only the top if it is not."""
-        folder = self.mount
-        yield folder
-        if self.shows(group):
+        directory = self.mount
+        yield directory
+        if self.contains(group):
             for name in group.relative_to(self.top).parts:
-                folder /= name
-                yield folder
+                directory /= name
+                yield directory

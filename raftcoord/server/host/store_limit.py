@@ -23,18 +23,18 @@ from raftcoord.server.host.memory_limit import machine_memory_bytes, memory_byte
 STORE_BYTES_MIN: Final = 16 * 1024 * 1024
 # Other replicas may run on this machine, and snapshots take memory, too. On the disk are the newest snapshot,
 # the next one while it is written, and the log.
-_SHARE: Final = 4
+_CAPACITY_DIVISOR: Final = 4
 _MEMORY_LIMITS: Final = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
-def fitting_store_bytes(data_dir: str) -> tuple[int, ...]:
+def detect_store_limits(data_dir: str) -> tuple[int, ...]:
     """Return a quarter of memory or disk, whichever is smaller; then what release 0.1.0 took for that."""
     disk_bytes = _disk_bytes(data_dir)
-    found = {
-        max(min(memory, disk_bytes) // _SHARE, STORE_BYTES_MIN)
+    limits = {
+        max(min(memory, disk_bytes) // _CAPACITY_DIVISOR, STORE_BYTES_MIN)
         for memory in (memory_bytes(), _machine_memory_bytes())
     }
-    return tuple(sorted(found))
+    return tuple(sorted(limits))
 
 
 def _machine_memory_bytes() -> int:
@@ -51,13 +51,13 @@ def _disk_bytes(data_dir: str) -> int:
     path = Path(data_dir).absolute()
     while True:
         try:
-            found = os.statvfs(path)
+            stats = os.statvfs(path)
         except OSError:
             if path == path.parent:
                 raise
             path = path.parent
         else:
-            return found.f_blocks * found.f_frsize or 2**62  # some network file systems do not say
+            return stats.f_blocks * stats.f_frsize or 2**62  # some network file systems do not say
 
 
 class StoreLimit(msgspec.Struct, frozen=True):
@@ -71,28 +71,34 @@ class StoreLimit(msgspec.Struct, frozen=True):
 
     bytes_max: int
     owners: tuple[str, ...]
-    fits: Mapping[str, int]
+    detected_limits: Mapping[str, int]
 
 
-def limit_in_force(voters: Mapping[str, Report], *, is_detected_in_force: bool) -> StoreLimit:
+def effective_store_limit(voters: Mapping[str, Report], *, enforce_detected: bool) -> StoreLimit:
     """Return the limit that follows from what the voters have reported, by id.
 
     Args:
         is_detected_in_force: whether limits count that were detected, and that release 0.1.0 did not see.
     """
-    limits = {one: report.store_bytes_max for one, report in voters.items() if report.store_bytes_max}
+    limits = {
+        member_id: report.store_bytes_max for member_id, report in voters.items() if report.store_bytes_max
+    }
     detected = {
-        one: report.store_bytes_fit
-        for one, report in voters.items()
+        member_id: report.store_bytes_fit
+        for member_id, report in voters.items()
         if report.store_bytes_fit and not report.store_bytes_max
     }
-    fits = {one: sizes[0] for one, sizes in detected.items()}
-    if is_detected_in_force:
-        limits |= fits
+    detected_limits = {member_id: sizes[0] for member_id, sizes in detected.items()}
+    if enforce_detected:
+        limits |= detected_limits
     if (
         not limits and detected
     ):  # as before, and with the machine that has most: the store may have followed it
-        largest = max(detected, key=lambda one: detected[one][-1])
+        largest = max(detected, key=lambda member_id: detected[member_id][-1])
         limits = {largest: detected[largest][-1]}
     smallest = min(limits.values(), default=0)
-    return StoreLimit(smallest, tuple(sorted(one for one in limits if limits[one] == smallest)), fits)
+    return StoreLimit(
+        smallest,
+        tuple(sorted(member_id for member_id in limits if limits[member_id] == smallest)),
+        detected_limits,
+    )

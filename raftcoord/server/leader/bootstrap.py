@@ -52,11 +52,11 @@ class Bootstrapper:
         self._prepared: list[LeaderOperation[Any]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._waited_s = 0.0
-        self._is_late = False
+        self._has_timed_out = False
         self.is_waiting = False
 
     def __repr__(self) -> str:
-        return f"<Beginning waiting={self.is_waiting} late={self._is_late}>"
+        return f"<Bootstrapper waiting={self.is_waiting} late={self._has_timed_out}>"
 
     @property
     def is_at_rest(self) -> bool:
@@ -92,41 +92,45 @@ class Bootstrapper:
         """Return what a ready leader must log first; None: not known yet, so ask again in later turns."""
         if not self._machine.is_new:
             return []
-        version = self._version()
+        version = self._common_version()
         if version is None:
             if self._timer is None:
-                self._timer = asyncio.get_running_loop().call_later(WAIT_S, self._look)
+                self._timer = asyncio.get_running_loop().call_later(WAIT_S, self._on_timer)
             self.is_waiting = True
             return None
         self._stop_waiting()
         if version == 1:
             return [self._operation]
-        release = self._machine.release.brought[version - 1]
+        release = self._machine.release.first_releases[version - 1]
         access = SetAccess(Access.CLOSED_BEYOND_LOOPBACK)
         return [self._operation, RaiseVersion(version, release), access]
 
-    def _version(self) -> int | None:
+    def _common_version(self) -> int | None:
         """Return the newest version that all founders know, or None if that is not known yet."""
-        versions = self._versions()
-        if self._is_late or versions.keys() >= self._engine.status().members().keys():
+        versions = self._member_versions()
+        if self._has_timed_out or versions.keys() >= self._engine.status().members().keys():
             return min(versions.values())
         return None
 
-    def _versions(self) -> dict[str, int]:
+    def _member_versions(self) -> dict[str, int]:
         """Return the newest version that each founder knows, as far as they have said."""
-        reports = {one: report.version for one, report in self._reports.all().items() if report.release}
-        return {**reports, self._engine.status().id: self._machine.release.newest}
+        reports = {
+            member_id: report.version for member_id, report in self._reports.all().items() if report.release
+        }
+        return {**reports, self._engine.status().id: self._machine.release.max_version}
 
-    def _look(self) -> None:
+    def _on_timer(self) -> None:
         """Give up founders that have not reported, unless they are connected and may still do it."""
         self._waited_s += WAIT_S
-        silent = {peer.id for peer in self._engine.status().peers if peer.connected} - self._versions().keys()
-        self._is_late = not silent or self._waited_s >= WAIT_MAX_S
+        unreported = {
+            peer.id for peer in self._engine.status().peers if peer.connected
+        } - self._member_versions().keys()
+        self._has_timed_out = not unreported or self._waited_s >= WAIT_MAX_S
         self._timer = None  # the next turn begins another one
         self._wake()
 
     def _stop_waiting(self) -> None:
-        self.is_waiting = self._is_late = False
+        self.is_waiting = self._has_timed_out = False
         self._waited_s = 0.0
         if self._timer is not None:
             self._timer.cancel()

@@ -26,9 +26,9 @@ from raftcoord.server.health.reports import Report, Reports
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.proposals.internal_proposer import InternalProposer
 
-ANSWER_WAIT_S: Final = 60.0  # a replica that is later still judges itself
-_BYTES_PER_S: Final = 10_000_000  # of the store, which even a busy replica hashes
-_LOOK_EVERY_S: Final = 0.05
+DIGEST_TIMEOUT_S: Final = 60.0  # a replica that is later still judges itself
+_HASH_BYTES_PER_S: Final = 10_000_000  # of the store, which even a busy replica hashes
+_POLL_EVERY_S: Final = 0.05
 logger = logging.getLogger(__name__)
 
 
@@ -44,47 +44,47 @@ class CorruptionChecker:
         self,
         *,
         engine: Engine,
-        leader_log: InternalProposer,
+        proposer: InternalProposer,
         reports: Reports,
         clock: Clock,
         metrics: Metrics,
         store_bytes: Callable[[], int],
         every_s: float,
     ) -> None:
-        self._engine, self._leader_log, self._reports = engine, leader_log, reports
+        self._engine, self._proposer, self._reports = engine, proposer, reports
         self._clock, self._metrics, self._every_s = clock, metrics, every_s
         self._store_bytes = store_bytes
-        self._one_at_a_time = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._compared_index = 0  # the last entry when the last comparison ended
         self._verified_index = 0  # the same, if nothing had been written since the one before
-        self._repeating: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<Verifier every_s={self._every_s:g} comparing={self._one_at_a_time.locked()}>"
+        return f"<CorruptionChecker every_s={self._every_s:g} comparing={self._lock.locked()}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether nothing is compared, and only a leader would begin to."""
-        has_ended = self._repeating is None or self._repeating.done()
-        return not self._one_at_a_time.locked() and (has_ended or self._engine.is_ready_leader)
+        has_ended = self._task is None or self._task.done()
+        return not self._lock.locked() and (has_ended or self._engine.is_ready_leader)
 
     def promote(self) -> None:
         """Begin to compare the replicas again and again."""
         if self._every_s:
-            self._repeating = asyncio.get_running_loop().create_task(self._repeat())
+            self._task = asyncio.get_running_loop().create_task(self._check_periodically())
 
     def demote(self) -> None:
         """Leave it to the next leader."""
-        if self._repeating is not None:
-            self._repeating.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     async def stop(self) -> None:
         """Return when nothing runs any more."""
-        if self._repeating is not None:
-            self._repeating.cancel()
-            await asyncio.wait([self._repeating])
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
 
-    async def _repeat(self) -> None:
+    async def _check_periodically(self) -> None:
         with contextlib.suppress(NotLeaderError):
             while True:
                 await asyncio.sleep(self._every_s)
@@ -102,34 +102,40 @@ class CorruptionChecker:
         Raises:
             NotLeaderError: this replica does not lead, or has lost the leadership meanwhile.
         """
-        async with self._one_at_a_time:
-            await self._reports.arrive()
+        async with self._lock:
+            await self._reports.wait_for_all()
             runs = {name: report.run for name, report in self._reports.all().items() if report.run}
             status = self._engine.status()
             members, voters = status.members(), status.members(voters=True)
             number, digests = 0, dict[str, bytes]()
             is_idle = status.applied_index == self._compared_index
             if 2 * len(runs.keys() & voters.keys()) > len(voters):
-                number = await self._log(BeginComparison(sorted(runs.values())))
-                digests = await self._digests(runs, number)
-            votes = Counter(digests[one] for one in digests if one in voters)
+                number = await self._propose(BeginComparison(sorted(runs.values())))
+                digests = await self._collect_digests(runs, number)
+            votes = Counter(digests[member_id] for member_id in digests if member_id in voters)
             if not votes:  # learners alone have nothing to compare with
                 digests = {}
             digest, count = next(iter(votes.most_common(1)), (b"", 0))
-            is_agreed = 2 * count > len(voters)
-            different = sorted(members[one] for one in members if digests.get(one, digest) != digest)
-            if is_agreed:
-                await self._log(EndComparison(number, digest, len(different)))
+            has_quorum = 2 * count > len(voters)
+            different = sorted(
+                members[member_id] for member_id in members if digests.get(member_id, digest) != digest
+            )
+            if has_quorum:
+                await self._propose(EndComparison(number, digest, len(different)))
                 self._compared_index = self._engine.status().applied_index
                 # What was written while the replicas compared is seen by the next comparison only.
                 is_idle = is_idle and self._compared_index == status.applied_index + 2
                 self._verified_index = self._compared_index if is_idle else 0
-        same = sorted(members[one] for one in members if digests.get(one) == digest)
-        away = {peer.id for peer in self._engine.status().peers if not peer.connected} & voters.keys()
-        absent = sorted(members[one] for one in away if one not in digests)
-        skipped = sorted(members[one] for one in members if one not in digests and one not in away)
-        outcome = "different" if different else "same" if is_agreed else "too_few"
-        if not is_agreed:
+        same = sorted(members[member_id] for member_id in members if digests.get(member_id) == digest)
+        disconnected = {peer.id for peer in self._engine.status().peers if not peer.connected} & voters.keys()
+        absent = sorted(members[member_id] for member_id in disconnected if member_id not in digests)
+        skipped = sorted(
+            members[member_id]
+            for member_id in members
+            if member_id not in digests and member_id not in disconnected
+        )
+        outcome = "different" if different else "same" if has_quorum else "too_few"
+        if not has_quorum:
             self._metrics.comparisons[outcome] += 1
         level = logging.WARNING if different else logging.INFO
         logger.log(
@@ -137,37 +143,43 @@ class CorruptionChecker:
             "replicas_compared number=%d outcome=%s majority=%s same=%s different=%s skipped=%s absent=%s",
             number,
             outcome,
-            is_agreed,
+            has_quorum,
             ",".join(same),
             ",".join(different),
             ",".join(skipped),
             ",".join(absent),
         )
         return {
-            "majority": is_agreed,
+            "majority": has_quorum,
             "same": same,
             "different": different,
             "skipped": skipped,
             "absent": absent,
         }
 
-    async def _log(self, operation: LeaderOperation[Any]) -> Any:
-        return (await self._leader_log.apply(operation))[1]
+    async def _propose(self, operation: LeaderOperation[Any]) -> Any:
+        return (await self._proposer.apply(operation))[1]
 
-    async def _digests(self, runs: Mapping[str, int], number: int) -> dict[str, bytes]:
+    async def _collect_digests(self, runs: Mapping[str, int], number: int) -> dict[str, bytes]:
         """Wait until all that take part have finished; return the hashes of those that did not skip it."""
-        give_up_at = self._clock.now() + ANSWER_WAIT_S + self._store_bytes() / _BYTES_PER_S
+        deadline = self._clock.now() + DIGEST_TIMEOUT_S + self._store_bytes() / _HASH_BYTES_PER_S
         while True:
             if not self._engine.is_ready_leader:
                 raise NotLeaderError("this replica has lost the leadership")
             reports = self._reports.all()
-            there = {
+            participants = {
                 name: reports[name] for name in runs if name in reports and reports[name].run == runs[name]
             }
-            if self._clock.now() >= give_up_at or all(one.compared >= number for one in there.values()):
-                return {name: one.digest for name, one in there.items() if _took_part(one, number)}
-            await asyncio.sleep(_LOOK_EVERY_S)
+            if self._clock.now() >= deadline or all(
+                report.compared >= number for report in participants.values()
+            ):
+                return {
+                    name: report.digest
+                    for name, report in participants.items()
+                    if _has_digest(report, number)
+                }
+            await asyncio.sleep(_POLL_EVERY_S)
 
 
-def _took_part(report: Report, number: int) -> bool:
+def _has_digest(report: Report, number: int) -> bool:
     return report.compared == number and report.digest != b""

@@ -34,7 +34,7 @@ class ObjectExpirer:
         machine_now_ms: returns the time of the last batch that was applied.
     """
 
-    __slots__ = ("_batcher", "_deadline_ms", "_leading", "_machine_now_ms", "_next_deadline_ms", "_timer")
+    __slots__ = ("_batcher", "_deadline_ms", "_is_leading", "_machine_now_ms", "_next_deadline_ms", "_timer")
 
     def __init__(
         self,
@@ -46,17 +46,17 @@ class ObjectExpirer:
         self._batcher = batcher
         self._next_deadline_ms = next_deadline_ms
         self._machine_now_ms = machine_now_ms
-        self._leading = False
+        self._is_leading = False
         self._deadline_ms: int | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
-        return f"<ExpiryClock leading={self._leading} deadline_ms={self._deadline_ms}>"
+        return f"<ObjectExpirer leading={self._is_leading} deadline_ms={self._deadline_ms}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether nothing is overdue, and the timer runs for the machine's next deadline or not at all."""
-        deadline_ms = self._next_deadline_ms() if self._leading else None
+        deadline_ms = self._next_deadline_ms() if self._is_leading else None
         if deadline_ms is None:
             return self._deadline_ms is None and self._timer is None
         is_armed = self._deadline_ms == deadline_ms and self._timer is not None
@@ -64,36 +64,36 @@ class ObjectExpirer:
 
     def promote(self) -> None:
         """Start with the deadlines that the machine has."""
-        self._leading = True
-        self.look()
+        self._is_leading = True
+        self.poll()
 
     def demote(self) -> None:
         """Stop the timer: another replica leads."""
-        self._leading = False
-        self._set(None)
+        self._is_leading = False
+        self._set_deadline(None)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Set the timer again if the next deadline has changed; called when a batch was applied."""
-        if self._leading:
+        if self._is_leading:
             deadline_ms = self._next_deadline_ms()
             if deadline_ms != self._deadline_ms:
-                self._set(deadline_ms)
+                self._set_deadline(deadline_ms)
             elif deadline_ms is not None and deadline_ms <= self._machine_now_ms():
                 self._batcher.submit_time()
 
-    def _set(self, deadline_ms: int | None) -> None:
+    def _set_deadline(self, deadline_ms: int | None) -> None:
         self._deadline_ms = deadline_ms
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if deadline_ms is not None:
-            self._wait(self._left_ms(deadline_ms))
+            self._arm_timer(self._remaining_ms(deadline_ms))
 
-    def _wait(self, delay_ms: int) -> None:
+    def _arm_timer(self, delay_ms: int) -> None:
         delay_s = min(max(delay_ms / 1000, _DELAY_S_MIN), STAMP_EVERY_S)
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
-    def _left_ms(self, deadline_ms: int) -> int:
+    def _remaining_ms(self, deadline_ms: int) -> int:
         """Return the time until the next proposal; 0 or less if it is due."""
         stale_ms = self._machine_now_ms() + int(STAMP_EVERY_S * 1000)
         return min(deadline_ms, stale_ms) - self._batcher.now_ms()
@@ -101,10 +101,10 @@ class ObjectExpirer:
     def _on_timer(self) -> None:
         deadline_ms = self._deadline_ms
         assert deadline_ms is not None
-        left_ms = self._left_ms(deadline_ms)
-        if left_ms > 0:
-            self._wait(left_ms)
+        remaining_ms = self._remaining_ms(deadline_ms)
+        if remaining_ms > 0:
+            self._arm_timer(remaining_ms)
             return
         self._batcher.submit_time()
         until_due_ms = deadline_ms - self._batcher.now_ms()
-        self._wait(min(until_due_ms, _RETRY_MS) if until_due_ms > 0 else _RETRY_MS)
+        self._arm_timer(min(until_due_ms, _RETRY_MS) if until_due_ms > 0 else _RETRY_MS)

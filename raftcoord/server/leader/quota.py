@@ -21,25 +21,25 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.machine import Machine
-from raftcoord.protocol.fullness import Fullness, SetFullness, SetStoreLimit
+from raftcoord.protocol.fullness import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.operation import LeaderOperation
 from raftcoord.protocol.requests import Command
 from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock
 from raftcoord.server.health.reports import Report, Reports
-from raftcoord.server.host.store_limit import StoreLimit, limit_in_force
+from raftcoord.server.host.store_limit import StoreLimit, effective_store_limit
 from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.proposals.batcher import Batcher
 
 WARNINGS_PERCENT: Final = (80, 90)
-LOOK_AT_DISKS_EVERY_S: Final = 1.0
+DISK_POLL_EVERY_S: Final = 1.0
 # From which share of the limit on the store gets this full, and below which it is so no more.
-_SHARES: Final = {Fullness.FULL: (1.0, 0.9), Fullness.OVERFULL: (1.25, 1.1)}
+_THRESHOLDS: Final = {QuotaState.FULL: (1.0, 0.9), QuotaState.OVERFULL: (1.25, 1.1)}
 
 logger = logging.getLogger(__name__)
 
 
-class Fill(msgspec.Struct, frozen=True):
+class QuotaUsage(msgspec.Struct, frozen=True):
     """What a replica knows of the room in the store.
 
     Attributes:
@@ -50,18 +50,18 @@ class Fill(msgspec.Struct, frozen=True):
 
     store_bytes: int
     store_bytes_max: int
-    fullness: Fullness
+    fullness: QuotaState
     disk_has_room: bool
-    limit_of: tuple[str, ...] = ()
-    outgrown: Mapping[str, int] = {}
+    limiting_replicas: tuple[str, ...] = ()
+    undersized: Mapping[str, int] = {}
 
 
-def fullness_of(store_bytes: int, store_bytes_max: int, before: Fullness) -> Fullness:
+def fullness_of(store_bytes: int, store_bytes_max: int, previous: QuotaState) -> QuotaState:
     """Return how full a store is, given how full it was before."""
-    fullness = Fullness.HAS_ROOM
+    fullness = QuotaState.HAS_ROOM
     if store_bytes_max:
-        for candidate, (begins, ends) in _SHARES.items():
-            if store_bytes >= store_bytes_max * (ends if before >= candidate else begins):
+        for candidate, (enter_ratio, exit_ratio) in _THRESHOLDS.items():
+            if store_bytes >= store_bytes_max * (exit_ratio if previous >= candidate else enter_ratio):
                 fullness = candidate
     return fullness
 
@@ -89,44 +89,48 @@ class Quota:
         self._engine, self._machine, self._batcher = engine, machine, batcher
         self._bootstrapper = bootstrapper
         self._reports, self._clock = reports, clock
-        self._own = Report(store_bytes_max=store_bytes_max, store_bytes_fit=store_bytes_fit)
-        self._limit = limit_in_force({"": self._own}, is_detected_in_force=False)
-        self._voters_heard: dict[str, Report] = {}  # what each voter said last, by id
-        self._outgrown: set[str] = set()  # the ids of voters whose machines are too small
+        self._own_limits = Report(store_bytes_max=store_bytes_max, store_bytes_fit=store_bytes_fit)
+        self._limit = effective_store_limit({"": self._own_limits}, enforce_detected=False)
+        self._voter_reports: dict[str, Report] = {}  # what each voter said last, by id
+        self._undersized: set[str] = set()  # the ids of voters whose machines are too small
         self._awaits_reports = False
         self._is_leading = False
-        self._is_under_way = self._has_reported = self._is_new = False
+        self._is_in_flight = self._has_reported = self._is_new = False
         self._disks_have_room = True
-        self._without_room: set[str] = set()  # the ids of voters
-        self._look_at_disks_at = 0.0
-        self._seen_bytes = 0  # the size of the store in the last look
+        self._full_voters: set[str] = set()  # the ids of voters
+        self._next_disk_poll_at = 0.0
+        self._last_store_bytes = 0  # the size of the store in the last look
         self._warned_percent = 0
-        self._calm_below_bytes: float = 0  # a smaller store changes nothing
+        self._poll_threshold_bytes: float = 0  # a smaller store changes nothing
 
     def __repr__(self) -> str:
-        return f"<Capacity leading={self._is_leading} under_way={self._is_under_way} {self.fill()!r}>"
+        return f"<Quota leading={self._is_leading} under_way={self._is_in_flight} {self.usage()!r}>"
 
     @property
     def is_at_rest(self) -> bool:
         """Whether the log says how full the store is."""
         if not self._is_leading:
             return True
-        has_looked = self._find_without_room() == self._without_room
-        is_told = self._machine.fullness is self._fullness() and self._limit_to_tell() is None
-        return has_looked and is_told and not (self._is_under_way or self._awaits_reports)
+        is_current = self._find_full_voters() == self._full_voters
+        is_committed = self._machine.quota_state is self._fullness() and self._limit_to_propose() is None
+        return is_current and is_committed and not (self._is_in_flight or self._awaits_reports)
 
-    def fill(self) -> Fill:
+    def usage(self) -> QuotaUsage:
         """Return what this replica knows."""
         machine, limit = self._machine, self._limit
         names = self._engine.status().members() if self._is_leading else {}
         bytes_max = limit.bytes_max if self._is_leading else machine.store_limit or limit.bytes_max
-        return Fill(
-            machine.filled_bytes,
+        return QuotaUsage(
+            machine.quota_used_bytes,
             bytes_max,
-            machine.fullness,
+            machine.quota_state,
             self._engine.has_room,
-            tuple(names[one] for one in limit.owners if one in names),
-            {names[one]: limit.fits[one] for one in sorted(self._outgrown) if one in names},
+            tuple(names[member_id] for member_id in limit.owners if member_id in names),
+            {
+                names[member_id]: limit.detected_limits[member_id]
+                for member_id in sorted(self._undersized)
+                if member_id in names
+            },
         )
 
     def promote(self) -> None:
@@ -134,140 +138,154 @@ class Quota:
         self._is_leading = True
         self._is_new = self._bootstrapper.sets_version
         self._report()
-        is_full = self._machine.fullness is not Fullness.HAS_ROOM
-        self._without_room = self._voters() if is_full else set()  # those who are silent count as before
-        self._look_at_disks_at = 0.0
-        self.look()
+        is_full = self._machine.quota_state is not QuotaState.HAS_ROOM
+        self._full_voters = self._voters() if is_full else set()  # those who are silent count as before
+        self._next_disk_poll_at = 0.0
+        self.poll()
 
     def demote(self) -> None:
         """Another replica leads, or none."""
-        self._is_leading = self._is_under_way = self._awaits_reports = False
-        self._limit = limit_in_force({"": self._own}, is_detected_in_force=False)
+        self._is_leading = self._is_in_flight = self._awaits_reports = False
+        self._limit = effective_store_limit({"": self._own_limits}, enforce_detected=False)
 
-    def look_at_size(self) -> None:
+    def poll_if_near_limit(self) -> None:
         """Entries were applied: `look` at once if the store is anywhere near a limit."""
-        if self._machine.store_bytes >= self._calm_below_bytes:
-            self.look()
+        if self._machine.store_bytes >= self._poll_threshold_bytes:
+            self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Report the own disk, and have the log say what has changed; one of the chores."""
         if self._engine.has_room != self._reports.own.has_room or not self._has_reported:
             self._report()
-        if not self._is_leading or self._is_under_way:
+        if not self._is_leading or self._is_in_flight:
             return
-        now, store_bytes = self._clock.now(), self._machine.filled_bytes
-        if now >= self._look_at_disks_at:
-            self._look_at_disks_at = now + LOOK_AT_DISKS_EVERY_S
-            self._look_at_disks()
-            self._look_at_limits()
-        elif store_bytes == self._seen_bytes:
+        now, store_bytes = self._clock.now(), self._machine.quota_used_bytes
+        if now >= self._next_disk_poll_at:
+            self._next_disk_poll_at = now + DISK_POLL_EVERY_S
+            self._check_disks()
+            self._update_limit()
+        elif store_bytes == self._last_store_bytes:
             return
-        self._seen_bytes = store_bytes
+        self._last_store_bytes = store_bytes
         self._warn()
         fullness = self._fullness()
-        if (limit := self._limit_to_tell()) is not None:
-            self._log(limit)
-        if fullness is not self._machine.fullness:
-            self._tell(fullness)
-        is_calm = fullness is Fullness.HAS_ROOM and not (self._is_under_way or self._warned_percent)
+        if (limit := self._limit_to_propose()) is not None:
+            self._propose(limit)
+        if fullness is not self._machine.quota_state:
+            self._propose_fullness(fullness)
+        is_below_thresholds = fullness is QuotaState.HAS_ROOM and not (
+            self._is_in_flight or self._warned_percent
+        )
         warns_at = self._limit.bytes_max * WARNINGS_PERCENT[0] // 100 if self._limit.bytes_max else math.inf
-        self._calm_below_bytes = min([warns_at, *self._limit.fits.values()]) if is_calm else 0
+        self._poll_threshold_bytes = (
+            min([warns_at, *self._limit.detected_limits.values()]) if is_below_thresholds else 0
+        )
 
-    def _look_at_disks(self) -> None:
-        full = self._without_room = self._find_without_room()
+    def _check_disks(self) -> None:
+        full = self._full_voters = self._find_full_voters()
         has_room = 2 * len(full) < len(self._voters())
         if has_room != self._disks_have_room:
             self._disks_have_room = has_room
             logger.warning("disks_have_room majority=%s full=%s", has_room, ",".join(sorted(full)) or "none")
 
     def _report(self) -> None:
-        own, self._has_reported = self._own, True
+        own, self._has_reported = self._own_limits, True
         self._reports.update(
             has_room=self._engine.has_room,
             store_bytes_max=own.store_bytes_max,
             store_bytes_fit=own.store_bytes_fit,
         )
 
-    def _look_at_limits(self) -> None:
+    def _update_limit(self) -> None:
         status, reports = self._engine.status(), self._reports.all()
         voters = status.members(voters=True)
         # A replica that is down holds the whole store when it returns: what it said last counts.
-        heard = {**self._voters_heard, **reports, status.id or status.name: self._own}
-        self._voters_heard = {one: report for one, report in heard.items() if one in voters}
+        last_reports = {**self._voter_reports, **reports, status.id or status.name: self._own_limits}
+        self._voter_reports = {
+            member_id: report for member_id, report in last_reports.items() if member_id in voters
+        }
         connected = {peer.id for peer in status.peers if peer.connected and peer.standing == "voter"}
         self._awaits_reports = not connected <= reports.keys()
-        before = self._limit
-        limit = limit_in_force(self._voters_heard, is_detected_in_force=self._counts_detected)
-        told = self._machine.store_limit
-        if told and voters.keys() != self._voters_heard.keys() and not 0 < limit.bytes_max <= told:
-            limit = StoreLimit(told, (), limit.fits)  # it may be that of a voter which is down
+        previous = self._limit
+        limit = effective_store_limit(self._voter_reports, enforce_detected=self._enforces_detected_limits)
+        committed_limit = self._machine.store_limit
+        if (
+            committed_limit
+            and voters.keys() != self._voter_reports.keys()
+            and not 0 < limit.bytes_max <= committed_limit
+        ):
+            limit = StoreLimit(
+                committed_limit, (), limit.detected_limits
+            )  # it may be that of a voter which is down
         self._limit = limit
-        if self._limit.bytes_max != before.bytes_max:
-            owners = ",".join(voters[one] for one in self._limit.owners if one in voters)
+        if self._limit.bytes_max != previous.bytes_max:
+            owners = ",".join(voters[member_id] for member_id in self._limit.owners if member_id in voters)
             logger.info("store_limit store_bytes_max=%d replicas=%s", self._limit.bytes_max, owners or "none")
 
     @property
-    def _counts_detected(self) -> bool:
+    def _enforces_detected_limits(self) -> bool:
         """Whether limits count that were only detected (`SetStoreLimit`)."""
         machine = self._machine
         return machine.version >= SetStoreLimit.since and (self._is_new or machine.counts_detected_limits)
 
-    def _limit_to_tell(self) -> SetStoreLimit | None:
+    def _limit_to_propose(self) -> SetStoreLimit | None:
         """Return what the log must say of the limit, if it does not yet."""
         machine, bytes_max = self._machine, self._limit.bytes_max
         if machine.version < SetStoreLimit.since or self._awaits_reports:
             return None
         if bytes_max == (machine.store_limit or 0):
             return None
-        return SetStoreLimit(bytes_max, self._counts_detected)
+        return SetStoreLimit(bytes_max, self._enforces_detected_limits)
 
     def _voters(self) -> set[str]:
         return set(self._engine.status().members(voters=True))
 
-    def _find_without_room(self) -> set[str]:
+    def _find_full_voters(self) -> set[str]:
         voters, reports = self._voters(), self._reports.all()
         # A replica that has stopped for want of room reports no more: what it said last counts.
-        silent = self._without_room & (voters - reports.keys())
-        return silent | {one for one in voters & reports.keys() if not reports[one].has_room}
+        unreported = self._full_voters & (voters - reports.keys())
+        return unreported | {
+            member_id for member_id in voters & reports.keys() if not reports[member_id].has_room
+        }
 
-    def _fullness(self) -> Fullness:
-        before = self._machine.fullness
-        fullness = fullness_of(self._machine.filled_bytes, self._limit.bytes_max, before)
+    def _fullness(self) -> QuotaState:
+        previous = self._machine.quota_state
+        fullness = fullness_of(self._machine.quota_used_bytes, self._limit.bytes_max, previous)
         if self._awaits_reports:
-            fullness = max(fullness, before)
-        return fullness if self._disks_have_room else max(fullness, Fullness.FULL)
+            fullness = max(fullness, previous)
+        return fullness if self._disks_have_room else max(fullness, QuotaState.FULL)
 
-    def _tell(self, fullness: Fullness) -> None:
+    def _propose_fullness(self, fullness: QuotaState) -> None:
         logger.warning(
             "store_fullness now=%s store_bytes=%d store_bytes_max=%d disks_have_room=%s",
             fullness.name.lower(),
-            self._machine.filled_bytes,
+            self._machine.quota_used_bytes,
             self._limit.bytes_max,
             self._disks_have_room,
         )
-        self._log(SetFullness(int(fullness)))
+        self._propose(SetFullness(int(fullness)))
 
-    def _log(self, operation: LeaderOperation[None]) -> None:
+    def _propose(self, operation: LeaderOperation[None]) -> None:
         command: Command[Any] = Command(0, 0, 0, operation)
-        self._is_under_way = self._batcher.submit(self._told, command, bounded=False)
+        self._is_in_flight = self._batcher.submit(self._on_applied, command, bounded=False)
 
-    def _told(self, sequence: int, code: int, payload: Any) -> None:
-        self._is_under_way = False
+    def _on_applied(self, sequence: int, code: int, payload: Any) -> None:
+        self._is_in_flight = False
 
     def _warn(self) -> None:
         """Warn once at each of `WARNINGS_PERCENT`, and of each machine that is too small."""
-        limit, store_bytes = self._limit, self._machine.filled_bytes
-        outgrown = {one for one, size in limit.fits.items() if store_bytes >= size}
-        if outgrown - self._outgrown:
+        limit, store_bytes = self._limit, self._machine.quota_used_bytes
+        undersized = {member_id for member_id, size in limit.detected_limits.items() if store_bytes >= size}
+        if undersized - self._undersized:
             names = self._engine.status().members()
-            for one in sorted(outgrown - self._outgrown):
+            for member_id in sorted(undersized - self._undersized):
                 logger.warning(
                     "store_outgrew_machine replica=%s fits_bytes=%d store_bytes=%d",
-                    names.get(one, one),
-                    limit.fits[one],
+                    names.get(member_id, member_id),
+                    limit.detected_limits[member_id],
                     store_bytes,
                 )
-        self._outgrown = outgrown
+        self._undersized = undersized
         if not limit.bytes_max:
             return
         percent = 100 * store_bytes // limit.bytes_max

@@ -40,14 +40,14 @@ from raftcoord.server.proposals.batcher import Batcher
 
 logger = logging.getLogger(__name__)
 
-LOOK_EVERY_S: Final = 10.0  # clocks may be set meanwhile
+POLL_EVERY_S: Final = 10.0  # clocks may be set meanwhile
 _STEP_S: Final = 0.005
 _TURN_BYTES_MAX: Final = 256 * 1024  # of the items that one operation puts
-_AGAIN_MS: Final = 1000  # after a refusal
-_DENIED_AGAIN_MS: Final = 30_000
-_CLOCKS_DIFFER_MS: Final = 5000  # just after an election, the time of the cluster is not known better
-_REPORTED_MS: Final = 1000
-_SPARE: Final = 1000  # entries of an agenda that do not count any more
+_RETRY_MS: Final = 1000  # after a refusal
+_DENIED_RETRY_MS: Final = 30_000
+_CLOCK_SKEW_LIMIT_MS: Final = 5000  # just after an election, the time of the cluster is not known better
+_REPORT_THRESHOLD_MS: Final = 1000
+_STALE_ENTRIES_SLACK: Final = 1000  # entries of an agenda that do not count any more
 
 
 class Lateness(NamedTuple):
@@ -58,11 +58,11 @@ class Lateness(NamedTuple):
         late_s: for how long the longest of these has been due; 0 if none is.
     """
 
-    prevented: int
+    blocked: int
     late_s: float
 
 
-class Agenda:
+class ScheduleHeap:
     """A time for each of some schedules, such as when to look at it."""
 
     __slots__ = ("_heap", "_times")
@@ -72,7 +72,7 @@ class Agenda:
         self._heap: list[tuple[int, bytes]] = []  # also entries that do not count any more
 
     def __repr__(self) -> str:
-        return f"<Agenda schedules={len(self._times)} next={self.next_ms()}>"
+        return f"<ScheduleHeap schedules={len(self._times)} next={self.next_ms()}>"
 
     def __len__(self) -> int:
         return len(self._times)
@@ -85,11 +85,11 @@ class Agenda:
         if self._times.get(name) != time_ms:
             self._times[name] = time_ms
             heapq.heappush(self._heap, (time_ms, name))
-            if len(self._heap) > 2 * len(self._times) + _SPARE:
+            if len(self._heap) > 2 * len(self._times) + _STALE_ENTRIES_SLACK:
                 self._heap = [(time_ms, name) for name, time_ms in self._times.items()]
                 heapq.heapify(self._heap)
 
-    def forget(self, name: bytes) -> None:
+    def discard(self, name: bytes) -> None:
         """Forget the time of a schedule."""
         self._times.pop(name, None)
 
@@ -100,7 +100,7 @@ class Agenda:
             heapq.heappop(heap)
         return heap[0][0] if heap else None
 
-    def take(self, now_ms: int) -> bytes | None:
+    def pop_due(self, now_ms: int) -> bytes | None:
         """Return the next one, and forget it; None if its time has not come."""
         next_ms = self.next_ms()
         if next_ms is None or next_ms > now_ms:
@@ -118,17 +118,17 @@ class Scheduler:
     """
 
     __slots__ = (
-        "_agenda",
         "_batcher",
         "_clock",
-        "_is_off",
+        "_is_skewed",
         "_late",
-        "_lead",
         "_machine",
-        "_new",
         "_offset_s",
         "_reports",
+        "_term_marker",
         "_timer",
+        "_unplanned",
+        "_upcoming",
         "_wall_clock_ms",
     )
 
@@ -143,76 +143,79 @@ class Scheduler:
     ) -> None:
         self._machine, self._batcher, self._clock = machine, batcher, clock
         self._reports, self._wall_clock_ms = reports, wall_clock_ms
-        self._agenda, self._new = Agenda(), deque[bytes]()  # those whose next time is not known yet
-        self._late = Agenda()  # since when those are due that put nothing
-        self._lead: object | None = None  # tells one lead from the next
+        self._upcoming, self._unplanned = (
+            ScheduleHeap(),
+            deque[bytes](),
+        )  # those whose next time is not known yet
+        self._late = ScheduleHeap()  # since when those are due that put nothing
+        self._term_marker: object | None = None  # tells one lead from the next
         self._timer: asyncio.TimerHandle | None = None  # none while an operation is under way
         self._offset_s = 0.0  # between the time of day and the clock that only goes forward
-        self._is_off = False
+        self._is_skewed = False
 
     def __repr__(self) -> str:
-        return f"<ScheduleClock leading={self._lead is not None} new={len(self._new)} {self._agenda!r}>"
+        return f"<Scheduler leading={self._term_marker is not None} new={len(self._unplanned)} {self._upcoming!r}>"
 
     @property
     def lateness(self) -> Lateness | None:
         """What is due, and not done; None if another replica leads."""
-        if self._lead is None:
+        if self._term_marker is None:
             return None
         now_ms = round((self._offset_s + self._clock.now()) * 1000)
-        since_ms = min(filter(None, (self._late.next_ms(), self._agenda.next_ms())), default=now_ms)
+        since_ms = min(filter(None, (self._late.next_ms(), self._upcoming.next_ms())), default=now_ms)
         return Lateness(len(self._late), max(0, now_ms - since_ms) / 1000)
 
     @property
     def is_at_rest(self) -> bool:
         """Whether it only waits for the next due time."""
-        return self._lead is None or (self._timer is not None and not self._new)
+        return self._term_marker is None or (self._timer is not None and not self._unplanned)
 
-    def look(self, planned: Iterable[bytes]) -> None:
+    def on_schedules_changed(self, planned: Iterable[bytes]) -> None:
         """See when these schedules are due, which have changed; called on each replica."""
-        began_ms = self._wall_clock_ms() - self._batcher.now_ms()
-        if abs(began_ms - self._reports.own.began_ms) > _REPORTED_MS:
-            self._reports.update(began_ms=began_ms)
-        if self._lead is None:
+        epoch_ms = self._wall_clock_ms() - self._batcher.now_ms()
+        if abs(epoch_ms - self._reports.own.began_ms) > _REPORT_THRESHOLD_MS:
+            self._reports.update(began_ms=epoch_ms)
+        if self._term_marker is None:
             return
         for name in planned:
             schedule = self._machine.schedules.table.get(name)
-            if schedule is None or not schedule.goes_on:
-                self._agenda.forget(name)
+            if schedule is None or not schedule.is_active:
+                self._upcoming.discard(name)
             elif schedule.next_ms:
-                self._agenda.set(name, schedule.next_ms)
+                self._upcoming.set(name, schedule.next_ms)
             else:
-                self._new.append(name)
+                self._unplanned.append(name)
         if self._timer is not None:
-            self._wait()
+            self._arm_timer()
 
     def promote(self) -> None:
         """Look at all schedules: the last leader may have had another clock, or other time zones."""
-        self._lead = object()
+        self._term_marker = object()
         if self._machine.schedules.table:
             self._batcher.submit_time()  # it stood still while nobody wrote: now all replicas compare anew
-        self._offset_s = self._time_of_day_ms() / 1000 - self._clock.now()
-        self._new = deque(self._machine.schedules.table)
-        self._wait()
+        self._offset_s = self._trusted_wall_clock_ms() / 1000 - self._clock.now()
+        self._unplanned = deque(self._machine.schedules.table)
+        self._arm_timer()
 
     def demote(self) -> None:
         """Another replica looks after them."""
-        self._lead = None
-        self._agenda, self._late = Agenda(), Agenda()
-        self._new.clear()
+        self._term_marker = None
+        self._upcoming, self._late = ScheduleHeap(), ScheduleHeap()
+        self._unplanned.clear()
         self._stop_timer()
 
-    def _time_of_day_ms(self) -> int:
+    def _trusted_wall_clock_ms(self) -> int:
         own_ms, now_ms = self._wall_clock_ms(), self._batcher.now_ms()
-        known = [each.began_ms for each in self._reports.all().values()]
-        began = sorted(filter(None, [*known, self._machine.schedules.began_ms]))
-        if len(began) < 3:  # of two clocks, nobody knows which one is right
+        reported = [each.began_ms for each in self._reports.all().values()]
+        epochs = sorted(filter(None, [*reported, self._machine.schedules.clock_epoch_ms]))
+        if len(epochs) < 3:  # of two clocks, nobody knows which one is right
             return own_ms
-        middle_ms = began[len(began) // 2] + now_ms
-        is_off = abs(own_ms - middle_ms) >= _CLOCKS_DIFFER_MS
-        if is_off and not self._is_off:
-            logger.warning("clock_differs off_ms=%d: schedules go by that of the others", own_ms - middle_ms)
-        self._is_off = is_off
-        return middle_ms if is_off else own_ms
+        median_ms = epochs[len(epochs) // 2] + now_ms
+        is_skewed = abs(own_ms - median_ms) >= _CLOCK_SKEW_LIMIT_MS
+        if is_skewed and not self._is_skewed:
+            logger.warning("clock_differs off_ms=%d: schedules go by that of the others", own_ms - median_ms)
+        self._is_skewed = is_skewed
+        return median_ms if is_skewed else own_ms
 
     # The timer.
 
@@ -221,115 +224,117 @@ class Scheduler:
             self._timer.cancel()
             self._timer = None
 
-    def _wait(self) -> None:
+    def _arm_timer(self) -> None:
         """Set the timer for whatever is next."""
         self._stop_timer()
-        next_ms = 0 if self._new else self._agenda.next_ms()
-        delay_s = LOOK_EVERY_S if next_ms is None else (next_ms - self._time_of_day_ms()) / 1000
-        delay_s = min(max(delay_s, 0.001), LOOK_EVERY_S)
+        next_ms = 0 if self._unplanned else self._upcoming.next_ms()
+        delay_s = POLL_EVERY_S if next_ms is None else (next_ms - self._trusted_wall_clock_ms()) / 1000
+        delay_s = min(max(delay_s, 0.001), POLL_EVERY_S)
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        now_ms, began_s = self._time_of_day_ms(), self._clock.now()
-        before_s, self._offset_s = self._offset_s, now_ms / 1000 - began_s
+        now_ms, started_at = self._trusted_wall_clock_ms(), self._clock.now()
+        before_s, self._offset_s = self._offset_s, now_ms / 1000 - started_at
         if self._offset_s < before_s - AHEAD_MS_MAX / 1000:
             logger.warning("clock_set_back by_s=%d: some schedules may begin anew", before_s - self._offset_s)
-            self._new = deque(self._machine.schedules.table)
-        turns: list[Turn] = []
+            self._unplanned = deque(self._machine.schedules.table)
+        runs: list[Turn] = []
         size_bytes = 0
         while (
-            len(turns) < TURNS_MAX and size_bytes < _TURN_BYTES_MAX and self._clock.now() - began_s < _STEP_S
+            len(runs) < TURNS_MAX
+            and size_bytes < _TURN_BYTES_MAX
+            and self._clock.now() - started_at < _STEP_S
         ):
-            name = self._new.popleft() if self._new else self._agenda.take(now_ms)
+            name = self._unplanned.popleft() if self._unplanned else self._upcoming.pop_due(now_ms)
             if name is None:
                 break
             schedule = self._machine.schedules.table.get(name)
-            if schedule is None or not schedule.goes_on:
-                self._forget(name)
+            if schedule is None or not schedule.is_active:
+                self._discard(name)
                 continue
-            turn = self._turn_of(schedule, now_ms)
-            if isinstance(turn, int):
-                self._put_off(schedule, turn, now_ms)
+            run = self._plan_run(schedule, now_ms)
+            if isinstance(run, int):
+                self._postpone(schedule, run, now_ms)
             else:
-                turns.append(turn)
-                size_bytes += len(turn.due_ms) * len(schedule.definition.item or b"")
-        if not turns or not self._log(turns, now_ms):
-            self._wait()
+                runs.append(run)
+                size_bytes += len(run.due_ms) * len(schedule.definition.item or b"")
+        if not runs or not self._propose(runs, now_ms):
+            self._arm_timer()
 
-    def _forget(self, name: bytes) -> None:
-        self._agenda.forget(name)
-        self._late.forget(name)
+    def _discard(self, name: bytes) -> None:
+        self._upcoming.discard(name)
+        self._late.discard(name)
 
-    def _put_off(self, schedule: Any, until_ms: int, now_ms: int) -> None:
+    def _postpone(self, schedule: Any, until_ms: int, now_ms: int) -> None:
         """Look at a schedule again later. If it is due already, it is late."""
         name, next_ms = schedule.name, schedule.next_ms
-        self._agenda.set(name, until_ms)
+        self._upcoming.set(name, until_ms)
         if next_ms > now_ms:
-            self._late.forget(name)
+            self._late.discard(name)
         elif next_ms or name not in self._late:  # without a next time, its times cannot be read here
             self._late.set(name, next_ms or now_ms)
 
-    def _log(self, turns: list[Turn], now_ms: int) -> bool:
-        lead = self._lead
+    def _propose(self, runs: list[Turn], now_ms: int) -> bool:
+        term_marker = self._term_marker
 
-        def applied(sequence: int, code: int, payload: Any) -> None:
-            if self._lead is not lead:
+        def on_applied(sequence: int, code: int, payload: Any) -> None:
+            if self._term_marker is not term_marker:
                 return
-            for turn, refused in zip(turns, [code] * len(turns) if code else payload, strict=True):
-                schedule = self._machine.schedules.table.get(turn.name)
-                if not refused:
-                    self._late.forget(turn.name)
+            for run, error_code in zip(runs, [code] * len(runs) if code else payload, strict=True):
+                schedule = self._machine.schedules.table.get(run.name)
+                if not error_code:
+                    self._late.discard(run.name)
                 elif schedule is not None:
-                    self._put_off(schedule, now_ms + _pause_ms(refused), now_ms)
-            self._wait()
+                    self._postpone(schedule, now_ms + _retry_delay_ms(error_code), now_ms)
+            self._arm_timer()
 
-        began_ms = max(0, now_ms - self._batcher.now_ms())
-        command: Command[Any] = Command(0, 0, 0, TakeTurns(turns, now_ms, began_ms))
-        return self._batcher.submit(applied, command, bounded=False)
+        epoch_ms = max(0, now_ms - self._batcher.now_ms())
+        command: Command[Any] = Command(0, 0, 0, TakeTurns(runs, now_ms, epoch_ms))
+        return self._batcher.submit(on_applied, command, bounded=False)
 
-    def _turn_of(self, schedule: Any, now_ms: int) -> Turn | int:
+    def _plan_run(self, schedule: Any, now_ms: int) -> Turn | int:
         """Return what is to be logged for a schedule, or when to look at it again."""
         try:
-            times = cron.read(schedule.definition.times)
+            times = cron.parse_schedule(schedule.definition.times)
             last_ms, next_ms = schedule.last_ms, schedule.next_ms
             if not last_ms or last_ms > now_ms + AHEAD_MS_MAX:  # it is new, or a clock was ahead
-                return _turn(schedule, [], now_ms, times.next_ms(now_ms))
+                return _make_run(schedule, [], now_ms, times.next_ms(now_ms))
             due_ms = times.next_ms(last_ms)
             if due_ms > now_ms:
-                return due_ms if due_ms == next_ms else _turn(schedule, [], last_ms, due_ms)
-            return self._due_turn(schedule, times, due_ms, now_ms)
+                return due_ms if due_ms == next_ms else _make_run(schedule, [], last_ms, due_ms)
+            return self._plan_due_run(schedule, times, due_ms, now_ms)
         except ValueError as error:  # such as a time zone that this host does not know
             logger.error("schedule_unreadable name=%r error=%s", schedule.name, error)
-            return now_ms + _DENIED_AGAIN_MS
+            return now_ms + _DENIED_RETRY_MS
 
-    def _due_turn(self, schedule: Any, times: Any, due_ms: int, now_ms: int) -> Turn | int:
+    def _plan_due_run(self, schedule: Any, times: Any, due_ms: int, now_ms: int) -> Turn | int:
         schedules, definition = self._machine.schedules, schedule.definition
         missed, item = definition.missed, definition.item
         if missed == ALL:
             due, skipped, next_ms = [due_ms], 0, times.next_ms(due_ms)
-            most = max(1, min(ITEMS_MAX, _TURN_BYTES_MAX // max(1, len(item or b""))))
-            while len(due) < most and next_ms <= now_ms:
+            items_max = max(1, min(ITEMS_MAX, _TURN_BYTES_MAX // max(1, len(item or b""))))
+            while len(due) < items_max and next_ms <= now_ms:
                 due.append(next_ms)
                 next_ms = times.next_ms(next_ms)
         else:
             newest_ms, next_ms, skipped = times.newest_ms(due_ms, now_ms)
             due = [newest_ms]
             if missed == NONE and newest_ms <= now_ms - LATE_MS:
-                return _turn(schedule, [], newest_ms, next_ms, skipped + 1)
-        obstacle = schedules.obstacle(schedule, len(due))
+                return _make_run(schedule, [], newest_ms, next_ms, skipped + 1)
+        obstacle = schedules.blocking_code(schedule, len(due))
         if obstacle and len(due) > 1:
             next_ms = due[1]
             del due[1:]
-            obstacle = schedules.obstacle(schedule, 1)
+            obstacle = schedules.blocking_code(schedule, 1)
         if obstacle:
-            return now_ms + _pause_ms(obstacle)
-        return _turn(schedule, due, due[-1], next_ms, skipped)
+            return now_ms + _retry_delay_ms(obstacle)
+        return _make_run(schedule, due, due[-1], next_ms, skipped)
 
 
-def _pause_ms(refused: int) -> int:
-    return _DENIED_AGAIN_MS if refused == Code.DENIED else _AGAIN_MS
+def _retry_delay_ms(error_code: int) -> int:
+    return _DENIED_RETRY_MS if error_code == Code.DENIED else _RETRY_MS
 
 
-def _turn(schedule: Any, due: list[int], last_ms: int, next_ms: int, missed: int = 0) -> Turn:
+def _make_run(schedule: Any, due: list[int], last_ms: int, next_ms: int, missed: int = 0) -> Turn:
     return Turn(schedule.name, schedule.definition.times, schedule.last_ms, due, last_ms, next_ms, missed)

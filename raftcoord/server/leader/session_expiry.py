@@ -21,11 +21,11 @@ from raftcoord.machine import Machine, SessionView
 from raftcoord.machine.machine import SESSIONS_MAX
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions
-from raftcoord.protocol.tokens import NO_BEARER
+from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.runtime import Clock
 from raftcoord.server.net.connection import Connection
 from raftcoord.server.proposals.batcher import Batcher
-from raftcoord.server.timer_heap import SharedTimer
+from raftcoord.server.timer_heap import TimerHeap
 
 logger = logging.getLogger(__name__)
 
@@ -39,10 +39,10 @@ class SessionEntry:
     is never reset: the command will be applied unless this replica loses leadership.
     """
 
-    __slots__ = ("connection", "ended", "expiring", "identifier", "nonce", "renewed_at", "token", "ttl_ms")
+    __slots__ = ("connection", "ended", "expiring", "nonce", "renewed_at", "session_id", "token", "ttl_ms")
 
     def __init__(self, view: SessionView, now: float) -> None:
-        self.identifier = view.id
+        self.session_id = view.id
         self.ttl_ms = view.ttl_ms
         self.nonce = view.nonce
         self.token = view.token
@@ -53,7 +53,7 @@ class SessionEntry:
 
     def __repr__(self) -> str:
         return (
-            f"<SessionEntry {self.identifier} ttl_ms={self.ttl_ms} renewed_at={self.renewed_at:.3f} "
+            f"<SessionEntry {self.session_id} ttl_ms={self.ttl_ms} renewed_at={self.renewed_at:.3f} "
             f"expiring={self.expiring} ended={self.ended} attached={self.connection is not None}>"
         )
 
@@ -62,7 +62,9 @@ class SessionEntry:
         if self.ended:
             return None
         connection = self.connection
-        heard_at = self.renewed_at if connection is None else max(self.renewed_at, connection.heard_at)
+        heard_at = (
+            self.renewed_at if connection is None else max(self.renewed_at, connection.last_received_at)
+        )
         return heard_at + self.ttl_ms / 1000
 
 
@@ -75,11 +77,11 @@ class SessionExpirer:
         self._machine = machine
         self._batcher = batcher
         self._clock = clock
-        self._deadlines: SharedTimer[SessionEntry] = SharedTimer(clock, SessionEntry.deadline, self._expire)
+        self._deadlines: TimerHeap[SessionEntry] = TimerHeap(clock, SessionEntry.deadline, self._expire)
         self.entries: dict[int, SessionEntry] = {}
 
     def __repr__(self) -> str:
-        return f"<SessionClock sessions={len(self.entries)} {self._deadlines!r}>"
+        return f"<SessionExpirer sessions={len(self.entries)} {self._deadlines!r}>"
 
     @property
     def is_at_rest(self) -> bool:
@@ -91,70 +93,70 @@ class SessionExpirer:
         self.demote()
         now = self._clock.now()
         for view in self._machine.sessions():
-            self._watch(view, now)
+            self._track(view, now)
 
     def demote(self) -> None:
         """Forget everything: another replica measures now."""
         self.entries.clear()
         self._deadlines.clear()
 
-    def opened(self, view: SessionView) -> None:
+    def on_opened(self, view: SessionView) -> None:
         """A session was opened; do nothing if it is known."""
         if view.id not in self.entries:
-            self._watch(view, self._clock.now())
+            self._track(view, self._clock.now())
 
-    def ended(self, identifier: int) -> SessionEntry | None:
+    def on_ended(self, session_id: int) -> SessionEntry | None:
         """A session has ended in the machine; return its entry if there was one."""
-        entry = self.entries.pop(identifier, None)
+        entry = self.entries.pop(session_id, None)
         if entry is not None:
             entry.ended = True
         return entry
 
-    def alive(self, identifier: int) -> SessionEntry | None:
+    def find_live(self, session_id: int) -> SessionEntry | None:
         """Return the session's entry unless it has ended or is expiring."""
-        entry = self.entries.get(identifier)
+        entry = self.entries.get(session_id)
         return None if entry is None or entry.expiring else entry
 
-    def has_room_for(self, bearer: str) -> bool:
+    def has_room_for(self, principal: str) -> bool:
         """Whether the bearer of this token may open another session (invariant 4)."""
         free = SESSIONS_MAX - len(self.entries)
-        if bearer == NO_BEARER or len(self.entries) < free:  # to count them takes a while
+        if principal == ANONYMOUS or len(self.entries) < free:  # to count them takes a while
             return True
-        return sum(entry.token == bearer for entry in self.entries.values()) < free
+        return sum(entry.token == principal for entry in self.entries.values()) < free
 
     def attach(self, entry: SessionEntry, connection: Connection) -> None:
         """Connect a session to a connection, and close its previous one."""
-        older, entry.connection = entry.connection, connection
+        previous, entry.connection = entry.connection, connection
         entry.renewed_at = self._clock.now()
-        connection.session, connection.ttl_ms = entry.identifier, entry.ttl_ms
-        if older is not None:
-            older.close()
+        connection.session, connection.ttl_ms = entry.session_id, entry.ttl_ms
+        if previous is not None:
+            previous.close()
 
     def detach(self, connection: Connection) -> None:
         """A connection has ended; its session lives for a time to live after the client's last message."""
         entry = self.entries.get(connection.session)
         if entry is not None and entry.connection is connection:
             entry.connection = None
-            entry.renewed_at = max(entry.renewed_at, connection.heard_at)
+            entry.renewed_at = max(entry.renewed_at, connection.last_received_at)
 
-    def _watch(self, view: SessionView, now: float) -> None:
+    def _track(self, view: SessionView, now: float) -> None:
         entry = self.entries[view.id] = SessionEntry(view, now)
         self._deadlines.add(entry)
 
     def _expire(self, due: list[SessionEntry]) -> None:
         expired = []
         for entry in due:
-            if entry.connection is not None and entry.connection.excuse_silence():
+            if entry.connection is not None and entry.connection.renew_if_backlogged():
                 self._deadlines.add(entry)
                 continue
             entry.expiring = True
-            expired.append(entry.identifier)
+            expired.append(entry.session_id)
         for start in range(0, len(expired), EXPIRIES_PER_COMMAND_MAX):
             self._propose(expired[start : start + EXPIRIES_PER_COMMAND_MAX])
 
-    def _propose(self, identifiers: list[int]) -> None:
-        logger.info("sessions_expiring count=%d first=%d", len(identifiers), identifiers[0])
-        command: Command[Any] = Command(0, 0, 0, ExpireSessions(identifiers))
+    def _propose(self, session_ids: list[int]) -> None:
+        logger.info("sessions_expiring count=%d first=%d", len(session_ids), session_ids[0])
+        command: Command[Any] = Command(0, 0, 0, ExpireSessions(session_ids))
         self._batcher.submit(_ignore_result, command, bounded=False)
 
 

@@ -7,9 +7,9 @@ Invariants:
   1. The leadership goes only to a voter that has all committed entries, has applied its log, has room on its
      disk, and has a disk at least four times as fast. So it does not come back for the same reason before the
      two disks have changed places.
-  2. Two such transfers in a cluster are at least `LEADS_FOR_S` apart, whoever made them: each leader first
+  2. Two such transfers in a cluster are at least `LEADERSHIP_MIN_S` apart, whoever made them: each leader first
      leads for that long.
-  3. A single pause of a disk is no reason: the median must be bad for `LOOKS` looks in a row.
+  3. A single pause of a disk is no reason: the median must be bad for `SLOW_POLLS_MIN` looks in a row.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ from raftcoord.runtime import Clock
 from raftcoord.server.health.operator_warnings import SLOW_SYNC_MS
 from raftcoord.server.health.reports import Reports
 
-TIMES_FASTER: Final = 10  # as bounds of the histogram: so it is at least four times as fast
-LEADS_FOR_S: Final = 60.0
-TRIES_AGAIN_S: Final = 600.0  # writes wait during a transfer, and one that fails takes seconds
-LOOKS: Final = 5
+SPEEDUP_MIN: Final = 10  # as bounds of the histogram: so it is at least four times as fast
+LEADERSHIP_MIN_S: Final = 60.0
+RETRY_S: Final = 600.0  # writes wait during a transfer, and one that fails takes seconds
+SLOW_POLLS_MIN: Final = 5
 
 logger = logging.getLogger(__name__)
 
 
-class SlowLeader:
+class SlowDiskTransfer:
     """Compares the disk of this replica with the others', while it leads."""
 
     def __init__(self, engine: Engine, reports: Reports, clock: Clock) -> None:
         self._engine, self._reports = engine, reports
         self._clock = clock
-        self._may_at: float | None = None  # None: this replica does not lead
-        self._slow_looks = 0
+        self._next_transfer_at: float | None = None  # None: this replica does not lead
+        self._slow_polls = 0
         self._transfer: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
-        return f"<SlowLeader slow_looks={self._slow_looks} transfer={self._transfer}>"
+        return f"<SlowDiskTransfer slow_looks={self._slow_polls} transfer={self._transfer}>"
 
     @property
     def is_at_rest(self) -> bool:
@@ -51,11 +51,11 @@ class SlowLeader:
 
     def promote(self) -> None:
         """This replica is a ready leader."""
-        self._may_at, self._slow_looks = self._clock.now() + LEADS_FOR_S, 0
+        self._next_transfer_at, self._slow_polls = self._clock.now() + LEADERSHIP_MIN_S, 0
 
     def demote(self) -> None:
         """Another replica leads, or none."""
-        self._may_at = None
+        self._next_transfer_at = None
 
     async def stop(self) -> None:
         """End what is under way."""
@@ -63,24 +63,29 @@ class SlowLeader:
             self._transfer.cancel()
             await asyncio.wait([self._transfer])
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Begin a transfer if that is due; called every few seconds."""
-        if self._may_at is None:
+        if self._next_transfer_at is None:
             return
         now = self._clock.now()
-        target = self._faster()
-        self._slow_looks = 0 if target is None else self._slow_looks + 1
-        if target is not None and self._slow_looks >= LOOKS and now >= self._may_at and self.is_at_rest:
-            self._may_at = now + TRIES_AGAIN_S
-            self._transfer = asyncio.get_running_loop().create_task(self._hand_over(target))
+        target = self._find_faster_voter()
+        self._slow_polls = 0 if target is None else self._slow_polls + 1
+        if (
+            target is not None
+            and self._slow_polls >= SLOW_POLLS_MIN
+            and now >= self._next_transfer_at
+            and self.is_at_rest
+        ):
+            self._next_transfer_at = now + RETRY_S
+            self._transfer = asyncio.get_running_loop().create_task(self._transfer_leadership(target))
 
-    def _faster(self) -> str | None:
+    def _find_faster_voter(self) -> str | None:
         """Return the id of the voter with the fastest disk, if that is far faster than this one's."""
         own_ms = self._reports.own.sync_ms
         if own_ms < SLOW_SYNC_MS:
             return None
         reports, status = self._reports.all(), self._engine.status()
-        able = {
+        candidates = {
             peer.id: reports[peer.id].sync_ms
             for peer in status.peers
             if peer.standing == "voter"
@@ -89,11 +94,11 @@ class SlowLeader:
             and peer.id in reports
             and reports[peer.id].has_room
             and not reports[peer.id].behind
-            and 0 < reports[peer.id].sync_ms * TIMES_FASTER <= own_ms
+            and 0 < reports[peer.id].sync_ms * SPEEDUP_MIN <= own_ms
         }
-        return min(able, key=lambda one: able[one], default=None)
+        return min(candidates, key=lambda member_id: candidates[member_id], default=None)
 
-    async def _hand_over(self, target: str) -> None:
+    async def _transfer_leadership(self, target: str) -> None:
         own_ms = self._reports.own.sync_ms
         logger.warning("disk_too_slow_to_lead sync_ms=%d next=%s", own_ms, target)
         try:

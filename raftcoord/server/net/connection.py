@@ -21,8 +21,8 @@ from typing import Any, Final, TypeAlias, cast
 import msgspec
 
 from raftcoord.protocol.addresses import join_address
-from raftcoord.protocol.authentication import ReplicaSide
-from raftcoord.protocol.errors import STANDS_BY, Code
+from raftcoord.protocol.authentication import ReplicaAuthExchange
+from raftcoord.protocol.errors import STANDBY_CODES, Code
 from raftcoord.protocol.frames import (
     FRAME_BYTES_MAX,
     HEADER_BYTES,
@@ -31,17 +31,17 @@ from raftcoord.protocol.frames import (
     FrameDecoder,
     FrameError,
 )
-from raftcoord.protocol.tokens import NO_BEARER
+from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.runtime import Clock
-from raftcoord.runtime.tls import certificate_of
+from raftcoord.runtime.tls import channel_binding
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.metrics import Metrics
 
 HELLO_BYTES_MAX: Final = 16 * 1024
 HELLO_TIMEOUT_S: Final = 5.0
 ATTACH_TIMEOUT_S: Final = 30.0
-SILENCE_MARGIN_S: Final = 1.0
-OBSERVER_SILENCE_S: Final = 300.0
+IDLE_MARGIN_S: Final = 1.0
+OBSERVER_IDLE_TIMEOUT_S: Final = 300.0
 CLOSE_GRACE_S: Final = 2.0
 WRITE_BUFFER_HIGH_BYTES: Final = 256 * 1024  # over this, messages wait here
 READ_ANSWERS_BYTES_MAX: Final = FRAME_BYTES_MAX  # over this, calls are answered BUSY
@@ -50,7 +50,7 @@ READS_OF_TURN_BYTES_MAX: Final = 8 * 1024 * 1024  # over this, reads wait for th
 # Bound on what all clients have not read. A read gets at most a sixteenth of the room that is left, so that
 # clients which read slowly cannot keep others from small answers.
 UNREAD_BYTES_MAX: Final = 512 * 1024 * 1024
-_ROOM_SHARE: Final = 16
+_FREE_SPACE_DIVISOR: Final = 16
 # Bound on the incomplete frames of all connections; beyond it, those with the largest ones are cut off.
 BUFFERED_BYTES_MAX: Final = 512 * 1024 * 1024
 BUFFERED_BYTES_FREE: Final = 64 * 1024
@@ -83,7 +83,7 @@ class ProtocolViolation(Exception):
 Handler: TypeAlias = Callable[["Connection", Any], None]
 
 
-class Shared(msgspec.Struct, kw_only=True):
+class ConnectionContext(msgspec.Struct, kw_only=True):
     """Shared by all client connections of a replica: settings, counters and callbacks.
 
     `rejected` is called with a reason and a text when a client has broken the protocol, and `crowded` when
@@ -96,19 +96,19 @@ class Shared(msgspec.Struct, kw_only=True):
     clock: Clock
     limits: Limits
     metrics: Metrics
-    opened: Callable[[Connection], None]
-    closed: Callable[[Connection], None]
-    rejected: Callable[[Connection, str, str], None]
-    crowded: Callable[[], None]
+    on_opened: Callable[[Connection], None]
+    on_closed: Callable[[Connection], None]
+    on_rejected: Callable[[Connection, str, str], None]
+    on_buffers_full: Callable[[], None]
     wake: Callable[[], None]
-    unwritten: list[Connection] = []
-    standing_by: dict[Connection, Handler] = {}
+    unflushed: list[Connection] = []
+    standby_handlers: dict[Connection, Handler] = {}
     buffered_bytes: int = 0
     turn_bytes: int = 0
     unread_bytes: int = 0
 
 
-def shown(value: Any) -> str:
+def short_repr(value: Any) -> str:
     """Return a part of a message as a short text, for answers and logs."""
     # Containers are not shown: repr fails on values that are nested too deep.
     return f"{value!r:.40}" if type(value) in _SHOWABLE else type(value).__name__
@@ -121,7 +121,7 @@ class Connection(asyncio.Protocol):
         session: the identifier of its session; 0 if it has none.
         heard_at: when bytes last arrived, by the replica's clock. That renews the session
             (`server/leader/session_expiry.py`).
-        bearer: the name of the token that the client has proved; `NO_BEARER` if none.
+        bearer: the name of the token that the client has proved; `ANONYMOUS` if none.
         buffered_bytes: of a frame that is not complete.
         who: what the audit log calls the client; empty before its hello.
         proving: the proof that the replica has asked for.
@@ -130,7 +130,7 @@ class Connection(asyncio.Protocol):
 
     __slots__ = (
         "_decoder",
-        "_is_unwritten",
+        "_needs_flush",
         "_out",
         "_out_bytes",
         "_reading_paused",
@@ -138,33 +138,33 @@ class Connection(asyncio.Protocol):
         "_transport",
         "_unread_bytes",
         "_write_paused",
-        "bearer",
+        "announced_replicas",
+        "announced_version",
+        "auth_exchange",
         "buffered_bytes",
+        "client_label",
         "closed",
         "connected_at",
         "greeted",
         "handler",
-        "heard_at",
-        "is_surplus",
+        "in_flight",
+        "is_over_limit",
+        "last_received_at",
         "offsets",
         "peer",
-        "proving",
+        "principal",
         "session",
         "state",
-        "told_replicas",
-        "told_version",
         "ttl_ms",
-        "unanswered",
-        "who",
     )
 
-    def __init__(self, shared: Shared, handler: Handler) -> None:
+    def __init__(self, shared: ConnectionContext, handler: Handler) -> None:
         self._shared = shared
         self._decoder = FrameDecoder(HELLO_BYTES_MAX)
         self.buffered_bytes = 0
         self._out: list[bytes] = []  # whole messages that the transport has not got yet
         self._out_bytes = 0
-        self._is_unwritten = False  # it is in `Shared.unwritten`
+        self._needs_flush = False  # it is in `ConnectionContext.unwritten`
         self._transport: asyncio.Transport | None = None
         self._reading_paused = False
         self._write_paused = False
@@ -174,22 +174,22 @@ class Connection(asyncio.Protocol):
         self.handler = handler
         self.session = 0
         self.ttl_ms = 0
-        self.told_replicas: tuple[str, ...] = ()  # the addresses that the client knows from here
-        self.told_version = 0  # that of the cluster, as the client knows it
-        self.is_surplus = False  # over the connection limit: its hello will be refused
+        self.announced_replicas: tuple[str, ...] = ()  # the addresses that the client knows from here
+        self.announced_version = 0  # that of the cluster, as the client knows it
+        self.is_over_limit = False  # over the connection limit: its hello will be refused
         self.peer = "?"
-        self.bearer = NO_BEARER
-        self.who = ""
+        self.principal = ANONYMOUS
+        self.client_label = ""
         self.offsets: dict[bytes, int] = {}  # of topics: the next message that the client needs
-        self.proving: ReplicaSide | None = None
+        self.auth_exchange: ReplicaAuthExchange | None = None
         self.greeted: asyncio.Future[None] | None = None
-        self.connected_at = self.heard_at = shared.clock.now()
-        self.unanswered: set[int] = set()  # sequences without any answer; bounded by in_flight_max
+        self.connected_at = self.last_received_at = shared.clock.now()
+        self.in_flight: set[int] = set()  # sequences without any answer; bounded by in_flight_max
 
     def __repr__(self) -> str:
         return (
             f"<Connection peer={self.peer} state={self.state.value} session={self.session} "
-            f"unanswered={len(self.unanswered)} out_bytes={self._out_bytes}>"
+            f"unanswered={len(self.in_flight)} out_bytes={self._out_bytes}>"
         )
 
     # --- what asyncio calls
@@ -201,7 +201,7 @@ class Connection(asyncio.Protocol):
         address = transport.get_extra_info("peername")
         if isinstance(address, tuple) and len(address) >= 2:
             self.peer = join_address(*address[:2])
-        self._shared.opened(self)
+        self._shared.on_opened(self)
 
     def data_received(self, data: bytes) -> None:
         was_closed = self.closed
@@ -209,7 +209,7 @@ class Connection(asyncio.Protocol):
             return
         shared = self._shared
         shared.metrics.bytes_received += len(data)
-        self.heard_at = shared.clock.now()
+        self.last_received_at = shared.clock.now()
         try:
             messages = self._decoder.feed(data)
             for message in messages:
@@ -225,10 +225,10 @@ class Connection(asyncio.Protocol):
                 self._account_buffer()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._leave()
+        self._mark_closed()
         self._transport = None
-        self._look_at_unread()
-        self._shared.closed(self)
+        self._account_unread()
+        self._shared.on_closed(self)
 
     def pause_writing(self) -> None:
         self._write_paused = True
@@ -236,7 +236,7 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._write_paused = False
         self.flush()
-        self._look_at_unread()
+        self._account_unread()
 
     # --- what the handlers call
 
@@ -248,50 +248,50 @@ class Connection(asyncio.Protocol):
     @property
     def certificate(self) -> bytes:
         """The hash of the certificate that was shown here; empty if the client does not speak TLS."""
-        return b"" if self._transport is None else certificate_of(self._transport)
+        return b"" if self._transport is None else channel_binding(self._transport)
 
-    def user(self, owner_of: Callable[[Any, Any], int | None]) -> int | None:
+    def peer_uid(self, owner_of: Callable[[Any, Any], int | None]) -> int | None:
         """Return the user of this machine who has opened the connection, as `owner_of` knows it."""
         transport = self._transport
         if transport is None:
             return None
         return owner_of(transport.get_extra_info("peername"), transport.get_extra_info("sockname"))
 
-    def become(self, state: ConnectionState, handler: Handler, decode: Callable[[bytes], Any]) -> None:
+    def set_state(self, state: ConnectionState, handler: Handler, decode: Callable[[bytes], Any]) -> None:
         """Enter another state; a connection that was accepted may send frames of full size."""
-        self._greet()
-        self._shared.standing_by.pop(self, None)
+        self._finish_handshake()
+        self._shared.standby_handlers.pop(self, None)
         self._decoder.decode = decode
         self.state = state
         self.handler = handler
         self._decoder.frame_bytes_max = self._shared.limits.frame_bytes_max
 
-    def stand_by(self, handler: Handler) -> None:
+    def enter_standby(self, handler: Handler) -> None:
         """Keep a client that has proved its token for the time when this replica leads.
 
         After a failover, all clients come at once. Then nobody has the time for as many handshakes.
         """
-        self._greet()
-        self._shared.standing_by[self] = handler
+        self._finish_handshake()
+        self._shared.standby_handlers[self] = handler
         self.state, self.handler = ConnectionState.STANDBY, handler
 
-    def may_stand_by(self, handler: Handler) -> None:
+    def allow_standby(self, handler: Handler) -> None:
         """If the present hello is refused for now, its client stands by."""
-        self._shared.standing_by[self] = handler
+        self._shared.standby_handlers[self] = handler
 
     @property
-    def stands_by_for(self) -> Handler | None:
+    def standby_handler(self) -> Handler | None:
         """What handles the next hello, if the client stands by after the present one."""
-        return self._shared.standing_by.get(self)
+        return self._shared.standby_handlers.get(self)
 
-    def accept(self, sequence: int) -> bool:
+    def admit_request(self, sequence: int) -> bool:
         """Count a request as in flight; return False if there are too many."""
-        unanswered, in_flight_max = self.unanswered, self._shared.limits.in_flight_max
-        if len(unanswered) >= in_flight_max:
+        in_flight, in_flight_max = self.in_flight, self._shared.limits.in_flight_max
+        if len(in_flight) >= in_flight_max:
             return False
-        unanswered.add(sequence)
-        if len(unanswered) >= in_flight_max:
-            self._update_reading()
+        in_flight.add(sequence)
+        if len(in_flight) >= in_flight_max:
+            self._apply_backpressure()
         return True
 
     def send(self, message: Any) -> None:
@@ -301,18 +301,18 @@ class Connection(asyncio.Protocol):
         payload = _encode(message)
         length = len(payload)
         if length + self._out_bytes > READ_ANSWERS_BYTES_MAX:
-            payload = self._bounded(payload, message[0])
+            payload = self._limit_response(payload, message[0])
             length = len(payload)
-        if not self._is_unwritten:
-            self._is_unwritten = True
-            unwritten = self._shared.unwritten
-            if not unwritten:  # else that turn is to come
+        if not self._needs_flush:
+            self._needs_flush = True
+            unflushed = self._shared.unflushed
+            if not unflushed:  # else that turn is to come
                 self._shared.wake()
-            unwritten.append(self)
+            unflushed.append(self)
         self._out.append(length.to_bytes(HEADER_BYTES, "big") + payload)
         self._out_bytes += HEADER_BYTES + length
 
-    def _bounded(self, payload: bytes, sequence: int) -> bytes:
+    def _limit_response(self, payload: bytes, sequence: int) -> bytes:
         """Return what to send instead of an answer that is too large, or that follows too many others."""
         if len(payload) > FRAME_BYTES_MAX:
             text = f"the answer has {len(payload)} bytes, too many for a frame"
@@ -331,34 +331,36 @@ class Connection(asyncio.Protocol):
             self._out_bytes += HEADER_BYTES + len(payload)
             self.flush()
 
-    def answer(self, sequence: int, code: int, payload: Any) -> None:
+    def respond(self, sequence: int, code: int, payload: Any) -> None:
         """Answer a request. After WAITING, `send` sends the final answer."""
-        self.unanswered.discard(sequence)
+        self.in_flight.discard(sequence)
         if self._reading_paused:
-            self._update_reading()
+            self._apply_backpressure()
         self.send((sequence, code, payload))
 
-    def answer_first(self, sequence: int, code: int, payload: Any) -> None:
+    def respond_first(self, sequence: int, code: int, payload: Any) -> None:
         """Answer a keep-alive before all that waits: the client must learn in time that it has a session."""
-        self.answer(sequence, code, payload)
+        self.respond(sequence, code, payload)
         if len(self._out) > 1:
             self._out.insert(0, self._out.pop())
 
-    def answer_read(self, sequence: int, code: int, payload: Any) -> None:
+    def respond_to_read(self, sequence: int, code: int, payload: Any) -> None:
         """Answer a request that has changed nothing; with BUSY if clients have too much to read already."""
         shared = self._shared
-        room = UNREAD_BYTES_MAX - shared.unread_bytes - shared.turn_bytes
-        if room < _ROOM_SHARE * FRAME_BYTES_MAX and room < _ROOM_SHARE * len(_encode(payload)):
+        free_bytes = UNREAD_BYTES_MAX - shared.unread_bytes - shared.turn_bytes
+        if free_bytes < _FREE_SPACE_DIVISOR * FRAME_BYTES_MAX and free_bytes < _FREE_SPACE_DIVISOR * len(
+            _encode(payload)
+        ):
             code, payload = int(Code.BUSY), "too many answers wait for clients to read them"
         written_bytes = self._out_bytes
-        self.answer(sequence, code, payload)
+        self.respond(sequence, code, payload)
         shared.turn_bytes += self._out_bytes - written_bytes
 
-    def set_aside(self, sequence: int) -> None:
+    def park_request(self, sequence: int) -> None:
         """Do not count a request as in flight any more, because it may wait for a long time."""
-        self.unanswered.discard(sequence)
+        self.in_flight.discard(sequence)
         if self._reading_paused:
-            self._update_reading()
+            self._apply_backpressure()
 
     def end_session(self, *, expired: bool) -> None:
         """The session has ended, and with it all open requests: close.
@@ -366,13 +368,13 @@ class Connection(asyncio.Protocol):
         Args:
             expired: the client has not asked for it, and must be told.
         """
-        if expired or self.unanswered:
+        if expired or self.in_flight:
             self.send((0, int(Code.SESSION_LOST), "the session has expired"))
         self.close()
 
     def flush(self) -> None:
         """Write what was sent, in one write. If the client does not keep up, the rest waits."""
-        self._is_unwritten = False
+        self._needs_flush = False
         out, transport = self._out, self._transport
         while out and not self._write_paused and transport is not None:
             if len(out) == 1:
@@ -381,14 +383,14 @@ class Connection(asyncio.Protocol):
                 data = b"".join(out)
                 out.clear()
             else:
-                data = self._next_piece()
+                data = self._next_chunk()
             self._out_bytes -= len(data)
             self._shared.metrics.bytes_sent += len(data)
             transport.write(data)  # may call pause_writing
         if self._write_paused:
-            self._look_at_unread()
+            self._account_unread()
 
-    def _next_piece(self) -> bytes:
+    def _next_chunk(self) -> bytes:
         """Take as many messages as the transport should get at once."""
         out, count, size_bytes = self._out, 0, 0
         while count < len(out) and size_bytes < WRITE_BUFFER_HIGH_BYTES:
@@ -403,9 +405,9 @@ class Connection(asyncio.Protocol):
         if self.closed:
             return
         self.closed = True  # `flush` may come here again
-        self._shared.rejected(self, reason, text)
+        self._shared.on_rejected(self, reason, text)
         self.flush()
-        self._leave()
+        self._mark_closed()
         if self._transport is not None:
             self._transport.abort()
 
@@ -415,7 +417,7 @@ class Connection(asyncio.Protocol):
             return
         self.flush()
         transport, rest = self._transport, b"".join(self._out)
-        self._leave()
+        self._mark_closed()
         if transport is not None:
             if rest:
                 transport.write(rest)
@@ -428,12 +430,12 @@ class Connection(asyncio.Protocol):
     @property
     def is_backlogged(self) -> bool:
         """Whether so many requests are unanswered that no more are read."""
-        return len(self.unanswered) >= self._shared.limits.in_flight_max
+        return len(self.in_flight) >= self._shared.limits.in_flight_max
 
-    def excuse_silence(self) -> bool:
+    def renew_if_backlogged(self) -> bool:
         """Return whether this replica does not read from the client, which then has its time anew."""
         if self.is_backlogged:
-            self.heard_at = self._shared.clock.now()
+            self.last_received_at = self._shared.clock.now()
         return self.is_backlogged
 
     @property
@@ -446,35 +448,35 @@ class Connection(asyncio.Protocol):
         """Whether the answers to reads in this turn are so large that further reads must wait."""
         return self._shared.turn_bytes > READS_OF_TURN_BYTES_MAX
 
-    def silence_deadline(self) -> float | None:
+    def idle_deadline(self) -> float | None:
         """Return when to close this connection if no more bytes arrive; None if it is closed."""
         match self.state:
             case ConnectionState.HELLO:
                 return self.connected_at + HELLO_TIMEOUT_S
             case ConnectionState.ATTACHING:
-                return self.heard_at + ATTACH_TIMEOUT_S
+                return self.last_received_at + ATTACH_TIMEOUT_S
             case ConnectionState.OBSERVER | ConnectionState.STANDBY:
-                return self.heard_at + OBSERVER_SILENCE_S
+                return self.last_received_at + OBSERVER_IDLE_TIMEOUT_S
             case ConnectionState.SESSION:
-                return self.heard_at + self.ttl_ms / 1000 + SILENCE_MARGIN_S
+                return self.last_received_at + self.ttl_ms / 1000 + IDLE_MARGIN_S
         return None
 
-    def _greet(self) -> None:
+    def _finish_handshake(self) -> None:
         if self.greeted is not None and not self.greeted.done():
             self.greeted.set_result(None)
 
-    def _leave(self) -> None:
-        self._greet()
+    def _mark_closed(self) -> None:
+        self._finish_handshake()
         self.state = ConnectionState.CLOSED
         self.closed = True
-        self._shared.standing_by.pop(self, None)
+        self._shared.standby_handlers.pop(self, None)
         self._out.clear()
         self._out_bytes = 0
         self._shared.buffered_bytes -= self.buffered_bytes
         self.buffered_bytes = 0
-        self.unanswered.clear()
+        self.in_flight.clear()
 
-    def _look_at_unread(self) -> None:
+    def _account_unread(self) -> None:
         """Count what the client has not read, and react if that is too much."""
         transport, unread_bytes = self._transport, 0
         if self._write_paused and transport is not None:
@@ -483,9 +485,9 @@ class Connection(asyncio.Protocol):
         self._unread_bytes = unread_bytes
         if unread_bytes > WRITE_BUFFER_BYTES_MAX:
             self.reject("slow_reader", f"over {WRITE_BUFFER_BYTES_MAX} bytes of answers were not read")
-        self._update_reading()
+        self._apply_backpressure()
 
-    def _update_reading(self) -> None:
+    def _apply_backpressure(self) -> None:
         transport = self._transport
         if transport is None or self.closed:
             return
@@ -493,7 +495,7 @@ class Connection(asyncio.Protocol):
         # Resuming at half the bound avoids a pause and a resume for every single request.
         bound = in_flight_max // 2 if self._reading_paused else in_flight_max - 1
         unread = len(self._out) if self._write_paused else 0
-        pause = unread > in_flight_max or len(self.unanswered) > bound
+        pause = unread > in_flight_max or len(self.in_flight) > bound
         if pause == self._reading_paused:
             return
         self._reading_paused = pause
@@ -501,7 +503,7 @@ class Connection(asyncio.Protocol):
             transport.pause_reading()
         else:
             transport.resume_reading()
-            self.heard_at = self._shared.clock.now()  # until now this replica did not read
+            self.last_received_at = self._shared.clock.now()  # until now this replica did not read
 
     def _account_buffer(self) -> None:
         buffered = self._decoder.buffered_bytes
@@ -509,13 +511,13 @@ class Connection(asyncio.Protocol):
         shared.buffered_bytes += buffered - self.buffered_bytes
         self.buffered_bytes = buffered
         if shared.buffered_bytes > BUFFERED_BYTES_MAX and buffered > BUFFERED_BYTES_FREE:
-            shared.crowded()
+            shared.on_buffers_full()
 
 
 def refuse(connection: Connection, code: Code, payload: Any) -> None:
     """Answer a hello with a refusal, and close unless the client stands by."""
     connection.send((MAGIC, PROTOCOL_VERSION, int(code), payload))
-    if code in STANDS_BY and (handler := connection.stands_by_for) is not None:
-        connection.stand_by(handler)
+    if code in STANDBY_CODES and (handler := connection.standby_handler) is not None:
+        connection.enter_standby(handler)
     else:
         connection.close()

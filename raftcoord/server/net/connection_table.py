@@ -22,7 +22,7 @@ from itertools import takewhile
 from typing import Final
 
 from raftcoord.runtime import Clock
-from raftcoord.runtime.load_shedding import of_busiest_host
+from raftcoord.runtime.load_shedding import from_busiest_host
 from raftcoord.server.config.settings import Limits
 from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.metrics import Metrics
@@ -30,15 +30,15 @@ from raftcoord.server.net.connection import (
     CLOSE_GRACE_S,
     HELLO_TIMEOUT_S,
     Connection,
+    ConnectionContext,
     ConnectionState,
-    Shared,
 )
-from raftcoord.server.timer_heap import SharedTimer
+from raftcoord.server.timer_heap import TimerHeap
 
 logger = logging.getLogger(__name__)
 
-PLACES_OF_TOKEN: Final = 8  # which it gets although others have taken all
-HELLO_PATIENCE_S: Final = 0.5  # so long a client may take for its hello, whoever needs its place
+RESERVED_SLOTS_PER_TOKEN: Final = 8  # which it gets although others have taken all
+HELLO_GRACE_S: Final = 0.5  # so long a client may take for its hello, whoever needs its place
 REJECTIONS_LOGGED_MAX: Final = 20  # in one window; all are counted
 REJECTIONS_WINDOW_S: Final = 10.0
 
@@ -57,25 +57,25 @@ class Connections:
         *,
         clock: Clock,
         limits: Limits,
-        shares: FdBudget,
+        fd_budget: FdBudget,
         metrics: Metrics,
         wake: Callable[[], None],
-        closed: Callable[[Connection], None],
+        on_closed: Callable[[Connection], None],
     ) -> None:
-        self._shares = shares
-        self.shared = Shared(
+        self._fd_budget = fd_budget
+        self.shared = ConnectionContext(
             clock=clock,
             limits=limits,
             metrics=metrics,
-            opened=self._opened,
-            closed=self._closed,
-            rejected=self.count_rejection,
-            crowded=self._free_memory,
+            on_opened=self._register,
+            on_closed=self._unregister,
+            on_rejected=self.count_rejection,
+            on_buffers_full=self._free_memory,
             wake=wake,
         )
-        self._on_closed = closed
+        self._on_closed = on_closed
         self._open: dict[Connection, None] = {}
-        self._silence = SharedTimer(clock, Connection.silence_deadline, self._close_silent)
+        self._idle_timer = TimerHeap(clock, Connection.idle_deadline, self._close_idle)
         self._all_closed: asyncio.Event | None = None
         self._rejections_logged = 0
         self._rejections_since = float("-inf")
@@ -93,23 +93,23 @@ class Connections:
     def is_at_rest(self) -> bool:
         """Whether no connection is open, and nothing is kept of those that were."""
         shared = self.shared
-        held = shared.unwritten or shared.buffered_bytes or shared.unread_bytes or shared.turn_bytes
-        return not (self._open or held) and self._silence.is_at_rest
+        held = shared.unflushed or shared.buffered_bytes or shared.unread_bytes or shared.turn_bytes
+        return not (self._open or held) and self._idle_timer.is_at_rest
 
     async def close(self) -> None:
         """Close all; return when their last answers are written, or after a grace time."""
         self._all_closed = asyncio.Event()
         for connection in self:
             connection.close()
-        self._silence.clear()
+        self._idle_timer.clear()
         if self._open:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._all_closed.wait(), 2 * CLOSE_GRACE_S)
 
     def flush(self) -> None:
         """Write all messages, in one write for each connection."""
-        unwritten, self.shared.unwritten = self.shared.unwritten, []
-        for connection in unwritten:
+        unflushed, self.shared.unflushed = self.shared.unflushed, []
+        for connection in unflushed:
             connection.flush()
         self.shared.turn_bytes = 0
 
@@ -126,32 +126,32 @@ class Connections:
         elif self._rejections_logged == REJECTIONS_LOGGED_MAX + 1:
             logger.warning("client_rejections_not_logged for_s=%g", REJECTIONS_WINDOW_S)
 
-    def has_place(self, connection: Connection) -> bool:
+    def has_reserved_slot(self, connection: Connection) -> bool:
         """Whether a client over the limit gets in, because its token has few connections.
 
         Half of the places over the limit stay free for administrators.
         """
-        if not connection.bearer or len(self) > self._shares.clients + self._shares.surplus // 2:
+        if not connection.principal or len(self) > self._fd_budget.clients + self._fd_budget.surplus // 2:
             return False
-        return sum(each.bearer == connection.bearer for each in self._open) <= PLACES_OF_TOKEN
+        return sum(each.principal == connection.principal for each in self._open) <= RESERVED_SLOTS_PER_TOKEN
 
     # Called by connections.
 
-    def _opened(self, connection: Connection) -> None:
+    def _register(self, connection: Connection) -> None:
         self.shared.metrics.connections_accepted += 1
-        surplus = len(self._open) - self._shares.clients
-        if surplus >= 0 and self._make_room():
+        surplus = len(self._open) - self._fd_budget.clients
+        if surplus >= 0 and self._evict_idle():
             surplus -= 1
         self._open[connection] = None
-        if surplus >= self._shares.surplus:
+        if surplus >= self._fd_budget.surplus:
             connection.reject("too_many", "connection limit")
             return
-        connection.is_surplus = surplus >= 0
-        self._silence.add(connection)
+        connection.is_over_limit = surplus >= 0
+        self._idle_timer.add(connection)
 
-    def _make_room(self) -> bool:
+    def _evict_idle(self) -> bool:
         """Close a connection that stands by, or keeps this replica waiting; return whether there is one."""
-        for connection in self.shared.standing_by:
+        for connection in self.shared.standby_handlers:
             if connection.state is ConnectionState.STANDBY:  # else it is about to get a session
                 connection.close()
                 return True
@@ -160,8 +160,8 @@ class Connections:
         waiting = [each for each in recent if each.state is ConnectionState.HELLO]  # the newest one first
         if not waiting:
             return False
-        oldest = of_busiest_host(waiting)[-1]
-        if oldest.connected_at > now - HELLO_PATIENCE_S:
+        oldest = from_busiest_host(waiting)[-1]
+        if oldest.connected_at > now - HELLO_GRACE_S:
             return False
         oldest.reject("no_hello", "others need its place")
         return True
@@ -170,24 +170,25 @@ class Connections:
         """Cut off a connection with a large incomplete frame."""
         sizes: Counter[str] = Counter()
         for connection in self._open:
-            sizes[connection.bearer] += connection.buffered_bytes
-        greediest, _ = sizes.most_common(1)[0]
+            sizes[connection.principal] += connection.buffered_bytes
+        top_principal, _ = sizes.most_common(1)[0]
         largest = max(
-            (each for each in self._open if each.bearer == greediest), key=lambda each: each.buffered_bytes
+            (each for each in self._open if each.principal == top_principal),
+            key=lambda each: each.buffered_bytes,
         )
         text = f"incomplete frames of all clients are too large; {largest.buffered_bytes} bytes here"
         largest.reject("incomplete_frames", text)
 
-    def _closed(self, connection: Connection) -> None:
+    def _unregister(self, connection: Connection) -> None:
         self._open.pop(connection, None)
         self._on_closed(connection)
         if self._all_closed is not None and not self._open:
             self._all_closed.set()
 
-    def _close_silent(self, due: list[Connection]) -> None:
+    def _close_idle(self, due: list[Connection]) -> None:
         for connection in due:
-            if connection.excuse_silence():
-                self._silence.add(connection)
+            if connection.renew_if_backlogged():
+                self._idle_timer.add(connection)
             elif connection.state is ConnectionState.HELLO:
                 connection.reject("hello_timeout", "the hello timed out")
             else:

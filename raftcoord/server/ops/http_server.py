@@ -10,8 +10,8 @@ Invariants:
      read it.
   3. At most `OPS_REQUESTS_MAX` connections are served at a time. Beyond that, the address with most of them
      loses the oldest one. So a flood does not keep out the probes of others.
-  4. A request must arrive within `REQUEST_S`, and its answer be read within the same time.
-  5. The metrics are made at most once in `METRICS_KEPT_S`, however many ask for them.
+  4. A request must arrive within `REQUEST_TIMEOUT_S`, and its answer be read within the same time.
+  5. The metrics are made at most once in `METRICS_CACHE_S`, however many ask for them.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from raftcoord.protocol.addresses import is_loopback, parse_address
-from raftcoord.protocol.fullness import Fullness
+from raftcoord.protocol.fullness import QuotaState
 from raftcoord.runtime import Network
-from raftcoord.runtime.load_shedding import host_of, of_busiest_host
-from raftcoord.runtime.tls import Certificate, certificate_of
+from raftcoord.runtime.load_shedding import from_busiest_host, peer_host
+from raftcoord.runtime.tls import Certificate, channel_binding
 from raftcoord.server.host.fd_limit import OPS_BOUNDS, OPS_REQUESTS_MAX
 from raftcoord.server.ops.status import Observation, unready_reason
 
 logger = logging.getLogger(__name__)
 
-REQUEST_S: Final = 5.0
+REQUEST_TIMEOUT_S: Final = 5.0
 REQUEST_BYTES_MAX: Final = 16 * 1024
-METRICS_KEPT_S: Final = 1.0
-_REFUSALS: Final = {
-    Fullness.FULL: "the store is full and refuses new data; reads, deletes and releases work",
-    Fullness.OVERFULL: "the store is more than full and refuses new data, locks, leases, waits and events; "
+METRICS_CACHE_S: Final = 1.0
+_QUOTA_WARNINGS: Final = {
+    QuotaState.FULL: "the store is full and refuses new data; reads, deletes and releases work",
+    QuotaState.OVERFULL: "the store is more than full and refuses new data, locks, leases, waits and events; "
     "reads, deletes and releases work",
 }
-_WAS_READ: Final = "a token came in plain text, so others may have read it: rotate it, and use https"
+_TOKEN_EXPOSED: Final = "a token came in plain text, so others may have read it: rotate it, and use https"
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _REASONS: Final = {
     200: "OK",
@@ -52,7 +52,7 @@ _REASONS: Final = {
 }
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """What a request gets."""
 
     status: int
@@ -60,7 +60,7 @@ class Answer(NamedTuple):
     content_type: str = "text/plain; charset=utf-8"
 
 
-Page: TypeAlias = Callable[[], Answer]
+Page: TypeAlias = Callable[[], Response]
 
 
 class OpsServer:
@@ -72,7 +72,7 @@ class OpsServer:
 
     def __init__(self, pages: Mapping[str, Page]) -> None:
         self._pages = pages
-        self._open: dict[_Exchange, None] = {}  # the oldest one first
+        self._open: dict[_HttpConnection, None] = {}  # the oldest one first
         self._listener: asyncio.AbstractServer | None = None
 
     def __repr__(self) -> str:
@@ -81,26 +81,28 @@ class OpsServer:
     async def start(self, network: Network, address: str, certificate: Certificate) -> None:
         """Listen. Raises OSError if that fails."""
         host, port = parse_address(address)
-        self._listener = await network.listen(lambda: _Exchange(self), host, port, certificate, OPS_BOUNDS)
+        self._listener = await network.listen(
+            lambda: _HttpConnection(self), host, port, certificate, OPS_BOUNDS
+        )
 
     async def stop(self) -> None:
         """Close the listener and its connections."""
         if self._listener is not None:
             self._listener.close()
-        for exchange in list(self._open):
-            exchange.abort()
+        for connection in list(self._open):
+            connection.abort()
 
-    def opened(self, exchange: _Exchange) -> None:
+    def on_opened(self, connection: _HttpConnection) -> None:
         """A connection is made: see invariant 3."""
-        self._open[exchange] = None
+        self._open[connection] = None
         if len(self._open) > OPS_REQUESTS_MAX:
-            of_busiest_host(self._open)[0].abort()
+            from_busiest_host(self._open)[0].abort()
 
-    def closed(self, exchange: _Exchange) -> None:
+    def on_closed(self, connection: _HttpConnection) -> None:
         """A connection has ended."""
-        self._open.pop(exchange, None)
+        self._open.pop(connection, None)
 
-    def answer(self, head: bytes, *, is_private: bool) -> Answer:
+    def handle_request(self, head: bytes, *, is_private: bool) -> Response:
         """Answer a request.
 
         Args:
@@ -111,60 +113,60 @@ class OpsServer:
         method, _, rest = first.partition(b" ")
         target, _, version = rest.partition(b" ")
         if not version.startswith(b"HTTP/1."):
-            return Answer(400, b"this is no HTTP request")
+            return Response(400, b"this is no HTTP request")
         if not is_private and any(each.lower().startswith(b"authorization:") for each in headers):
-            return _json(400, {"reason": _WAS_READ})
+            return _json(400, {"reason": _TOKEN_EXPOSED})
         page = self._pages.get(target.partition(b"?")[0].decode("latin-1"))
         if page is None:
-            return Answer(404, f"there is only {', '.join(self._pages)}".encode())
-        return page() if method in (b"GET", b"HEAD") else Answer(405, b"use GET")
+            return Response(404, f"there is only {', '.join(self._pages)}".encode())
+        return page() if method in (b"GET", b"HEAD") else Response(405, b"use GET")
 
 
-class _Exchange(asyncio.Protocol):
+class _HttpConnection(asyncio.Protocol):
     """One connection: a request, its answer, and the end."""
 
     def __init__(self, server: OpsServer) -> None:
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._received = bytearray()
-        self._is_answered = False
+        self._has_responded = False
         self._timer: asyncio.TimerHandle | None = None
         self.host = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.host = host_of(transport)
-        self._limit_time()
-        self._server.opened(self)
+        self.host = peer_host(transport)
+        self._reset_timeout()
+        self._server.on_opened(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._is_answered:
+        if self._has_responded:
             return
         self._received += data
         head, end, _ = self._received.partition(_END_OF_HEAD)
         if end:
-            is_private = bool(certificate_of(self._transport)) or is_loopback(self.host)
-            self._answer(self._server.answer(bytes(head), is_private=is_private))
+            is_private = bool(channel_binding(self._transport)) or is_loopback(self.host)
+            self._respond(self._server.handle_request(bytes(head), is_private=is_private))
         elif len(self._received) > REQUEST_BYTES_MAX:
-            self._answer(Answer(431, b"the request is too long"))
+            self._respond(Response(431, b"the request is too long"))
 
-    def _answer(self, answer: Answer) -> None:
+    def _respond(self, response: Response) -> None:
         assert self._transport is not None
-        self._is_answered = True
-        self._limit_time()
-        allow = "Allow: GET, HEAD\r\n" if answer.status == 405 else ""
+        self._has_responded = True
+        self._reset_timeout()
+        allow = "Allow: GET, HEAD\r\n" if response.status == 405 else ""
         head = (
-            f"HTTP/1.1 {answer.status} {_REASONS[answer.status]}\r\n{allow}"
-            f"Content-Type: {answer.content_type}\r\n"
-            f"Content-Length: {len(answer.body)}\r\nConnection: close\r\n\r\n"
+            f"HTTP/1.1 {response.status} {_REASONS[response.status]}\r\n{allow}"
+            f"Content-Type: {response.content_type}\r\n"
+            f"Content-Length: {len(response.body)}\r\nConnection: close\r\n\r\n"
         )
-        self._transport.write(head.encode() + (b"" if self._received.startswith(b"HEAD ") else answer.body))
+        self._transport.write(head.encode() + (b"" if self._received.startswith(b"HEAD ") else response.body))
         self._transport.close()
 
-    def _limit_time(self) -> None:
+    def _reset_timeout(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(REQUEST_S, self.abort)
+        self._timer = asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self.abort)
 
     def abort(self) -> None:
         """Cut the client off."""
@@ -175,7 +177,7 @@ class _Exchange(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._transport = None
-        self._server.closed(self)
+        self._server.on_closed(self)
 
 
 async def start_ops(
@@ -199,45 +201,47 @@ async def start_ops(
         return None
     registry = make_registry(observe, data_dir)
 
-    def healthz() -> Answer:
-        seen = observe()
-        error = None if seen.is_waiting else seen.failure  # to end the process would not help
+    def healthz() -> Response:
+        observation = observe()
+        error = (
+            None if observation.is_waiting_for_space else observation.failure
+        )  # to end the process would not help
         body: dict[str, Any] = {"healthy": error is None}
         if error is not None:
             body["reason"] = str(error)
         return _json(200 if error is None else 503, body)
 
-    def readyz() -> Answer:
-        seen = observe()
-        reason = str(seen.failure) if seen.failure else unready_reason(seen.engine)
+    def readyz() -> Response:
+        observation = observe()
+        reason = str(observation.failure) if observation.failure else unready_reason(observation.engine)
         body: dict[str, Any] = {"ready": reason is None}
         if reason is not None:
             body["reason"] = reason
         # Still 200: if a balancer took the replicas out, nobody could read or delete either.
-        if refusal := _REFUSALS.get(seen.fill.fullness):
-            body["warning"] = refusal
+        if warning := _QUOTA_WARNINGS.get(observation.quota_usage.fullness):
+            body["warning"] = warning
         return _json(200 if reason is None else 503, body)
 
-    def metrics() -> Answer:
-        return Answer(200, generate_latest(registry), CONTENT_TYPE_LATEST)
+    def metrics() -> Response:
+        return Response(200, generate_latest(registry), CONTENT_TYPE_LATEST)
 
-    server = OpsServer({"/healthz": healthz, "/readyz": readyz, "/metrics": _kept(metrics)})
+    server = OpsServer({"/healthz": healthz, "/readyz": readyz, "/metrics": _cached(metrics)})
     await server.start(network, address, certificate)
     return server
 
 
-def _kept(page: Page) -> Page:
-    """Make a page at most once in `METRICS_KEPT_S`."""
-    kept: list[tuple[float, Answer]] = []
+def _cached(page: Page) -> Page:
+    """Make a page at most once in `METRICS_CACHE_S`."""
+    cache: list[tuple[float, Response]] = []
 
-    def answer() -> Answer:
+    def cached_page() -> Response:
         now = asyncio.get_running_loop().time()
-        if not kept or now - kept[0][0] >= METRICS_KEPT_S:
-            kept[:] = [(now, page())]
-        return kept[0][1]
+        if not cache or now - cache[0][0] >= METRICS_CACHE_S:
+            cache[:] = [(now, page())]
+        return cache[0][1]
 
-    return answer
+    return cached_page
 
 
-def _json(status: int, body: dict[str, Any]) -> Answer:
-    return Answer(status, json.dumps(body).encode(), "application/json; charset=utf-8")
+def _json(status: int, body: dict[str, Any]) -> Response:
+    return Response(status, json.dumps(body).encode(), "application/json; charset=utf-8")

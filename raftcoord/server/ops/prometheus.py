@@ -63,36 +63,38 @@ class ReplicaCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield every metric family."""
-        seen = self._observe()
-        yield from _engine_families(seen.engine)
-        yield from _machine_families(seen)
-        yield from _gateway_families(seen)
-        yield from _disk_families(seen, self._data_dir)
-        yield _certificate_family(seen)
-        yield from _queue_families(seen)
-        yield from _schedule_families(seen)
+        observation = self._observe()
+        yield from _engine_families(observation.engine)
+        yield from _machine_families(observation)
+        yield from _gateway_families(observation)
+        yield from _disk_families(observation, self._data_dir)
+        yield _certificate_family(observation)
+        yield from _queue_families(observation)
+        yield from _schedule_families(observation)
 
 
-def _disk_families(seen: Observation, data_dir: str) -> Iterator[Metric]:
+def _disk_families(observation: Observation, data_dir: str) -> Iterator[Metric]:
     try:
         disk = os.statvfs(data_dir)
     except OSError:  # it has gone, which the replica itself reports
         return
     yield _gauge("disk_bytes", "Size of the disk with the data.", disk.f_blocks * disk.f_frsize)
     yield _gauge("disk_free_bytes", "What is free on it for this replica.", disk.f_bavail * disk.f_frsize)
-    aside = len(seen.upkeep.set_aside)
-    yield _gauge("disk_set_aside", "Whether its folder has `damaged` or `given_up`: how many of them.", aside)
+    quarantined = len(observation.operator_warnings.quarantined)
+    yield _gauge(
+        "disk_set_aside", "Whether its folder has `damaged` or `given_up`: how many of them.", quarantined
+    )
 
 
-def _certificate_family(seen: Observation) -> Metric:
+def _certificate_family(observation: Observation) -> Metric:
     text = "Time until the certificates in a file end that this replica uses, by the setting with its name."
     left_s = GaugeMetricFamily(_PREFIX + "certificate_left_seconds", text, labels=["setting"])
-    for file in seen.upkeep.certificates:
-        left_s.add_metric([file.setting], file.at_s - seen.upkeep.now_s)
+    for file in observation.operator_warnings.certificates:
+        left_s.add_metric([file.setting], file.at_s - observation.operator_warnings.now_s)
     return left_s
 
 
-def _queue_families(seen: Observation) -> Iterator[Metric]:
+def _queue_families(observation: Observation) -> Iterator[Metric]:
     items, idle_s = (
         GaugeMetricFamily(_PREFIX + name, text, labels=["queue"])
         for name, text in (
@@ -100,49 +102,51 @@ def _queue_families(seen: Observation) -> Iterator[Metric]:
             ("queue_idle_seconds", "Time since one of them was taken; 0 if none waits."),
         )
     )
-    for queue in seen.queues():
+    for queue in observation.queues():
         items.add_metric([queue.name], queue.items)
         idle_s.add_metric([queue.name], queue.idle_s)
     yield from (items, idle_s)
 
 
-def _schedule_families(seen: Observation) -> Iterator[Metric]:
+def _schedule_families(observation: Observation) -> Iterator[Metric]:
     text = "Due times of all schedules that got no item, such as while the one before still waited."
-    yield CounterMetricFamily(_PREFIX + "schedule_times_missed", text, value=seen.schedules_missed)
-    prevented, late_s = (
+    yield CounterMetricFamily(_PREFIX + "schedule_times_missed", text, value=observation.schedules_missed)
+    blocked, late_s = (
         GaugeMetricFamily(_PREFIX + name, text)
         for name, text in (
             ("schedules_prevented", "Schedules that are due, and put nothing, on the leader."),
             ("schedules_late_seconds", "For how long the longest of them has been due, on the leader."),
         )
     )
-    if seen.lateness is not None:
-        prevented.add_metric([], seen.lateness.prevented)
-        late_s.add_metric([], seen.lateness.late_s)
-    yield from (prevented, late_s)
+    if observation.lateness is not None:
+        blocked.add_metric([], observation.lateness.blocked)
+        late_s.add_metric([], observation.lateness.late_s)
+    yield from (blocked, late_s)
 
 
-def _machine_families(seen: Observation) -> Iterator[Metric]:
+def _machine_families(observation: Observation) -> Iterator[Metric]:
     release = GaugeMetricFamily(_PREFIX + "release", "1 for the release that runs.", labels=["release"])
     release.add_metric([__version__], 1)
     yield release
-    yield _gauge("cluster_version", "The version of the cluster.", seen.cluster_version)
-    yield _gauge("cluster_version_max", "The newest one that this release knows.", seen.cluster_version_max)
-    counts = seen.counts()
+    yield _gauge("cluster_version", "The version of the cluster.", observation.cluster_version)
+    yield _gauge(
+        "cluster_version_max", "The newest one that this release knows.", observation.cluster_version_max
+    )
+    counts = observation.counts()
     yield _gauge("sessions", "Live sessions.", counts.pop("sessions"))
     yield _gauge("waiters", "Calls that wait in the store.", counts.pop("waiters"))
-    fill = seen.fill
-    yield _gauge("store_bytes", "How much the store holds.", fill.store_bytes)
-    yield _gauge("store_max_bytes", "The limit of the store, on the leader.", fill.store_bytes_max)
-    yield _gauge("store_fullness", "1 while it refuses data, 2 while it refuses locks, too.", fill.fullness)
-    has_room = int(seen.disk_has_room)
+    usage = observation.quota_usage
+    yield _gauge("store_bytes", "How much the store holds.", usage.store_bytes)
+    yield _gauge("store_max_bytes", "The limit of the store, on the leader.", usage.store_bytes_max)
+    yield _gauge("store_fullness", "1 while it refuses data, 2 while it refuses locks, too.", usage.fullness)
+    has_room = int(observation.disk_has_room)
     text = "Age of the newest backup, on the leader."
     backup = GaugeMetricFamily(_PREFIX + "backup_ago_seconds", text)
-    if seen.backup_ago_s is not None:
-        backup.add_metric([], seen.backup_ago_s)
+    if observation.backup_ago_s is not None:
+        backup.add_metric([], observation.backup_ago_s)
     yield backup
     text = "1 while `raftcoord auth observe` lets everybody in."
-    yield _gauge("observed", text, int(seen.access == "observed"))
+    yield _gauge("observed", text, int(observation.access == "observed"))
     yield _gauge("disk_has_room", "1 while the disk has room for the next snapshot.", has_room)
     family = GaugeMetricFamily(_PREFIX + "objects", "What the store holds, by kind.", labels=["kind"])
     for kind, count in counts.items():
@@ -150,15 +154,15 @@ def _machine_families(seen: Observation) -> Iterator[Metric]:
     yield family
 
 
-def _gateway_families(seen: Observation) -> Iterator[Metric]:
-    metrics = seen.metrics
-    yield _gauge("connections", "Open client connections.", seen.connections)
+def _gateway_families(observation: Observation) -> Iterator[Metric]:
+    metrics = observation.metrics
+    yield _gauge("connections", "Open client connections.", observation.connections)
     operations = CounterMetricFamily(
         _PREFIX + "operations",
         "Operations answered, by operation and code.",
         labels=["operation", "code"],
     )
-    counts = {(name_of(kind), _name(code)): count for (kind, code), count in metrics.operations.items()}
+    counts = {(name_of(kind), _code_label(code)): count for (kind, code), count in metrics.operations.items()}
     for labels, count in sorted(counts.items()):
         operations.add_metric(labels, count)
     yield operations
@@ -179,7 +183,11 @@ def _gateway_families(seen: Observation) -> Iterator[Metric]:
         ("sessions_expired", "Sessions that expired while this replica led.", metrics.sessions_expired),
         ("client_received_bytes", "Bytes received from clients.", metrics.bytes_received),
         ("client_sent_bytes", "Bytes sent to clients.", metrics.bytes_sent),
-        ("refusals", "Clients and calls that were refused because no token permits them.", seen.refusals),
+        (
+            "refusals",
+            "Clients and calls that were refused because no token permits them.",
+            observation.denials_total,
+        ),
     ):
         yield CounterMetricFamily(_PREFIX + name, text, value=value)
     yield _histogram("batch_commands", "Commands in one log entry.", metrics.batch_commands)
@@ -229,7 +237,7 @@ def _histogram(name: str, text: str, histogram: Histogram) -> Metric:
     )
 
 
-def _name(code: int) -> str:
+def _code_label(code: int) -> str:
     try:
         return Code(code).name.lower()
     except ValueError:

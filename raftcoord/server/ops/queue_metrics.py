@@ -9,7 +9,7 @@ from raftcoord.protocol.values import pack_name
 from raftcoord.runtime.clock import Clock
 
 
-class SeenQueue(NamedTuple):
+class QueueSample(NamedTuple):
     """One queue at one moment.
 
     Attributes:
@@ -31,24 +31,24 @@ class WatchedQueues:
     def __init__(self, names: str, machine: Machine, clock: Clock) -> None:
         self._machine, self._clock = machine, clock
         self._keys = {name: _keys_of(name) for part in names.split(",") if (name := part.strip())}
-        self._moved: dict[str, tuple[int, float]] = {}  # how often items were taken, and since when
+        self._last_progress: dict[str, tuple[int, float]] = {}  # how often items were taken, and since when
 
     def __repr__(self) -> str:
         return f"<WatchedQueues {list(self._keys)}>"
 
-    def look(self) -> list[SeenQueue]:
+    def collect(self) -> list[QueueSample]:
         """Return the present state of all of them."""
-        now, found = self._clock.now(), []
+        now, samples = self._clock.now(), []
         for name, keys in self._keys.items():
-            seen = [self._machine.queue(key) for key in keys]
-            items, taken = sum(size for size, _ in seen), sum(count for _, count in seen)
-            before = self._moved.get(name)
-            if before is None or before[0] != taken or not items:
-                self._moved[name] = taken, now
-            found.append(SeenQueue(name, items, now - self._moved[name][1]))
-        return found
+            stats = [self._machine.queue_stats(key) for key in keys]
+            items, taken = sum(size for size, _ in stats), sum(count for _, count in stats)
+            previous = self._last_progress.get(name)
+            if previous is None or previous[0] != taken or not items:
+                self._last_progress[name] = taken, now
+            samples.append(QueueSample(name, items, now - self._last_progress[name][1]))
+        return samples
 
 
 def _keys_of(name: str) -> list[bytes]:
-    splits = [(name[:place], name[place + 1 :]) for place, letter in enumerate(name) if letter == "/"]
+    splits = [(name[:index], name[index + 1 :]) for index, character in enumerate(name) if character == "/"]
     return [pack_name(name), *(pack_name(split) for split in splits)]

@@ -9,11 +9,11 @@ import msgspec
 
 from raftcoord.raft.interface import EngineStatus, Role
 from raftcoord.server.health.operator_warnings import OperatorWarnings
-from raftcoord.server.leader.quota import Fill
+from raftcoord.server.leader.quota import QuotaUsage
 from raftcoord.server.leader.scheduler import Lateness
 from raftcoord.server.metrics import Metrics
-from raftcoord.server.ops.queue_metrics import SeenQueue
-from raftcoord.storage.space_reserve import is_out_of_room
+from raftcoord.server.ops.queue_metrics import QueueSample
+from raftcoord.storage.space_reserve import is_out_of_space
 from raftcoord.version import __version__
 
 
@@ -22,7 +22,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
 
     `counts` counts the objects of its machine, which takes a while. `failure` is the error that stopped it.
     `cluster_version_max` is the newest version that its release knows. `backup_ago_s` says on a leader how
-    old the newest good backup is. `refusals` counts what no token permitted. `access` is that of `Judge`,
+    old the newest good backup is. `refusals` counts what no token permitted. `access` is that of `Check`,
     and `observed_for_s` that of `Gateway`. `secret_flaw` says why strangers could guess the secret.
     `schedules_missed` counts their due times without an item, and `lateness` says on a leader what they lack
     now. `ends_with_owner` says whether a program runs the replica, such as `raftcoord up`.
@@ -33,39 +33,39 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     cluster_version: int
     cluster_version_max: int
     counts: Callable[[], dict[str, int]]
-    fill: Fill
+    quota_usage: QuotaUsage
     connections: int
     uptime_s: float
     metrics: Metrics
     failure: BaseException | None
-    queues: Callable[[], list[SeenQueue]] = list
+    queues: Callable[[], list[QueueSample]] = list
     backup_ago_s: float | None = None
-    refusals: int = 0
+    denials_total: int = 0
     schedules_missed: int = 0
     lateness: Lateness | None = None
     access: str = "open"
     observed_for_s: float | None = None
     secret_flaw: str = ""
     ends_with_owner: bool = False
-    upkeep: OperatorWarnings = OperatorWarnings()
+    operator_warnings: OperatorWarnings = OperatorWarnings()
 
     @property
     def disk_has_room(self) -> bool:
         """Whether the disk has room for what the replica writes next."""
-        return self.fill.disk_has_room and not self.is_waiting
+        return self.quota_usage.disk_has_room and not self.is_waiting_for_space
 
     @property
-    def is_waiting(self) -> bool:
+    def is_waiting_for_space(self) -> bool:
         """Whether the replica has stopped only until its disk has room again."""
-        return is_out_of_room(self.failure)
+        return is_out_of_space(self.failure)
 
 
-def status_map(seen: Observation) -> dict[str, Any]:
+def status_map(observation: Observation) -> dict[str, Any]:
     """Return the answer to a status request in plain msgpack values. Indexes count log entries."""
-    engine_status, objects = seen.engine, seen.counts()
+    engine_status, objects = observation.engine, observation.counts()
     sessions = objects.pop("sessions")
     waiters = objects.pop("waiters")
-    fill = seen.fill
+    usage = observation.quota_usage
     return {
         "name": engine_status.name,
         "id": engine_status.id,
@@ -74,8 +74,8 @@ def status_map(seen: Observation) -> dict[str, Any]:
         "identity": engine_status.identity,
         "founders": dict(engine_status.founders),
         "version": __version__,
-        "cluster_version": seen.cluster_version,
-        "cluster_version_max": seen.cluster_version_max,
+        "cluster_version": observation.cluster_version,
+        "cluster_version_max": observation.cluster_version_max,
         "role": engine_status.role.value,
         "term": engine_status.term,
         "leader": engine_status.leader,
@@ -102,33 +102,35 @@ def status_map(seen: Observation) -> dict[str, Any]:
             for peer in engine_status.peers
         ],
         "expected": [list(each) for each in engine_status.expected],
-        "missing": [] if seen.failure else list(engine_status.missing),  # it has closed its connections
+        "missing": []
+        if observation.failure
+        else list(engine_status.missing),  # it has closed its connections
         "sessions": sessions,
         "objects": objects,
         "waiters": waiters,
-        "store_bytes": fill.store_bytes,
-        "store_bytes_max": fill.store_bytes_max,
-        "store_limit_of": list(fill.limit_of),
-        "store_outgrown": dict(fill.outgrown),
-        "fullness": fill.fullness.name.lower(),
-        "disk_has_room": seen.disk_has_room,
+        "store_bytes": usage.store_bytes,
+        "store_bytes_max": usage.store_bytes_max,
+        "store_limit_of": list(usage.limiting_replicas),
+        "store_outgrown": dict(usage.undersized),
+        "fullness": usage.fullness.name.lower(),
+        "disk_has_room": observation.disk_has_room,
         "disk_checked_ago_s": engine_status.disk_checked_ago_s,
-        "problem": None if seen.failure is None else str(seen.failure),
-        **_safety(seen),
-        "ends_with_owner": seen.ends_with_owner,
-        "connections": seen.connections,
-        "uptime_s": seen.uptime_s,
-        "counters": {**engine_status.counters, **seen.metrics.as_counters()},
+        "problem": None if observation.failure is None else str(observation.failure),
+        **_security_status(observation),
+        "ends_with_owner": observation.ends_with_owner,
+        "connections": observation.connections,
+        "uptime_s": observation.uptime_s,
+        "counters": {**engine_status.counters, **observation.metrics.as_counters()},
     }
 
 
-def _safety(seen: Observation) -> dict[str, Any]:
+def _security_status(observation: Observation) -> dict[str, Any]:
     """Say who gets in, and what an operator should look after."""
     return {
-        "warnings": list(seen.upkeep.warnings().values()),
-        "access": seen.access,
-        "observed_for_s": seen.observed_for_s,
-        "secret_flaw": seen.secret_flaw,
+        "warnings": list(observation.operator_warnings.warnings().values()),
+        "access": observation.access,
+        "observed_for_s": observation.observed_for_s,
+        "secret_flaw": observation.secret_flaw,
     }
 
 

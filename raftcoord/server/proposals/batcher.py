@@ -36,8 +36,8 @@ from raftcoord.machine.outcome import Result
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.requests import Command, Request, version_needed
-from raftcoord.protocol.tokens import NO_BEARER
-from raftcoord.protocol.values import NEWER
+from raftcoord.protocol.tokens import ANONYMOUS
+from raftcoord.protocol.values import VERSION_MARKER
 from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock
 from raftcoord.server.metrics import Metrics
@@ -57,13 +57,13 @@ OnResult: TypeAlias = Callable[[int, int, Any], None]  # sequence, code, payload
 class Batch:
     """Commands that become one entry."""
 
-    __slots__ = ("bytes_of_tokens", "compared_bytes", "parts", "proposed_at", "size_bytes", "submitted")
+    __slots__ = ("bytes_by_token", "compared_bytes", "parts", "proposed_at", "size_bytes", "submitted")
 
     def __init__(self) -> None:
         self.parts: list[bytes | memoryview] = []  # one or more for each command
         self.submitted: list[tuple[OnResult, int, type[Operation[Any]]]] = []  # with sequence
         self.size_bytes = self.compared_bytes = 0
-        self.bytes_of_tokens: dict[str, int] = {}
+        self.bytes_by_token: dict[str, int] = {}
         self.proposed_at = 0.0
 
     def __repr__(self) -> str:
@@ -94,16 +94,16 @@ class Batcher:
         "_base_ms",
         "_base_s",
         "_busy_s",
-        "_bytes_of_tokens",
+        "_bytes_by_token",
         "_clock",
         "_engine",
         "_in_flight",
         "_machine",
         "_metrics",
         "_pending_bytes_max",
-        "_pipeline",
         "_waiting",
         "_wake",
+        "_window",
         "is_leading",
         "pending_bytes",
     )
@@ -125,13 +125,13 @@ class Batcher:
         self._wake = wake
         self._pending_bytes_max = pending_bytes_max
         self.pending_bytes = 0
-        self._bytes_of_tokens: dict[str, int] = {}  # of `pending_bytes`
+        self._bytes_by_token: dict[str, int] = {}  # of `pending_bytes`
         self.is_leading = False
         self._base_ms = 0
         self._base_s = 0.0
         self._waiting: deque[Batch] = deque()  # the last one is filling; bounded by _pending_bytes_max
         self._in_flight = 0
-        self._pipeline = InflightWindow()
+        self._window = InflightWindow()
         self._busy_s = 0.0  # that of the engine, when the last batch was answered
 
     def __repr__(self) -> str:
@@ -143,7 +143,7 @@ class Batcher:
     @property
     def is_at_rest(self) -> bool:
         """Whether no command waits or is on its way, and none is counted."""
-        return not (self._waiting or self._in_flight or self.pending_bytes or self._bytes_of_tokens)
+        return not (self._waiting or self._in_flight or self.pending_bytes or self._bytes_by_token)
 
     def promote(self) -> None:
         """Accept commands, and continue cluster time from the last applied batch."""
@@ -151,7 +151,7 @@ class Batcher:
         self._base_s = self._clock.now()
         self.is_leading = True
 
-    def follow(self, machine_now_ms: int) -> None:
+    def sync_time(self, machine_now_ms: int) -> None:
         """As follower, note the time of the newest batch, which the leader has stamped."""
         self._base_ms = machine_now_ms
         self._base_s = self._clock.now()
@@ -162,7 +162,7 @@ class Batcher:
         self._waiting.clear()
         self._in_flight = 0
         self.pending_bytes = 0
-        self._bytes_of_tokens.clear()
+        self._bytes_by_token.clear()
 
     def now_ms(self) -> int:
         """Return cluster time in milliseconds. Unless this replica leads, it is an estimate."""
@@ -176,7 +176,7 @@ class Batcher:
         *,
         bounded: bool = True,
         version: int = 1,
-        bearer: str = NO_BEARER,
+        principal: str = ANONYMOUS,
     ) -> bool:
         """Add a command to the next batch. `packed` is the session of a client, and its request as it came.
 
@@ -196,35 +196,35 @@ class Batcher:
         free_bytes = self._pending_bytes_max - self.pending_bytes - size_bytes
         if not self.is_leading or (bounded and free_bytes < 0):
             return False
-        held_bytes = self._bytes_of_tokens.get(bearer, 0) if bearer else 0
+        held_bytes = self._bytes_by_token.get(principal, 0) if principal else 0
         if held_bytes and held_bytes + size_bytes > free_bytes:
             return False
         operation = command.operation
-        needed = version_needed(operation) if NEWER in body else operation.since
+        needed = version_needed(operation) if VERSION_MARKER in body else operation.since
         if needed > version and needed > self._machine.version:
-            text = self._too_new(operation, needed)
+            text = self._upgrade_needed_message(operation, needed)
             on_result(command.sequence, int(Code.UPGRADE_NEEDED), text)
             return True
         self.pending_bytes += size_bytes
         compared_bytes = operation.compared_bytes
         batch = self._waiting[-1] if self._waiting else None
-        if bearer and len(self._waiting) > 1:
-            batch = self._batch_of(bearer, size_bytes, compared_bytes)
+        if principal and len(self._waiting) > 1:
+            batch = self._fair_batch_for(principal, size_bytes, compared_bytes)
         elif batch is None or not batch.has_room(size_bytes, compared_bytes):
-            batch = self._begin_batch()
+            batch = self._start_batch()
         batch.parts += parts
         batch.submitted.append((on_result, command.sequence, type(operation)))
         batch.size_bytes += size_bytes
         batch.compared_bytes += compared_bytes
-        if bearer:
-            for counts in (batch.bytes_of_tokens, self._bytes_of_tokens):
-                counts[bearer] = counts.get(bearer, 0) + size_bytes
+        if principal:
+            for counts in (batch.bytes_by_token, self._bytes_by_token):
+                counts[principal] = counts.get(principal, 0) + size_bytes
         return True
 
-    def _batch_of(self, bearer: str, size_bytes: int, compared_bytes: int) -> Batch:
+    def _fair_batch_for(self, principal: str, size_bytes: int, compared_bytes: int) -> Batch:
         """Return the batch for a command of this token, while several wait (invariant 6)."""
         waiting = self._waiting
-        last = next((i for i in reversed(range(len(waiting))) if bearer in waiting[i].bytes_of_tokens), -1)
+        last = next((i for i in reversed(range(len(waiting))) if principal in waiting[i].bytes_by_token), -1)
         for index in range(max(last, 0), min(last + 2, len(waiting))):
             if waiting[index].has_room(size_bytes, compared_bytes):
                 return waiting[index]
@@ -232,28 +232,28 @@ class Batcher:
         waiting.insert(last + 2, batch)
         return batch
 
-    def _too_new(self, operation: Operation[Any], needed: int) -> str:
-        what = name_of(type(operation)) if operation.since == needed else "a value of this type"
+    def _upgrade_needed_message(self, operation: Operation[Any], needed: int) -> str:
+        subject = name_of(type(operation)) if operation.since == needed else "a value of this type"
         return (
-            f"{what} needs version {needed} of the cluster, which has "
+            f"{subject} needs version {needed} of the cluster, which has "
             f"{self._machine.version}: once all replicas run a release that knows it, run `raftcoord upgrade`"
         )
 
     def submit_time(self) -> None:
         """Propose an entry with the present time, even if no commands wait."""
         if self.is_leading and not self._waiting:
-            self._begin_batch()
+            self._start_batch()
 
-    def _begin_batch(self) -> Batch:
+    def _start_batch(self) -> Batch:
         batch = Batch()
         self._waiting.append(batch)
-        if self._in_flight < self._pipeline.width:  # else it is proposed when a batch in flight ends
+        if self._in_flight < self._window.width:  # else it is proposed when a batch in flight ends
             self._wake()  # commands that arrive before the turn share the entry, and its fsync
         return batch
 
     def propose(self) -> None:
         """Propose waiting batches, as many as may be in flight; within a turn only."""
-        while self._waiting and self._in_flight < self._pipeline.width:
+        while self._waiting and self._in_flight < self._window.width:
             batch = self._waiting[0]
             if not self._engine.propose(batch.entry(self.now_ms()), batch):
                 return  # leadership is being transferred: if that fails, a later turn tries again
@@ -261,18 +261,18 @@ class Batcher:
             self._in_flight += 1
             batch.proposed_at = self._clock.now()
 
-    def answer(self, batch: Batch, results: list[Result]) -> None:
+    def deliver_results(self, batch: Batch, results: list[Result]) -> None:
         """Pass on the results of a batch."""
         self._in_flight -= 1
         self.pending_bytes -= batch.size_bytes
-        for bearer, size_bytes in batch.bytes_of_tokens.items():
-            self._bytes_of_tokens[bearer] -= size_bytes
-            if not self._bytes_of_tokens[bearer]:
-                del self._bytes_of_tokens[bearer]
+        for principal, size_bytes in batch.bytes_by_token.items():
+            self._bytes_by_token[principal] -= size_bytes
+            if not self._bytes_by_token[principal]:
+                del self._bytes_by_token[principal]
         self._metrics.batch_commands.observe(len(batch.submitted))
         flight_s, busy_s = self._clock.now() - batch.proposed_at, self._engine.busy_s
         if self._waiting:  # else nothing would gain from another batch in flight
-            self._pipeline.note(flight_s, busy_s - self._busy_s)
+            self._window.observe(flight_s, busy_s - self._busy_s)
         self._busy_s = busy_s
         self._metrics.commit_latency_s.observe(flight_s)
         operations = self._metrics.operations

@@ -11,8 +11,8 @@ from __future__ import annotations
 from typing import Final
 
 BATCHES_IN_FLIGHT_MAX: Final = 8  # as many appends as a follower is sent without an answer
-PAYS_FROM: Final = 1.3  # times the work for a batch, for each further one
-_WEIGHT: Final = 1 / 16  # of the newest batch
+FLIGHT_TO_WORK_RATIO: Final = 1.3  # times the work for a batch, for each further one
+_EWMA_WEIGHT: Final = 1 / 16  # of the newest batch
 
 
 class InflightWindow:
@@ -29,11 +29,11 @@ class InflightWindow:
         self._flight_s = self._work_s = 0.0
 
     def __repr__(self) -> str:
-        return f"<Pipeline width={self.width} flight={self._flight_s:.5f} work={self._work_s:.5f}>"
+        return f"<InflightWindow width={self.width} flight={self._flight_s:.5f} work={self._work_s:.5f}>"
 
-    def note(self, flight_s: float, work_s: float) -> None:
+    def observe(self, flight_s: float, work_s: float) -> None:
         """A batch was away for so long, and the leader has worked so long since the one before."""
-        self._flight_s += _WEIGHT * (flight_s - self._flight_s)
-        self._work_s += _WEIGHT * (work_s - self._work_s)
-        pays = self._flight_s / (PAYS_FROM * self._work_s) if self._work_s else 1.0
-        self.width = max(1, min(BATCHES_IN_FLIGHT_MAX, int(pays)))
+        self._flight_s += _EWMA_WEIGHT * (flight_s - self._flight_s)
+        self._work_s += _EWMA_WEIGHT * (work_s - self._work_s)
+        useful_width = self._flight_s / (FLIGHT_TO_WORK_RATIO * self._work_s) if self._work_s else 1.0
+        self.width = max(1, min(BATCHES_IN_FLIGHT_MAX, int(useful_width)))

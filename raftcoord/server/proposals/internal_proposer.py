@@ -25,7 +25,7 @@ class InternalProposer:
         self._waits: dict[asyncio.Future[Result], None] = {}
 
     def __repr__(self) -> str:
-        return f"<LeaderLog waits={len(self._waits)}>"
+        return f"<InternalProposer waits={len(self._waits)}>"
 
     @property
     def is_at_rest(self) -> bool:

@@ -37,13 +37,13 @@ _HEAD_BYTES_MAX: Final = 64  # with stamps
 _U32: Final = 0xFFFFFFFF
 
 
-class Head(NamedTuple):
+class BatchHead(NamedTuple):
     """A head that verifies. `reached` is None in format 1."""
 
     number: int
     body_bytes: int
     body_crc: int
-    reached: DurableMark | None
+    durable_mark: DurableMark | None
 
 
 class Batch(NamedTuple):
@@ -54,21 +54,21 @@ class Batch(NamedTuple):
     end: int
 
 
-class Layout(Protocol):
+class BatchLayout(Protocol):
     """One format of batches. Offsets count from the start of the file, whose header has the CRC `seed`."""
 
     format: int
 
-    def encode(self, body: bytes, number: int, reached: DurableMark, seed: int, offset: int) -> bytes:
+    def encode(self, body: bytes, number: int, durable_mark: DurableMark, seed: int, offset: int) -> bytes:
         """Return the bytes of a batch, up to where the next one begins."""
 
-    def head_at(self, data: bytes, seed: int, offset: int) -> Head | None:
+    def head_at(self, data: bytes, seed: int, offset: int) -> BatchHead | None:
         """Return the head at an offset if it verifies."""
 
     def batch_at(self, data: bytes, seed: int, offset: int) -> Batch | None:
         """Return the batch at an offset if all of it verifies."""
 
-    def end_of(self, head: Head, offset: int) -> int:
+    def end_of(self, head: BatchHead, offset: int) -> int:
         """Return where the next batch begins, if a batch with this head begins at an offset."""
 
     def is_torn(self, data: bytes, seed: int, offset: int) -> bool:
@@ -77,7 +77,7 @@ class Layout(Protocol):
     def batch_bytes(self, body_bytes: int) -> int:
         """Return at least as many bytes as a batch with such a body takes."""
 
-    def room_bytes(self, free_bytes: int) -> int:
+    def body_bytes_max(self, free_bytes: int) -> int:
         """Return how large a body may be that certainly fits."""
 
 
@@ -87,18 +87,18 @@ class _Plain:
     format = PLAIN
     _head_bytes = _PLAIN_HEAD.size + _CRC.size
 
-    def encode(self, body: bytes, number: int, reached: DurableMark, seed: int, offset: int) -> bytes:
+    def encode(self, body: bytes, number: int, durable_mark: DurableMark, seed: int, offset: int) -> bytes:
         head = _PLAIN_HEAD.pack(_MAGIC, len(body), number, zlib.crc32(body))
         return b"".join((head, _CRC.pack(zlib.crc32(head, (seed + offset) & _U32)), body))
 
-    def head_at(self, data: bytes, seed: int, offset: int) -> Head | None:
+    def head_at(self, data: bytes, seed: int, offset: int) -> BatchHead | None:
         if offset + self._head_bytes > len(data):
             return None
         magic, body_bytes, number, body_crc = _PLAIN_HEAD.unpack_from(data, offset)
         check = zlib.crc32(data[offset : offset + _PLAIN_HEAD.size], (seed + offset) & _U32)
         if magic != _MAGIC or _CRC.unpack_from(data, offset + _PLAIN_HEAD.size) != (check,):
             return None
-        return Head(number, body_bytes, body_crc, None)
+        return BatchHead(number, body_bytes, body_crc, None)
 
     def batch_at(self, data: bytes, seed: int, offset: int) -> Batch | None:
         head = self.head_at(data, seed, offset)
@@ -110,7 +110,7 @@ class _Plain:
             return None
         return Batch(head.number, body, end)
 
-    def end_of(self, head: Head, offset: int) -> int:
+    def end_of(self, head: BatchHead, offset: int) -> int:
         return offset + self._head_bytes + head.body_bytes
 
     def is_torn(self, data: bytes, seed: int, offset: int) -> bool:
@@ -119,7 +119,7 @@ class _Plain:
     def batch_bytes(self, body_bytes: int) -> int:
         return self._head_bytes + body_bytes
 
-    def room_bytes(self, free_bytes: int) -> int:
+    def body_bytes_max(self, free_bytes: int) -> int:
         return free_bytes - self._head_bytes
 
 
@@ -129,8 +129,8 @@ class _Stamped:
     format = STAMPED
     _head_bytes = _STAMPED_HEAD.size + _CRC.size + len(STAMP)
 
-    def encode(self, body: bytes, number: int, reached: DurableMark, seed: int, offset: int) -> bytes:
-        head = _STAMPED_HEAD.pack(_MAGIC, len(body), number, zlib.crc32(body), *reached)
+    def encode(self, body: bytes, number: int, durable_mark: DurableMark, seed: int, offset: int) -> bytes:
+        head = _STAMPED_HEAD.pack(_MAGIC, len(body), number, zlib.crc32(body), *durable_mark)
         check = _CRC.pack(zlib.crc32(head, (seed + offset) & _U32))
         logical = b"".join((head, check, STAMP, body))
         step, first = SECTOR_BYTES - 1, _first_stamp(offset)
@@ -141,17 +141,17 @@ class _Stamped:
         parts = [view[at : at + step] for at in range(first, len(logical), step)]
         return STAMP.join((view[:first], *parts, padding))
 
-    def head_at(self, data: bytes, seed: int, offset: int) -> Head | None:
+    def head_at(self, data: bytes, seed: int, offset: int) -> BatchHead | None:
         head = _without_stamps(data, offset, self._head_bytes)
         if head is None or not head.startswith(_MAGIC):
             return None
         check = zlib.crc32(head[: _STAMPED_HEAD.size], (seed + offset) & _U32)
         if head[_STAMPED_HEAD.size :] != _CRC.pack(check) + STAMP:
             return None
-        _, body_bytes, number, body_crc, *reached = _STAMPED_HEAD.unpack_from(head)
-        return Head(number, body_bytes, body_crc, DurableMark(*reached))
+        _, body_bytes, number, body_crc, *durable_mark = _STAMPED_HEAD.unpack_from(head)
+        return BatchHead(number, body_bytes, body_crc, DurableMark(*durable_mark))
 
-    def end_of(self, head: Head, offset: int) -> int:
+    def end_of(self, head: BatchHead, offset: int) -> int:
         end = offset + _stamped_bytes(self._head_bytes + head.body_bytes, offset)
         return end + -end % _ALIGNMENT
 
@@ -180,7 +180,7 @@ class _Stamped:
         logical = self._head_bytes + body_bytes
         return logical + logical // (SECTOR_BYTES - 1) + 2 + _ALIGNMENT
 
-    def room_bytes(self, free_bytes: int) -> int:
+    def body_bytes_max(self, free_bytes: int) -> int:
         return free_bytes - free_bytes // SECTOR_BYTES - 2 - _ALIGNMENT - self._head_bytes
 
 
@@ -205,7 +205,7 @@ def _without_stamps(data: bytes, offset: int, length: int) -> bytes | None:
     return bytes(memoryview(raw)[:length]) if len(raw) >= length else None
 
 
-def mended_head_at(layout: Layout, data: bytes, seed: int, offset: int) -> Head | None:
+def repaired_head_at(layout: BatchLayout, data: bytes, seed: int, offset: int) -> BatchHead | None:
     """Return the head at an offset also if one of its bits has flipped: its CRC tells which one."""
     start = offset - offset % SECTOR_BYTES  # stamps stand in the same places, counted from here
     window = bytearray(data[start : offset + _HEAD_BYTES_MAX])
@@ -220,5 +220,5 @@ def mended_head_at(layout: Layout, data: bytes, seed: int, offset: int) -> Head 
     return None
 
 
-LAYOUTS: Final[dict[int, Layout]] = {PLAIN: _Plain(), STAMPED: _Stamped()}
+LAYOUTS: Final[dict[int, BatchLayout]] = {PLAIN: _Plain(), STAMPED: _Stamped()}
 MAGIC: Final = _MAGIC

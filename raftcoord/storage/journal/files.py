@@ -49,7 +49,7 @@ class JournalFiles:
         self._full = deque(closed)
         self._next_batch = next_batch
         self.format = active.format
-        self._given_up = -1  # the number of an active file that is damaged
+        self._abandoned_number = -1  # the number of an active file that is damaged
         self._retired: deque[str] = deque()
         self._is_closed = False
         self._lock = threading.Lock()
@@ -74,25 +74,25 @@ class JournalFiles:
         """Whether the next file is there when it should be, and no file that may go."""
         return not (self.needs_spare or self._retired)
 
-    def append(self, body: bytes, opening: bytes, reached: DurableMark) -> int:
+    def append(self, body: bytes, opening: bytes, durable_mark: DurableMark) -> int:
         """Write and sync one batch. If it needs a new file, that begins with `opening`.
 
         Returns the number of the file.
         """
         active, spare = self._active, self._spare
-        may_leave = spare is not None and spare.format == self.format and self._should_leave
-        if active.is_empty or may_leave or len(body) > active.room_bytes:
+        can_roll_over = spare is not None and spare.format == self.format and self._should_roll_over
+        if active.is_empty or can_roll_over or len(body) > active.body_bytes_max:
             body = opening + body
-            if not (active.is_empty and len(body) <= active.room_bytes):
+            if not (active.is_empty and len(body) <= active.body_bytes_max):
                 active = self._roll_over(len(body))
-        active.append(body, self._next_batch, reached)
+        active.append(body, self._next_batch, durable_mark)
         self._next_batch += 1
         return active.number
 
     def _roll_over(self, body_bytes: int) -> Segment:
         with self._lock:
             old, spare = self._active, self._spare
-            if not old.is_empty and spare is not None and body_bytes <= spare.room_bytes:
+            if not old.is_empty and spare is not None and body_bytes <= spare.body_bytes_max:
                 fresh, self._spare = spare, None
             else:
                 number = old.number if old.is_empty else old.number + 1
@@ -122,17 +122,17 @@ class JournalFiles:
         """Whether there is no next file, and the active one is more than half full, or of another format."""
         if self._spare is not None:
             return self._spare.format != self.format
-        return self._active.is_half_full or self._should_leave
+        return self._active.is_half_full or self._should_roll_over
 
     @property
-    def _should_leave(self) -> bool:
-        return self._active.format != self.format or self._active.number == self._given_up
+    def _should_roll_over(self) -> bool:
+        return self._active.format != self.format or self._active.number == self._abandoned_number
 
-    def give_up(self) -> None:
+    def abandon_active(self) -> None:
         """Leave the active file as soon as there is a next one."""
-        self._given_up = self._active.number
+        self._abandoned_number = self._active.number
 
-    def places(self) -> list[tuple[int, int | None]]:
+    def segment_ends(self) -> list[tuple[int, int | None]]:
         """Return the number of each file with batches, and where they end in the active one."""
         return [*((number, None) for number in self._full), (self._active.number, self._active.offset)]
 

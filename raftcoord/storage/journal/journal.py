@@ -22,7 +22,14 @@ from typing import Final, overload
 
 from raftcoord.protocol.versions import STAMPED_SINCE
 from raftcoord.runtime import Disk
-from raftcoord.storage.errors import DurableMark, IntactPrefix, JournalDamaged, JournalFailed, damaged, failed
+from raftcoord.storage.errors import (
+    DurableMark,
+    IntactPrefix,
+    JournalDamaged,
+    JournalFailed,
+    journal_damaged,
+    journal_failed,
+)
 from raftcoord.storage.journal.batch_format import STAMPED
 from raftcoord.storage.journal.files import JournalFiles
 from raftcoord.storage.journal.memory_log import (
@@ -33,7 +40,7 @@ from raftcoord.storage.journal.memory_log import (
     TRUNCATE,
     Entry,
     MemoryLog,
-    meta_record,
+    hard_state_record,
 )
 from raftcoord.storage.journal.recovery import RecoveredJournal, recover
 from raftcoord.storage.journal.segment import (
@@ -42,8 +49,8 @@ from raftcoord.storage.journal.segment import (
     SEGMENT_BYTES_MIN,
     create_segment,
 )
-from raftcoord.storage.journal.synced_mark import Synced
-from raftcoord.storage.space_reserve import is_out_of_room
+from raftcoord.storage.journal.synced_mark import SyncedBatch
+from raftcoord.storage.space_reserve import is_out_of_space
 
 __all__ = ["BATCH_BYTES_MAX", "COMMAND_BYTES_MAX", "Journal", "JournalDamaged", "JournalFailed"]
 
@@ -65,22 +72,24 @@ class Journal:
             are at the snapshot after a start, and then rise: nothing of them is stored.
     """
 
-    def __init__(self, *, directory: str, files: JournalFiles, held: MemoryLog, commit: int) -> None:
+    def __init__(self, *, directory: str, files: JournalFiles, log: MemoryLog, commit: int) -> None:
         self._directory = directory
         self._files = files
-        self._held = held
+        self._log = log
         self.commit_index = self.applied_index = commit
-        self._meta = meta_record(held.term, held.vote)  # every file begins with the newest term and vote
-        self._reached = held.reached  # with the last sync
+        self._hard_state_record = hard_state_record(
+            log.term, log.vote
+        )  # every file begins with the newest term and vote
+        self._durable_mark = log.durable_mark  # with the last sync
         # Bounded by the input of one turn of the engine.
         self.pending: list[bytes] = []
         self._pending_first: int | None = None  # the lowest index whose entry is in `pending`
         self._compacted = False  # since files were last retired
-        self._forgotten: list[list[Entry]] = []
-        self._refusal: JournalFailed | None = None
+        self._discarded: list[list[Entry]] = []
+        self._failure: JournalFailed | None = None
 
     def __repr__(self) -> str:
-        return f"<Journal {self._held!r} {self._files!r} pending={len(self.pending)} refusal={self._refusal}>"
+        return f"<Journal {self._log!r} {self._files!r} pending={len(self.pending)} refusal={self._failure}>"
 
     @classmethod
     def open(
@@ -92,8 +101,8 @@ class Journal:
         snapshot: tuple[int, int] | None,
         salt: bytes = b"",
         must_exist: bool = False,
-        was_moved: bool = False,
-        synced: Synced | None = None,
+        was_repaired: bool = False,
+        synced: SyncedBatch | None = None,
     ) -> Journal:
         """Recover the log from `directory`, or begin a new one, and align it to the snapshot.
 
@@ -115,9 +124,11 @@ class Journal:
             raise ValueError(f"a salt of {len(salt)} bytes; at most {SALT_BYTES} are stored")
         recovered = recover(disk, directory, synced)
         if recovered is None:
-            if (snapshot is not None or must_exist) and not was_moved:
-                raise damaged(directory, "the journal's files are missing, and with them term and vote")
-            recovered = _begin(disk, directory, segment_bytes, salt)
+            if (snapshot is not None or must_exist) and not was_repaired:
+                raise journal_damaged(
+                    directory, "the journal's files are missing, and with them term and vote"
+                )
+            recovered = _create_journal(disk, directory, segment_bytes, salt)
         files = JournalFiles(
             disk=disk,
             directory=directory,
@@ -129,9 +140,9 @@ class Journal:
             next_batch=recovered.next_batch,
         )
         commit = 1 if snapshot is None else snapshot[0]
-        journal = cls(directory=directory, files=files, held=recovered.log, commit=commit)
+        journal = cls(directory=directory, files=files, log=recovered.log, commit=commit)
         try:
-            journal._align(snapshot)
+            journal._align_to_snapshot(snapshot)
         except BaseException:
             journal.close()
             raise
@@ -139,30 +150,30 @@ class Journal:
         logger.info("journal_opened directory=%s journal=%r", directory, journal)
         return journal
 
-    def _align(self, snapshot: tuple[int, int] | None) -> None:
-        held = self._held
+    def _align_to_snapshot(self, snapshot: tuple[int, int] | None) -> None:
+        log = self._log
         if snapshot is None:
-            if held.entries and held.first_index != 1:
-                raise _without_snapshot(
-                    self._directory, f"the log begins at {held.first_index}, and there is no snapshot"
+            if log.entries and log.first_index != 1:
+                raise _missing_snapshot_error(
+                    self._directory, f"the log begins at {log.first_index}, and there is no snapshot"
                 )
             return
         index, term = snapshot
-        if held.last_index < index:  # the power failed between a snapshot's installation and the reset
+        if log.last_index < index:  # the power failed between a snapshot's installation and the reset
             self._reset_durably(index, term)
-        elif held.first_index > index + 1:
-            raise _without_snapshot(
+        elif log.first_index > index + 1:
+            raise _missing_snapshot_error(
                 self._directory,
-                f"the log begins at {held.first_index}, but the newest snapshot ends at {index}",
+                f"the log begins at {log.first_index}, but the newest snapshot ends at {index}",
             )
-        elif held.first_index == index + 1:
-            held.entries.insert(0, (STUB_COMMAND, index, term))
-            held.command_bytes += len(STUB_COMMAND)
-        elif held.entries[index - held.first_index][2] != term:
+        elif log.first_index == index + 1:
+            log.entries.insert(0, (STUB_COMMAND, index, term))
+            log.command_bytes += len(STUB_COMMAND)
+        elif log.entries[index - log.first_index][2] != term:
             self._reset_durably(index, term)
 
     def _reset_durably(self, index: int, term: int) -> None:
-        logger.warning("journal_reset index=%d term=%d held=%r", index, term, self._held)
+        logger.warning("journal_reset index=%d term=%d held=%r", index, term, self._log)
         self.reset_to(index, term)
         self.sync()
 
@@ -175,10 +186,10 @@ class Journal:
             ValueError: the entry does not follow the last one, or is too large.
             JournalFailed: see invariant 2.
         """
-        if self._refusal is not None:
-            raise self._refusal
-        held = self._held
-        entries = held.entries
+        if self._failure is not None:
+            raise self._failure
+        log = self._log
+        entries = log.entries
         if entries and index != entries[-1][1] + 1:
             raise ValueError(f"entry {index} cannot follow entry {entries[-1][1]}")
         size = len(command)
@@ -186,52 +197,52 @@ class Journal:
             raise ValueError(f"an entry of {size} bytes; at most {COMMAND_BYTES_MAX} can be stored")
         self.pending += (RECORD.pack(ENTRY, size, index, term), command)
         entries.append((command, index, term))
-        held.last_index = index
-        held.command_bytes += size
+        log.last_index = index
+        log.command_bytes += size
         if size and command[0] == MEMBERS:
-            held.members.append((index, term))
+            log.members.append((index, term))
         if self._pending_first is None:
             self._pending_first = index
 
     def append(self, command: bytes) -> int:
         """Add an entry of the present term behind the last one, as `add`; return its index."""
-        index = self._held.last_index + 1
-        self.add(command, index, self._held.term)
+        index = self._log.last_index + 1
+        self.add(command, index, self._log.term)
         return index
 
     def clear(self) -> None:
         """Forget all entries; the next one may have any index."""
-        self._check()
-        self._forgotten.append(self._held.clear())
+        self._raise_if_failed()
+        self._discarded.append(self._log.clear())
         self.pending += (RECORD.pack(CLEAR, 0, 0, 0), b"")
         self._pending_first = None
         self._compacted = True
 
     def truncate(self, position: int) -> None:
         """Forget the entries from list `position` on, because a leader has replaced them."""
-        self._check()
+        self._raise_if_failed()
         if position < 0:
             raise ValueError(f"cannot truncate at position {position}")
-        if position >= len(self._held.entries):
+        if position >= len(self._log.entries):
             return
-        index = self._held.first_index + position
-        self._held.truncate(index)
+        index = self._log.first_index + position
+        self._log.truncate(index)
         self.pending += (RECORD.pack(TRUNCATE, 0, index, 0), b"")
         if self._pending_first is not None and self._pending_first >= index:
             self._pending_first = None
 
-    def forget_before(self, position: int) -> None:
+    def discard_before(self, position: int) -> None:
         """Forget the entries before list `position`, which a durable snapshot must cover.
 
         Raises:
             ValueError: that would be all entries.
         """
-        self._check()
+        self._raise_if_failed()
         if position <= 0:
             return
-        if position >= len(self._held.entries):
-            raise ValueError(f"cannot forget {position} of {len(self._held.entries)} entries")
-        self._forgotten.append(self._held.forget_before(position))
+        if position >= len(self._log.entries):
+            raise ValueError(f"cannot forget {position} of {len(self._log.entries)} entries")
+        self._discarded.append(self._log.discard_before(position))
         self._compacted = True
         if not self.pending:
             self._retire()
@@ -243,63 +254,63 @@ class Journal:
     def __getitem__(self, item: slice) -> list[Entry]: ...
 
     def __getitem__(self, item: int | slice) -> Entry | list[Entry]:
-        return self._held.entries[item]
+        return self._log.entries[item]
 
     def __len__(self) -> int:
-        return len(self._held.entries)
+        return len(self._log.entries)
 
-    def set_term(self, term: int, vote: str | None) -> None:
+    def set_hard_state(self, term: int, vote: str | None) -> None:
         """Store term and vote; durable after the next `sync`."""
-        self._check()
-        self._meta = meta_record(term, vote)
-        self.pending += (self._meta, b"")
-        self._held.term, self._held.vote = term, vote
+        self._raise_if_failed()
+        self._hard_state_record = hard_state_record(term, vote)
+        self.pending += (self._hard_state_record, b"")
+        self._log.term, self._log.vote = term, vote
 
     # What there is.
 
     @property
     def term(self) -> int:
         """The newest term of which this replica knows."""
-        return self._held.term
+        return self._log.term
 
     @property
     def vote(self) -> str | None:
         """To whom it has given its vote in this term."""
-        return self._held.vote
+        return self._log.vote
 
     @property
-    def synced(self) -> Synced:
+    def synced(self) -> SyncedBatch:
         """The last batch, which is synced."""
-        return Synced(self._files.last_batch, self._reached)
+        return SyncedBatch(self._files.last_batch, self._durable_mark)
 
     @property
     def is_at_rest(self) -> bool:
         """Whether all is synced, and nothing is kept of what was forgotten."""
-        return not (self.pending or self._compacted or self._forgotten) and self._files.is_at_rest
+        return not (self.pending or self._compacted or self._discarded) and self._files.is_at_rest
 
     @property
     def log_bytes(self) -> int:
         """The size of all commands held, in bytes."""
-        return self._held.command_bytes
+        return self._log.command_bytes
 
     # Read often, so without a function in between. Once the replica has recovered, there is always an entry.
-    entries: Sequence[Entry] = property(attrgetter("_held.entries"))  # type: ignore[assignment]
-    first_index: int = property(attrgetter("_held.first_index"))  # type: ignore[assignment]
-    last_index: int = property(attrgetter("_held.last_index"))  # type: ignore[assignment]
+    entries: Sequence[Entry] = property(attrgetter("_log.entries"))  # type: ignore[assignment]
+    first_index: int = property(attrgetter("_log.first_index"))  # type: ignore[assignment]
+    last_index: int = property(attrgetter("_log.last_index"))  # type: ignore[assignment]
 
     @property
     def last_term(self) -> int:
-        return self._held.entries[-1][2]
+        return self._log.entries[-1][2]
 
     def term_at(self, index: int) -> int:
         """Return the term of an entry that the log holds."""
-        entries = self._held.entries
+        entries = self._log.entries
         return entries[index - entries[0][1]][2]
 
     @property
-    def members_entries(self) -> list[tuple[int, int]]:
+    def membership_entries(self) -> list[tuple[int, int]]:
         """Index and term of each entry that says who the members are, in order."""
-        return self._held.members
+        return self._log.members
 
     def sync(self) -> bool:
         """Make all changes durable, with one write and one sync. Return whether there were any.
@@ -307,15 +318,15 @@ class Journal:
         Raises:
             JournalFailed: see invariant 2.
         """
-        if self._refusal is not None:
-            raise self._refusal
+        if self._failure is not None:
+            raise self._failure
         if not self.pending:
             return False
-        body, reached, marks = b"".join(self.pending), self._held.reached, self._held.marks
-        batches = [(body, reached)] if len(body) <= BATCH_BYTES_MAX else self._batches(reached)
+        body, durable_mark, marks = b"".join(self.pending), self._log.durable_mark, self._log.marks
+        batches = [(body, durable_mark)] if len(body) <= BATCH_BYTES_MAX else self._batches(durable_mark)
         try:
-            for part, reached_so_far in batches:
-                number = self._files.append(part, self._meta, reached_so_far)
+            for part, batch_mark in batches:
+                number = self._files.append(part, self._hard_state_record, batch_mark)
                 if self._pending_first is not None:
                     # Later bodies of this sync get the same mark: one that is too early is safe.
                     if not marks or marks[-1][1] != number:
@@ -324,7 +335,7 @@ class Journal:
         except OSError as error:
             raise self._fail("writing to", self._files.active_path, error) from error
         self.pending.clear()
-        self._reached = reached
+        self._durable_mark = durable_mark
         if self._compacted:
             self._retire()
         return True
@@ -341,35 +352,35 @@ class Journal:
         Raises:
             ValueError: the log does not reach to `index`.
         """
-        self.forget_before(index - self._held.first_index)
+        self.discard_before(index - self._log.first_index)
 
-    def follow_version(self, version: int) -> None:
+    def set_cluster_version(self, version: int) -> None:
         """The cluster has this version. Before it rises, older releases must be able to read new files."""
         if version >= STAMPED_SINCE:
             self._files.format = STAMPED
 
-    def places(self) -> list[tuple[int, int | None]]:
+    def segment_ends(self) -> list[tuple[int, int | None]]:
         """Return the number of each file, and up to where the last one has been synced."""
-        return self._files.places()
+        return self._files.segment_ends()
 
-    def give_up_file(self) -> None:
+    def abandon_active_segment(self) -> None:
         """Write to the present file no more once there is a next one: it is damaged."""
-        self._files.give_up()
+        self._files.abandon_active()
 
     def rewrite(self) -> bool:
         """Put all entries into the next batch again, so that no older file is needed once that is synced.
 
         Returns False if that would be more than one batch, which may be torn in between.
         """
-        self._check()
-        held = self._held
-        if held.command_bytes + RECORD.size * len(held.entries) > REWRITTEN_BYTES_MAX:
+        self._raise_if_failed()
+        log = self._log
+        if log.command_bytes + RECORD.size * len(log.entries) > REWRITTEN_BYTES_MAX:
             return False
-        self.pending = [self._meta, b"", RECORD.pack(CLEAR, 0, 0, 0), b""]
-        for command, index, term in held.entries:
+        self.pending = [self._hard_state_record, b"", RECORD.pack(CLEAR, 0, 0, 0), b""]
+        for command, index, term in log.entries:
             self.pending += (RECORD.pack(ENTRY, len(command), index, term), command)
-        self._pending_first = held.first_index
-        held.marks.clear()
+        self._pending_first = log.first_index
+        log.marks.clear()
         self._compacted = True
         return True
 
@@ -387,12 +398,12 @@ class Journal:
             OSError: the disk has no room. Nothing has changed: the active file may be good for a while.
             JournalFailed: the disk failed otherwise.
         """
-        if self._refusal is not None:
+        if self._failure is not None:
             return
         try:
             self._files.prepare()
         except OSError as error:
-            if is_out_of_room(error):
+            if is_out_of_space(error):
                 raise
             raise self._fail("preparing a file in", self._directory, error) from error
 
@@ -402,8 +413,8 @@ class Journal:
         Raises:
             JournalFailed: the disk failed.
         """
-        while self._forgotten:
-            entries = self._forgotten.pop()
+        while self._discarded:
+            entries = self._discarded.pop()
             while entries:  # freeing a million entries at once would block the interpreter for too long
                 del entries[-_FREED_AT_ONCE:]
         try:
@@ -413,49 +424,49 @@ class Journal:
 
     def close(self) -> None:
         """Close the files, without a sync. Every later change raises JournalFailed."""
-        if self._refusal is None:
-            self._refusal = JournalFailed(f"journal failed: {self._directory} is closed")
+        if self._failure is None:
+            self._failure = JournalFailed(f"journal failed: {self._directory} is closed")
         self._files.close()
 
     # Inside.
 
-    def _check(self) -> None:
-        if self._refusal is not None:
-            raise self._refusal
+    def _raise_if_failed(self) -> None:
+        if self._failure is not None:
+            raise self._failure
 
-    def _fail(self, doing: str, path: str, error: OSError) -> JournalFailed:
-        if self._refusal is None:
-            self._refusal = failed(doing, path, error)
+    def _fail(self, operation: str, path: str, error: OSError) -> JournalFailed:
+        if self._failure is None:
+            self._failure = journal_failed(operation, path, error)
             logger.error("journal_failed path=%s error=%s", path, error)
-        return self._refusal
+        return self._failure
 
-    def _batches(self, reached: DurableMark) -> Iterator[tuple[bytes, DurableMark]]:
+    def _batches(self, durable_mark: DurableMark) -> Iterator[tuple[bytes, DurableMark]]:
         """Yield the bodies of several batches, and what is reached with each: nothing new before the last."""
         group: list[bytes] = []
         group_bytes = 0
         for head, payload in zip(self.pending[::2], self.pending[1::2], strict=True):
             record_bytes = len(head) + len(payload)
             if group and group_bytes + record_bytes > BATCH_BYTES_MAX:
-                yield b"".join(group), self._reached
+                yield b"".join(group), self._durable_mark
                 group, group_bytes = [], 0
             group += (head, payload)
             group_bytes += record_bytes
-        yield b"".join(group), reached
+        yield b"".join(group), durable_mark
 
     def _retire(self) -> None:
         """Retire the files before that of the first entry; only called with all changes synced."""
-        self._files.retire_before(self._held.first_segment())
+        self._files.retire_before(self._log.first_segment())
         self._compacted = False
 
 
-def _without_snapshot(directory: str, what: str) -> JournalDamaged:
+def _missing_snapshot_error(directory: str, what: str) -> JournalDamaged:
     """Return the error for a log that is whole, and of no use."""
-    return damaged(directory, what, left=IntactPrefix(0, 0, None))
+    return journal_damaged(directory, what, intact_prefix=IntactPrefix(0, 0, None))
 
 
-def _begin(disk: Disk, directory: str, segment_bytes: int, salt: bytes) -> RecoveredJournal:
+def _create_journal(disk: Disk, directory: str, segment_bytes: int, salt: bytes) -> RecoveredJournal:
     try:
         active = create_segment(disk=disk, directory=directory, number=1, size_bytes=segment_bytes, salt=salt)
     except OSError as error:
-        raise failed("creating a file in", directory, error) from error
+        raise journal_failed("creating a file in", directory, error) from error
     return RecoveredJournal(log=MemoryLog(), active=active, spare=None, closed=(), next_batch=1)

@@ -22,7 +22,7 @@ RECORD: Final = struct.Struct("<BIQQ")  # kind, payload length in bytes, two num
 ENTRY: Final = 1  # index, term; the payload is the command
 TRUNCATE: Final = 2  # forget the entries from index on; 0
 CLEAR: Final = 3  # forget all entries; the next one may have any index; 0, 0
-META: Final = 4  # term, whether there is a vote; the payload is the vote in UTF-8
+HARD_STATE: Final = 4  # term, whether there is a vote; the payload is the vote in UTF-8
 
 VOTE_BYTES_MAX: Final = 1024
 
@@ -32,20 +32,20 @@ NO_OP: Final = b"\x01"  # with which a leader begins its term
 MEMBERS: Final = 0x10  # says who the members are
 
 
-def meta_record(term: int, vote: str | None) -> bytes:
+def hard_state_record(term: int, vote: str | None) -> bytes:
     """Encode term and vote. Raises ValueError if the vote is too long."""
     payload = b"" if vote is None else vote.encode()
     if len(payload) > VOTE_BYTES_MAX:
         raise ValueError(f"a vote of {len(payload)} bytes; at most {VOTE_BYTES_MAX} can be stored")
-    return RECORD.pack(META, len(payload), term, vote is not None) + payload
+    return RECORD.pack(HARD_STATE, len(payload), term, vote is not None) + payload
 
 
-def begins_anew(body: bytes) -> bool:
+def resets_log(body: bytes) -> bool:
     """Whether a verified batch forgets all entries before it adds any."""
     at = 0
     while at + RECORD.size <= len(body):
         kind, length, _, _ = RECORD.unpack_from(body, at)
-        if kind != META:
+        if kind != HARD_STATE:
             return bool(kind == CLEAR)
         at += RECORD.size + length
     return False
@@ -67,7 +67,7 @@ class MemoryLog:
 
     def __repr__(self) -> str:
         return (
-            f"<HeldLog {self.first_index}..{self.last_index} bytes={self.command_bytes} "
+            f"<MemoryLog {self.first_index}..{self.last_index} bytes={self.command_bytes} "
             f"term={self.term} vote={self.vote!r}>"
         )
 
@@ -76,7 +76,7 @@ class MemoryLog:
         return self.entries[0][1] if self.entries else 1
 
     @property
-    def reached(self) -> DurableMark:
+    def durable_mark(self) -> DurableMark:
         """What a replica has promised to others with all this."""
         return DurableMark(self.term, self.entries[-1][2] if self.entries else 0, self.last_index)
 
@@ -99,7 +99,7 @@ class MemoryLog:
         self.marks.clear()
         return forgotten
 
-    def forget_before(self, position: int) -> list[Entry]:
+    def discard_before(self, position: int) -> list[Entry]:
         """Keep the entries from list `position` on; return the others."""
         forgotten, kept = self.entries, self.entries[position:]
         if len(kept) < position:  # count the shorter part: the longer one may have a million entries
@@ -154,7 +154,7 @@ class MemoryLog:
         self.last_index = last
 
     def _replay_other(self, kind: int, first: int, second: int, payload: bytes) -> None:
-        if kind == META:
+        if kind == HARD_STATE:
             self.term, self.vote = first, payload.decode() if second else None
         elif kind == TRUNCATE:
             self.truncate(first)

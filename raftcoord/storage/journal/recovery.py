@@ -31,11 +31,11 @@ from raftcoord.storage.errors import (
     IntactPrefix,
     JournalDamaged,
     NewerFormat,
-    damaged,
-    failed,
+    journal_damaged,
+    journal_failed,
     newer_format,
 )
-from raftcoord.storage.journal.memory_log import META, MemoryLog, begins_anew
+from raftcoord.storage.journal.memory_log import HARD_STATE, MemoryLog, resets_log
 from raftcoord.storage.journal.segment import (
     HEADER_BYTES,
     TEMPORARY_SUFFIX,
@@ -44,7 +44,7 @@ from raftcoord.storage.journal.segment import (
     segment_name,
     segment_number,
 )
-from raftcoord.storage.journal.synced_mark import Synced
+from raftcoord.storage.journal.synced_mark import SyncedBatch
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ class RecoveredJournal(msgspec.Struct, frozen=True):
     next_batch: int
 
 
-def recover(disk: Disk, directory: str, synced: Synced | None = None) -> RecoveredJournal | None:
+def recover(disk: Disk, directory: str, synced: SyncedBatch | None = None) -> RecoveredJournal | None:
     """Read and verify all files, and cut a torn tail. Return None if there is no file.
 
     Args:
@@ -77,44 +77,44 @@ def recover(disk: Disk, directory: str, synced: Synced | None = None) -> Recover
         try:
             return _recover(disk, directory, (), numbers, synced)
         except JournalDamaged as error:
-            first = _place_of_new_log(disk, directory, numbers)
-            if error.left is None or not first or error.left.number >= numbers[first]:
+            first = _last_rewrite_position(disk, directory, numbers)
+            if error.intact_prefix is None or not first or error.intact_prefix.number >= numbers[first]:
                 raise
             logger.warning("journal_was_written_anew error=%s", error)
         return _recover(disk, directory, numbers[:first], numbers[first:], synced)
     except OSError as error:
-        raise failed("recovering from", directory, error) from error
+        raise journal_failed("recovering from", directory, error) from error
 
 
 def _recover(
-    disk: Disk, directory: str, needless: Sequence[int], numbers: Sequence[int], synced: Synced | None
+    disk: Disk, directory: str, obsolete: Sequence[int], numbers: Sequence[int], synced: SyncedBatch | None
 ) -> RecoveredJournal:
     """Read these files; see `recover`. The needless ones can be removed."""
-    walk = _Walk(disk, directory, needless)
+    replay = _WalReplay(disk, directory, obsolete)
     try:
         for number in numbers:
-            walk.take(_read(disk, directory, number, walk.held))
-        walk.refuse_lost_end(synced)
-        return walk.finish()
+            replay.replay_segment(_read_segment(disk, directory, number, replay.durable_mark))
+        replay.check_tail_not_lost(synced)
+        return replay.finish()
     except JournalDamaged as error:
-        error.left = error.left or walk.left
-        walk.close()
+        error.intact_prefix = error.intact_prefix or replay.intact_prefix
+        replay.close()
         raise
     except BaseException:
-        walk.close()
+        replay.close()
         raise
 
 
-def _place_of_new_log(disk: Disk, directory: str, numbers: Sequence[int]) -> int:
+def _last_rewrite_position(disk: Disk, directory: str, numbers: Sequence[int]) -> int:
     """Return which of these files is the last one that begins with the whole log; 0 if none does."""
-    for place in range(len(numbers) - 1, 0, -1):
+    for position in range(len(numbers) - 1, 0, -1):
         with (
             contextlib.suppress(JournalDamaged),
-            contextlib.closing(_read(disk, directory, numbers[place])) as stored,
+            contextlib.closing(_read_segment(disk, directory, numbers[position])) as stored,
         ):
             batch = stored.batch_at(HEADER_BYTES)
-            if batch is not None and begins_anew(batch.body):
-                return place
+            if batch is not None and resets_log(batch.body):
+                return position
     return 0
 
 
@@ -129,25 +129,31 @@ def _segment_numbers(disk: Disk, directory: str) -> list[int]:
     numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
     for before, number in pairwise(numbers):
         if number != before + 1:
-            left = IntactPrefix(before + 1, HEADER_BYTES, None)
-            raise damaged(f"{directory}/{segment_name(before + 1)}", "the file is missing", left=left)
+            intact_prefix = IntactPrefix(before + 1, HEADER_BYTES, None)
+            raise journal_damaged(
+                f"{directory}/{segment_name(before + 1)}", "the file is missing", intact_prefix=intact_prefix
+            )
     return numbers
 
 
-def _read(disk: Disk, directory: str, number: int, held: DurableMark | None = None) -> StoredSegment:
+def _read_segment(
+    disk: Disk, directory: str, number: int, durable_mark: DurableMark | None = None
+) -> StoredSegment:
     try:
         return StoredSegment(disk=disk, directory=directory, number=number)
     except NewerFormat as error:
         raise newer_format(f"{directory}/{segment_name(number)}", error) from error
     except ValueError as error:
-        left = IntactPrefix(number, HEADER_BYTES, held)
-        raise damaged(f"{directory}/{segment_name(number)}", str(error), left=left) from error
+        intact_prefix = IntactPrefix(number, HEADER_BYTES, durable_mark)
+        raise journal_damaged(
+            f"{directory}/{segment_name(number)}", str(error), intact_prefix=intact_prefix
+        ) from error
 
 
-class _Walk:
+class _WalReplay:
     """The run of batches so far. It ends in file `_tail` at byte `_end`; its last batch starts at `_last`."""
 
-    def __init__(self, disk: Disk, directory: str, needless: Sequence[int]) -> None:
+    def __init__(self, disk: Disk, directory: str, obsolete: Sequence[int]) -> None:
         self._disk = disk
         self._directory = directory
         self._log = MemoryLog()
@@ -155,30 +161,32 @@ class _Walk:
         self._end = HEADER_BYTES
         self._last = HEADER_BYTES
         self._expected: int | None = None
-        self._closed = [*needless]
+        self._closed = [*obsolete]
         self._unused: list[StoredSegment] = []
 
     def __repr__(self) -> str:
-        return f"<_Walk {self._tail!r} end={self._end} expected={self._expected} log={self._log!r}>"
+        return f"<_WalReplay {self._tail!r} end={self._end} expected={self._expected} log={self._log!r}>"
 
     @property
-    def left(self) -> IntactPrefix | None:
+    def intact_prefix(self) -> IntactPrefix | None:
         """The run so far, if what comes next is damaged."""
-        return None if self._tail is None else IntactPrefix(self._tail.number, self._end, self._log.reached)
+        return (
+            None if self._tail is None else IntactPrefix(self._tail.number, self._end, self._log.durable_mark)
+        )
 
     @property
-    def held(self) -> DurableMark | None:
+    def durable_mark(self) -> DurableMark | None:
         """What the replica had reached with the run."""
-        return None if self._tail is None else self._log.reached
+        return None if self._tail is None else self._log.durable_mark
 
-    def take(self, stored: StoredSegment) -> None:
+    def replay_segment(self, stored: StoredSegment) -> None:
         """Continue with the next file."""
         tail = self._tail
         if tail is None:
             self._expected = 1 if stored.number == 1 else None
-            self._run_through(stored)
+            self._replay_batches(stored)
             if stored.number > 1 and self._end == HEADER_BYTES:
-                raise damaged(
+                raise journal_damaged(
                     stored.path, "no batch verifies, though older files were removed", offset=self._end
                 )
             return
@@ -186,53 +194,55 @@ class _Walk:
         is_next = first is not None and first.number == self._expected and not self._unused
         self._unused.append(stored)
         if not is_next:
-            self._refuse_what_was_synced(stored, HEADER_BYTES)
+            self._check_tail_is_torn(stored, HEADER_BYTES)
             return
         if tail.written_end() > self._end:
-            raise damaged(
+            raise journal_damaged(
                 tail.path, "bytes that belong to no batch, in a file that was full", offset=self._end
             )
         tail.close()
         self._closed.append(tail.number)
-        self._run_through(self._unused.pop())
+        self._replay_batches(self._unused.pop())
 
-    def _run_through(self, stored: StoredSegment) -> None:
+    def _replay_batches(self, stored: StoredSegment) -> None:
         self._tail, self._end, self._last = stored, HEADER_BYTES, HEADER_BYTES
         while (batch := stored.batch_at(self._end)) is not None:
             if self._expected not in (None, batch.number):
                 break
-            if self._end == HEADER_BYTES and batch.body[0] != META:
-                raise damaged(stored.path, "the file does not begin with term and vote", offset=self._end)
+            if self._end == HEADER_BYTES and batch.body[0] != HARD_STATE:
+                raise journal_damaged(
+                    stored.path, "the file does not begin with term and vote", offset=self._end
+                )
             try:
                 self._log.replay(batch.body, stored.number)
             except ValueError as error:
-                raise damaged(stored.path, str(error), offset=self._end) from error
+                raise journal_damaged(stored.path, str(error), offset=self._end) from error
             self._last, self._end, self._expected = self._end, batch.end, batch.number + 1
-        self._refuse_what_was_synced(stored, self._end)
+        self._check_tail_is_torn(stored, self._end)
 
-    def _refuse_what_was_synced(self, stored: StoredSegment, offset: int) -> None:
+    def _check_tail_is_torn(self, stored: StoredSegment, offset: int) -> None:
         """The next batch should be at `offset` of this file: raise JournalDamaged if it was there."""
         assert self._tail is not None
         for at, head in stored.heads_after(offset):
             if (at, head.number) != (offset, self._expected) or stored.batch_at(at) is not None:
-                raise damaged(
+                raise journal_damaged(
                     self._tail.path,
                     f"batch {self._expected} does not verify, but batch {head.number} behind it does "
                     f"({stored.path} at byte {at}), so it had been synced",
                     offset=self._end,
                 )
         if stored.written_end() > offset and not stored.is_torn(offset):
-            raise damaged(
+            raise journal_damaged(
                 stored.path, f"batch {self._expected} was written whole, and does not verify", offset=offset
             )
 
-    def refuse_lost_end(self, synced: Synced | None) -> None:
+    def check_tail_not_lost(self, synced: SyncedBatch | None) -> None:
         """Raise JournalDamaged if the journal ends before a batch that was synced."""
         assert self._tail is not None
         if synced is not None and synced.number >= (self._expected or 1):
-            left = IntactPrefix(self._tail.number, self._end, synced.reached, is_end_lost=True)
+            intact_prefix = IntactPrefix(self._tail.number, self._end, synced.durable_mark, is_tail_lost=True)
             what = f"batch {synced.number} had been synced, and is lost"
-            raise damaged(self._tail.path, what, offset=self._end, left=left)
+            raise journal_damaged(self._tail.path, what, offset=self._end, intact_prefix=intact_prefix)
 
     def finish(self) -> RecoveredJournal:
         """Cut the torn tail and return the result."""

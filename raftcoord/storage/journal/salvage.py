@@ -20,57 +20,59 @@ class JournalRuns:
         self._disk, self._directory = disk, directory
         self._expected: int | None = None  # the number of the next batch; None where a run begins
         self.logs: list[MemoryLog] = []
-        self.flaws: list[str] = []
+        self.gaps: list[str] = []
 
     def __repr__(self) -> str:
-        return f"<JournalRuns {self.logs!r} flaws={self.flaws}>"
+        return f"<JournalRuns {self.logs!r} flaws={self.gaps}>"
 
     def read(self) -> None:
         """Read all files."""
         names = self._disk.list_directory(self._directory)
         numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
-        for place, number in enumerate(numbers):
-            if place and number != numbers[place - 1] + 1:
-                self._break(segment_name(numbers[place - 1] + 1), "the file is missing")
+        for position, number in enumerate(numbers):
+            if position and number != numbers[position - 1] + 1:
+                self._record_gap(segment_name(numbers[position - 1] + 1), "the file is missing")
             try:
                 stored = StoredSegment(disk=self._disk, directory=self._directory, number=number)
             except (OSError, ValueError) as error:
-                self._break(segment_name(number), str(error))
+                self._record_gap(segment_name(number), str(error))
                 continue
             try:
                 self._read_file(stored)
             finally:
                 stored.close()
         if not self.logs and numbers != [1]:
-            self.flaws.append(f"{self._directory}: the entries are missing")
+            self.gaps.append(f"{self._directory}: the entries are missing")
 
-    def _break(self, name: str, problem: str) -> None:
-        self.flaws.append(f"{self._directory}/{name}: {problem}")
+    def _record_gap(self, name: str, problem: str) -> None:
+        self.gaps.append(f"{self._directory}/{name}: {problem}")
         self._expected = None
 
     def _read_file(self, stored: StoredSegment) -> None:
         name, at = segment_name(stored.number), HEADER_BYTES
         while True:
             while (batch := stored.batch_at(at)) is not None:
-                self._take(stored, batch)
+                self._replay_batch(stored, batch)
                 at = batch.end
             # What follows the last batch may be torn. But if another batch follows, then this one was synced.
-            following = next((place for place, _ in stored.heads_after(at) if stored.batch_at(place)), None)
+            following = next(
+                (position for position, _ in stored.heads_after(at) if stored.batch_at(position)), None
+            )
             if following is None and (stored.written_end() <= at or stored.is_torn(at)):
                 return
-            self._break(name, f"what was written at byte {at} does not verify")
+            self._record_gap(name, f"what was written at byte {at} does not verify")
             if following is None:
                 return
             at = following
 
-    def _take(self, stored: StoredSegment, batch: Batch) -> None:
+    def _replay_batch(self, stored: StoredSegment, batch: Batch) -> None:
         number = batch.number
         if number != self._expected:
             if self._expected is not None:
-                self._break(segment_name(stored.number), f"batch {self._expected} is missing")
+                self._record_gap(segment_name(stored.number), f"batch {self._expected} is missing")
             self.logs.append(MemoryLog())
         self._expected = number + 1
         try:
             self.logs[-1].replay(batch.body, stored.number)
         except ValueError as error:
-            self._break(segment_name(stored.number), f"batch {number}: {error}")
+            self._record_gap(segment_name(stored.number), f"batch {number}: {error}")

@@ -20,9 +20,17 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcoord.runtime import Disk, File
-from raftcoord.storage.bad_sectors import WhatIsLeft
+from raftcoord.storage.bad_sectors import BadSectorReader
 from raftcoord.storage.errors import DurableMark, NewerFormat
-from raftcoord.storage.journal.batch_format import LAYOUTS, MAGIC, PLAIN, Batch, Head, Layout, mended_head_at
+from raftcoord.storage.journal.batch_format import (
+    LAYOUTS,
+    MAGIC,
+    PLAIN,
+    Batch,
+    BatchHead,
+    BatchLayout,
+    repaired_head_at,
+)
 
 HEADER_BYTES: Final = 4096
 SEGMENT_BYTES_MAX: Final = 1024 * 1024 * 1024
@@ -92,13 +100,13 @@ class Segment:
         return 2 * (self.offset - HEADER_BYTES) > self.size_bytes - HEADER_BYTES
 
     @property
-    def room_bytes(self) -> int:
+    def body_bytes_max(self) -> int:
         """How large the next batch may be."""
-        return self._layout.room_bytes(self.size_bytes - self.offset)
+        return self._layout.body_bytes_max(self.size_bytes - self.offset)
 
-    def append(self, body: bytes, number: int, reached: DurableMark) -> None:
+    def append(self, body: bytes, number: int, durable_mark: DurableMark) -> None:
         """Write one batch and sync it. After an OSError, the file must not be used any more."""
-        batch = self._layout.encode(body, number, reached, self._seed, self.offset)
+        batch = self._layout.encode(body, number, durable_mark, self._seed, self.offset)
         self._file.pwrite(batch, self.offset)
         self._file.sync()
         self.offset += len(batch)
@@ -153,14 +161,14 @@ class StoredSegment:
         ValueError: the header does not verify, or the file is not as long as the header says.
     """
 
-    __slots__ = ("_disk", "_file", "_layout", "_left", "_seed", "data", "number", "path")
+    __slots__ = ("_disk", "_file", "_layout", "_reader", "_seed", "data", "number", "path")
 
     def __init__(self, *, disk: Disk, directory: str, number: int) -> None:
         self.path = f"{directory}/{segment_name(number)}"
         self.number = number
         self._disk = disk
         self._file = disk.open(self.path)
-        self._left = WhatIsLeft(self._file)
+        self._reader = BadSectorReader(self._file)
         try:
             self.data = self._read_all()
             self._seed, self._layout = _verified_header(self.data, number)
@@ -175,7 +183,7 @@ class StoredSegment:
         size_bytes = self._file.size()
         if not HEADER_BYTES < size_bytes <= SEGMENT_BYTES_MAX:
             raise ValueError(f"the file has {size_bytes} bytes, which no journal file has")
-        return self._left.pread(size_bytes, 0)
+        return self._reader.pread(size_bytes, 0)
 
     @property
     def format(self) -> int:
@@ -185,7 +193,7 @@ class StoredSegment:
         """Return the batch at `offset` if it verifies."""
         return self._layout.batch_at(self.data, self._seed, offset)
 
-    def heads_after(self, offset: int) -> Iterator[tuple[int, Head]]:
+    def heads_after(self, offset: int) -> Iterator[tuple[int, BatchHead]]:
         """Yield (offset, head) of every head that verifies at or after `offset`, wherever it stands."""
         at = self.data.find(MAGIC, offset)
         while at >= 0:
@@ -194,17 +202,17 @@ class StoredSegment:
                 yield at, head
             at = self.data.find(MAGIC, at + 1)
 
-    def mended_head_at(self, offset: int) -> Head | None:
+    def repaired_head_at(self, offset: int) -> BatchHead | None:
         """Return the head at `offset` also if one of its bits has flipped."""
-        return mended_head_at(self._layout, self.data, self._seed, offset)
+        return repaired_head_at(self._layout, self.data, self._seed, offset)
 
-    def end_of(self, head: Head, offset: int) -> int:
+    def end_of(self, head: BatchHead, offset: int) -> int:
         """Return where the next batch begins if one with this head begins at `offset`."""
         return self._layout.end_of(head, offset)
 
     def is_torn(self, offset: int) -> bool:
         """Whether what stands at `offset`, and does not verify, may be a write that never arrived whole."""
-        if self.format == PLAIN and self.data[offset] and self._left.has_lost(offset):
+        if self.format == PLAIN and self.data[offset] and self._reader.has_bad_pages_from(offset):
             return False  # this format cannot tell, and the disk says that it has lost something
         return self._layout.is_torn(self.data, self._seed, offset)
 
@@ -223,9 +231,9 @@ class StoredSegment:
         Raises:
             OSError: the disk failed.
         """
-        with contextlib.closing(WhatIsLeft(self._disk.open_directly(self.path))) as directly:
-            left = directly.pread(len(self.data) - offset, offset)
-        end = max(self.written_end(), offset + written_end(left))
+        with contextlib.closing(BadSectorReader(self._disk.open_direct(self.path))) as directly:
+            tail = directly.pread(len(self.data) - offset, offset)
+        end = max(self.written_end(), offset + written_end(tail))
         if end > offset:
             self._file.pwrite(bytes(end - offset), offset)
         self._file.pwrite(self.data[rewrite_from:offset], rewrite_from)
@@ -244,7 +252,7 @@ class StoredSegment:
         self._file.close()
 
 
-def _verified_header(data: bytes, number: int) -> tuple[int, Layout]:
+def _verified_header(data: bytes, number: int) -> tuple[int, BatchLayout]:
     """Return the CRC of a file's header, and the layout of its batches. Raises ValueError."""
     page = data[: HEADER_BYTES - _CRC.size]
     seed = zlib.crc32(page)

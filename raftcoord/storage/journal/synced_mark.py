@@ -23,23 +23,23 @@ _FIELDS: Final = struct.Struct("<QQQQ")  # batch number; term, term and index of
 _CRC: Final = struct.Struct("<I")
 
 
-class Synced(NamedTuple):
+class SyncedBatch(NamedTuple):
     """The last batch that was synced, and what the replica had reached with it."""
 
     number: int
-    reached: DurableMark
+    durable_mark: DurableMark
 
 
 class SyncedMark:
     """The mark in a data folder. Every method raises OSError."""
 
-    def __init__(self, disk: Disk, folder: str) -> None:
-        self._disk, self._folder, self._path = disk, folder, f"{folder}/synced"
+    def __init__(self, disk: Disk, data_dir: str) -> None:
+        self._disk, self._data_dir, self._path = disk, data_dir, f"{data_dir}/synced"
 
     def __repr__(self) -> str:
         return f"<SyncedMark {self._path}>"
 
-    def read(self) -> Synced | None:
+    def read(self) -> SyncedBatch | None:
         """Return what the mark says; None if there is none, or it is damaged."""
         if not self._disk.exists(self._path):
             return None
@@ -48,21 +48,21 @@ class SyncedMark:
         fields, crc = data[: _FIELDS.size], data[_FIELDS.size :]
         if len(fields) < _FIELDS.size or crc != _CRC.pack(zlib.crc32(fields)):
             return None
-        number, *reached = _FIELDS.unpack(fields)
-        return Synced(number, DurableMark(*reached))
+        number, *durable_mark = _FIELDS.unpack(fields)
+        return SyncedBatch(number, DurableMark(*durable_mark))
 
-    def write(self, synced: Synced) -> None:
+    def write(self, synced: SyncedBatch) -> None:
         """Replace the mark, in place: half of it would prove nothing."""
         is_new = not self._disk.exists(self._path)
         with contextlib.closing(self._disk.open(self._path, create=is_new)) as file:
-            fields = _FIELDS.pack(synced.number, *synced.reached)
+            fields = _FIELDS.pack(synced.number, *synced.durable_mark)
             file.pwrite(fields + _CRC.pack(zlib.crc32(fields)), 0)
             file.sync()
         if is_new:
-            self._disk.sync_directory(self._folder)
+            self._disk.sync_directory(self._data_dir)
 
     def remove(self) -> None:
         """Remove the mark durably, if there is one."""
         if self._disk.exists(self._path):
             self._disk.remove(self._path)
-            self._disk.sync_directory(self._folder)
+            self._disk.sync_directory(self._data_dir)

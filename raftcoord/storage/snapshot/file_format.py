@@ -39,7 +39,7 @@ _CHUNK: Final = struct.Struct("<II")  # length in bytes, CRC
 _COUNT: Final = struct.Struct("<Q")
 HEADER_BYTES: Final = _HEADER.size + _CRC.size
 _FOOTER_BYTES: Final = _CHUNK.size + _COUNT.size + _CRC.size
-_MENDED_BYTES: Final = 4096  # in which a flipped bit is sought
+_BIT_FLIP_SEARCH_BYTES: Final = 4096  # in which a flipped bit is sought
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True):
@@ -117,9 +117,9 @@ def read_header(file: ReadableFile) -> SnapshotHeader:
     return SnapshotHeader(index, term, part[:length], at + length + _CRC.size)
 
 
-def mended_header(file: ReadableFile) -> SnapshotHeader | None:
+def repaired_header(file: ReadableFile) -> SnapshotHeader | None:
     """Return the header also if one of its bits has flipped: its CRCs tell which one. Raises OSError."""
-    start = _Start(bytearray(file.pread(_MENDED_BYTES, 0)))
+    start = _FilePrefix(bytearray(file.pread(_BIT_FLIP_SEARCH_BYTES, 0)))
     with contextlib.suppress(ValueError):
         return read_header(start)
     for place in range(8 * len(start.data)):
@@ -130,7 +130,7 @@ def mended_header(file: ReadableFile) -> SnapshotHeader | None:
     return None
 
 
-class _Start(msgspec.Struct, frozen=True):
+class _FilePrefix(msgspec.Struct, frozen=True):
     """The first bytes of a file, in memory."""
 
     data: bytearray

@@ -24,14 +24,14 @@ from typing import Final, TypeVar
 
 from raftcoord.runtime import Disk, File
 from raftcoord.runtime.disk import run_to_end
-from raftcoord.storage.bad_sectors import ReadableFile, WhatIsLeft
+from raftcoord.storage.bad_sectors import BadSectorReader, ReadableFile
 from raftcoord.storage.errors import ADVICE_DAMAGED, NewerFormat, newer_format
 from raftcoord.storage.snapshot.file_format import (
     ChunkWriter,
     SnapshotHeader,
-    mended_header,
     read_chunks,
     read_header,
+    repaired_header,
 )
 from raftcoord.storage.snapshot.transfer import (
     SnapshotDamaged,
@@ -93,9 +93,9 @@ class SnapshotStore:
             for name in disk.list_directory(directory):
                 if name.endswith(_TEMPORARY_SUFFIX):
                     disk.remove(f"{directory}/{name}")
-            newest = max(store._stored(), default=None)
+            newest = max(store._list_snapshots(), default=None)
             if newest is not None:
-                store._latest = _verified(disk, *newest, restore or _discard)
+                store._latest = _load_verified(disk, *newest, restore or _discard)
                 store._remove_older(store._latest.index)
         except OSError as error:
             raise snapshot_failed("opening", directory, error) from error
@@ -103,7 +103,7 @@ class SnapshotStore:
         return store
 
     @classmethod
-    def examine(cls, *, disk: Disk, directory: str) -> tuple[SnapshotStore, list[str]]:
+    def open_newest_intact(cls, *, disk: Disk, directory: str) -> tuple[SnapshotStore, list[str]]:
         """Find the newest whole snapshot, without changing anything; return also what newer ones lack.
 
         This breaks invariant 3, for the only case in which there is no other replica to take the state from.
@@ -113,9 +113,9 @@ class SnapshotStore:
         """
         store = cls(disk=disk, directory=directory, latest=None)
         problems: list[str] = []
-        for stored in sorted(store._stored(), reverse=True):
+        for stored in sorted(store._list_snapshots(), reverse=True):
             try:
-                store._latest = _verified(disk, *stored, _discard)
+                store._latest = _load_verified(disk, *stored, _discard)
                 break
             except (SnapshotDamaged, OSError) as error:
                 problems.append(f"{stored[2]}: {error.__cause__ or error}")
@@ -130,11 +130,11 @@ class SnapshotStore:
         Raises:
             OSError: the disk failed.
         """
-        newest = max(cls(disk=disk, directory=directory, latest=None)._stored(), default=None)
+        newest = max(cls(disk=disk, directory=directory, latest=None)._list_snapshots(), default=None)
         if newest is None:
             return 0, None
-        with contextlib.closing(WhatIsLeft(disk.open(newest[2]))) as file:
-            return newest[0], mended_header(file)
+        with contextlib.closing(BadSectorReader(disk.open(newest[2]))) as file:
+            return newest[0], repaired_header(file)
 
     @property
     def latest(self) -> SnapshotMeta | None:
@@ -150,8 +150,8 @@ class SnapshotStore:
         """
         latest = self._require_latest()
         try:
-            with contextlib.closing(WhatIsLeft(self._disk.open(latest.path))) as file:
-                yield from _sound_chunks(file, latest.path)
+            with contextlib.closing(BadSectorReader(self._disk.open(latest.path))) as file:
+                yield from _verified_chunks(file, latest.path)
         except OSError as error:
             raise snapshot_failed("reading", latest.path, error) from error
 
@@ -160,12 +160,12 @@ class SnapshotStore:
         latest = self._require_latest()
         try:
             # Whoever gets a damaged one refuses it, and then there is a new one.
-            return SnapshotReader(self._disk, WhatIsLeft(self._disk.open(latest.path)), latest)
+            return SnapshotReader(self._disk, BadSectorReader(self._disk.open(latest.path)), latest)
         except OSError as error:
             raise snapshot_failed("opening", latest.path, error) from error
 
     async def write(
-        self, index: int, term: int, slices: Iterator[bytes], members: bytes = b"", *, anew: bool = False
+        self, index: int, term: int, slices: Iterator[bytes], members: bytes = b"", *, overwrite: bool = False
     ) -> SnapshotMeta:
         """Write a snapshot that ends with the entry (index, term), unless the latest reaches as far.
 
@@ -179,11 +179,11 @@ class SnapshotStore:
         """
         path = self._temporary_path("write")
         try:
-            if self._latest is not None and self._latest.index >= index + anew:
+            if self._latest is not None and self._latest.index >= index + overwrite:
                 return self._latest
             size_bytes = await self._write_file(path, SnapshotHeader(index, term, members), slices)
             meta = SnapshotMeta(index, term, size_bytes, self._path(index, term), members)
-            return await self._adopt(path, meta)
+            return await self._make_latest(path, meta)
         except SnapshotFailed:
             raise
         except Exception as error:
@@ -211,7 +211,7 @@ class SnapshotStore:
         """
         try:
             meta = await self._in_thread(lambda: self._check_received(receiver))
-            return await self._adopt(receiver.path, meta)
+            return await self._make_latest(receiver.path, meta)
         except OSError as error:
             raise snapshot_failed("installing", receiver.path, error) from error
         finally:
@@ -226,14 +226,14 @@ class SnapshotStore:
         self._temporary_count += 1
         return f"{self._directory}/{purpose}-{self._temporary_count}{_TEMPORARY_SUFFIX}"
 
-    def _stored(self) -> Iterator[tuple[int, int, str]]:
+    def _list_snapshots(self) -> Iterator[tuple[int, int, str]]:
         for name in self._disk.list_directory(self._directory):
             match = _NAME.fullmatch(name)
             if match is not None:
                 yield int(match[1]), int(match[2]), f"{self._directory}/{name}"
 
     def _remove_older(self, index: int) -> None:
-        for stored_index, _term, path in self._stored():
+        for stored_index, _term, path in self._list_snapshots():
             if stored_index < index:
                 self._remove_quietly(path)
 
@@ -249,7 +249,7 @@ class SnapshotStore:
             raise SnapshotFailed(f"there is no snapshot in {self._directory}")
         return self._latest
 
-    def _reaches_as_far(self, meta: SnapshotMeta) -> bool:
+    def _is_newest(self, meta: SnapshotMeta) -> bool:
         return self._latest is None or meta.index >= self._latest.index
 
     def _commit(self, temporary_path: str, meta: SnapshotMeta) -> None:
@@ -257,7 +257,7 @@ class SnapshotStore:
         self._disk.sync_directory(self._directory)
         logger.info("snapshot_stored index=%d term=%d bytes=%d", meta.index, meta.term, meta.size_bytes)
 
-    async def _adopt(self, temporary_path: str, meta: SnapshotMeta) -> SnapshotMeta:
+    async def _make_latest(self, temporary_path: str, meta: SnapshotMeta) -> SnapshotMeta:
         """Make a complete, synced file the latest snapshot, unless there is a newer one by now."""
         is_stored = False
 
@@ -266,13 +266,13 @@ class SnapshotStore:
             self._commit(temporary_path, meta)
             is_stored = True
 
-        if self._reaches_as_far(meta):
+        if self._is_newest(meta):
             try:
                 await self._in_thread(store)
             finally:
                 # Also after a cancellation: the file exists. While the thread ran, another call may have
                 # stored a newer snapshot, which stays.
-                if is_stored and self._reaches_as_far(meta):
+                if is_stored and self._is_newest(meta):
                     self._latest = meta
         index = self._require_latest().index
         await self._in_thread(lambda: self._remove_older(index))
@@ -293,7 +293,7 @@ class SnapshotStore:
         with contextlib.ExitStack() as opened:  # closed also if this is cancelled while the thread opens it
             output = await self._in_thread(
                 lambda: opened.enter_context(
-                    contextlib.closing(_Output(self._disk.open(path, create=True), header))
+                    contextlib.closing(_SnapshotWriter(self._disk.open(path, create=True), header))
                 )
             )
             batch: list[bytes] = []
@@ -316,7 +316,7 @@ class SnapshotStore:
         return await run_to_end(self._disk, function)
 
 
-class _Output:
+class _SnapshotWriter:
     """A snapshot file that is being written. Raises OSError."""
 
     __slots__ = ("_chunks", "_file", "_size_bytes")
@@ -352,10 +352,10 @@ def _discard(chunks: Iterable[bytes]) -> None:
     deque(chunks, maxlen=0)
 
 
-def _verified(
+def _load_verified(
     disk: Disk, index: int, term: int, path: str, restore: Callable[[Iterable[bytes]], None]
 ) -> SnapshotMeta:
-    with contextlib.closing(WhatIsLeft(disk.open(path))) as file:
+    with contextlib.closing(BadSectorReader(disk.open(path))) as file:
         try:
             header = _verify(file, path, index, term, restore)
         except SnapshotDamaged as error:
@@ -376,13 +376,13 @@ def _verify(
     except ValueError as error:
         raise _damaged(path, error) from error
     try:
-        restore(_sound_chunks(file, path))
+        restore(_verified_chunks(file, path))
     except ValueError as error:
         raise SnapshotFailed(f"the snapshot {path} cannot be restored: {error}") from error
     return header
 
 
-def _sound_chunks(file: ReadableFile, path: str) -> Iterator[bytes]:
+def _verified_chunks(file: ReadableFile, path: str) -> Iterator[bytes]:
     """Yield the slices, each verified. Raises SnapshotDamaged, OSError."""
     try:
         yield from read_chunks(file)

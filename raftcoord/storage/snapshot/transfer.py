@@ -14,27 +14,29 @@ import msgspec
 
 from raftcoord.runtime import Disk, File
 from raftcoord.runtime.disk import run_to_end
-from raftcoord.storage.bad_sectors import WhatIsLeft
-from raftcoord.storage.errors import FatalError, FolderDamaged, IntactPrefix, os_error_text
+from raftcoord.storage.bad_sectors import BadSectorReader
+from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, IntactPrefix, os_error_text
 
 SNAPSHOT_BYTES_MAX: Final = 1 << 40  # a receiver refuses larger ones
 _T = TypeVar("_T")
 
 
-class SnapshotDamaged(FolderDamaged):
+class SnapshotDamaged(DataDirectoryDamaged):
     """A snapshot does not verify. If it was received, the stored one is unchanged."""
 
-    left = IntactPrefix(0, 0, None, has_snapshots=False)  # the log before it is gone: all has to come anew
+    intact_prefix = IntactPrefix(
+        0, 0, None, has_intact_snapshots=False
+    )  # the log before it is gone: all has to come anew
 
 
 class SnapshotFailed(FatalError):
     """Writing, reading or receiving a snapshot failed; the stored one is unchanged."""
 
 
-def snapshot_failed(doing: str, path: str, error: Exception) -> SnapshotFailed:
+def snapshot_failed(operation: str, path: str, error: Exception) -> SnapshotFailed:
     """Return the error for a failed disk, or for an exception of the state machine."""
     text = os_error_text(error) if isinstance(error, OSError) else f"{type(error).__name__}: {error}"
-    return SnapshotFailed(f"snapshot failed: {doing} {path}: {text}")
+    return SnapshotFailed(f"snapshot failed: {operation} {path}: {text}")
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True):
@@ -52,7 +54,7 @@ class SnapshotReader:
 
     __slots__ = ("_disk", "_file", "_meta")
 
-    def __init__(self, disk: Disk, file: WhatIsLeft, meta: SnapshotMeta) -> None:
+    def __init__(self, disk: Disk, file: BadSectorReader, meta: SnapshotMeta) -> None:
         self._disk = disk
         self._file = file
         self._meta = meta

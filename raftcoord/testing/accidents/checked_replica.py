@@ -10,16 +10,16 @@ from typing import Any
 from raftcoord.machine import Machine
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.testing.raft_checks.coverage_marks import Corners
+from raftcoord.testing.raft_checks.coverage_marks import CoverageMarks
 from raftcoord.testing.raft_checks.probe import EngineView, watch_clients, watch_engine, watch_machine
-from raftcoord.testing.raft_checks.read_index import Confirmations
+from raftcoord.testing.raft_checks.read_index import QuorumConfirmations
 from raftcoord.testing.raft_checks.safety import RaftChecks
 from raftcoord.testing.world.hosts import ReplicaHost
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.violation import Violation
 
 
-class Replica(ReplicaHost):
+class CheckedReplica(ReplicaHost):
     """The host of a replica that has no reason to stop by itself.
 
     Attributes:
@@ -34,7 +34,7 @@ class Replica(ReplicaHost):
         self._view = None
         server = super().new_server(process, runtime)
         self._watched = watch_machine(server, self.name, self)
-        self._confirmations = Confirmations(self.name, len(self.config.peers))
+        self._confirmations = QuorumConfirmations(self.name, len(self.config.peers))
         watch_clients(server, self._confirmations, self._scheduler.check)
         return server
 
@@ -49,14 +49,14 @@ class Replica(ReplicaHost):
             self._confirmations,
             self._scheduler.check,
             lambda sender, receiver, envelope: None,
-            Corners(),
+            CoverageMarks(),
         )
 
     def on_iteration(self) -> None:
         """See `ReplicaHost`."""
         view = self._view
         if view is not None and view.has_changed() and not view.has_failed:
-            self._scheduler.check(self.checks.look_at, view)
+            self._scheduler.check(self.checks.check_replica, view)
 
     def on_stopped(self, error: BaseException | None) -> None:
         """See `ReplicaHost`."""
@@ -68,7 +68,7 @@ class Replica(ReplicaHost):
     def on_applied(self, name: str, index: int, payload: bytes, applied: Any, machine: Machine) -> None:
         """An entry was applied."""
         if self._view is not None:
-            self._scheduler.check(self.checks.applying, self._view, index)
+            self._scheduler.check(self.checks.on_apply, self._view, index)
 
     def on_restored(self, name: str, index: int, machine: Machine) -> None:
         """The state machine stands at a snapshot."""

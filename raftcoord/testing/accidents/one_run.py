@@ -12,29 +12,29 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from raftcoord.testing.accidents.calls import watch_calls
-from raftcoord.testing.accidents.checked_replica import Replica
+from raftcoord.testing.accidents.checked_replica import CheckedReplica
 from raftcoord.testing.accidents.program import ProgramHost
-from raftcoord.testing.accidents.report import Story
+from raftcoord.testing.accidents.report import Timeline
 from raftcoord.testing.accidents.run import Accidents
 from raftcoord.testing.accidents.shared_clients import share_clients
 from raftcoord.testing.accidents.worker import REPLICAS, Outcome, Task
 from raftcoord.testing.raft_checks.safety import RaftChecks
 from raftcoord.testing.world import stdlib_patches
 from raftcoord.testing.world.hosts import ReplicaHost, server_config
-from raftcoord.testing.world.programs import with_programs
+from raftcoord.testing.world.programs import patch_for_programs
 from raftcoord.testing.world.violation import Violation
 from raftcoord.testing.world.world import World
 
-WAITS_S_MAX: Final = 300.0  # of simulated time, for a test whose programs have ended
-_NOT_OF_THE_TEST: Final = ("/raftcoord/", "/_pytest/", "/pluggy/", "/threading.py")  # in a stack
+IDLE_TIMEOUT_S: Final = 300.0  # of simulated time, for a test whose programs have ended
+_HIDDEN_FRAME_PATHS: Final = ("/raftcoord/", "/_pytest/", "/pluggy/", "/threading.py")  # in a stack
 SEGMENT_BYTES: Final = 64 * 1024  # of the log: a new file is written in full
 
-_running: list[Accidents] = []
+_current: list[Accidents] = []
 
 
-def running() -> Accidents:
+def current_accidents() -> Accidents:
     """Return what the fixture is in this run."""
-    return _running[0]
+    return _current[0]
 
 
 def new_world(seed: int) -> World[ReplicaHost]:
@@ -42,7 +42,7 @@ def new_world(seed: int) -> World[ReplicaHost]:
     world: World[ReplicaHost] = World(seed)
     checks = RaftChecks(len(REPLICAS), founders=REPLICAS)
     for number, name in enumerate(REPLICAS, start=1):
-        world.replicas[name] = replica = Replica(
+        world.replicas[name] = replica = CheckedReplica(
             name,
             server_config(name, REPLICAS, ops_listen="", segment_bytes=SEGMENT_BYTES),
             number=number,
@@ -66,11 +66,11 @@ def warm_up() -> None:
 def run_item(item: Any, task: Task) -> Outcome:
     """Run a test under a seed. This changes the process for good, which should end after it."""
     gc.disable()  # destructors must run when the run decides it, and not when memory does
-    stdlib_patches.chance.begin(task.seed)
-    world, story = new_world(task.seed), Story()
-    accidents = Accidents(world, story, frozenset(task.left_out))
-    _running[:] = [accidents]
-    watch_calls(accidents.on_answer)
+    stdlib_patches.entropy.reseed(task.seed)
+    world, timeline = new_world(task.seed), Timeline()
+    accidents = Accidents(world, timeline, frozenset(task.skipped))
+    _current[:] = [accidents]
+    watch_calls(accidents.on_response)
     share_clients()
     reports: list[pytest.TestReport] = []
     test = ProgramHost(
@@ -78,49 +78,51 @@ def run_item(item: Any, task: Task) -> Outcome:
         "the test",
         lambda: reports.extend(runtestprotocol(item, log=False, nextitem=None)),
         number=0,
-        tell=accidents.tell,
+        log_event=accidents.log_event,
         on_end=lambda: None,
     )
-    with with_programs(), warnings.catch_warnings():
+    with patch_for_programs(), warnings.catch_warnings():
         for host in world.replicas.values():
             host.start()
         test.start()
         try:
             while not test.is_done:
-                world.scheduler.run(world.scheduler.now + WAITS_S_MAX, lambda: test.is_done)
-                if not test.is_done and accidents.idle_s > WAITS_S_MAX:
-                    return _waiting(test, accidents, story)
+                world.scheduler.run(world.scheduler.now + IDLE_TIMEOUT_S, lambda: test.is_done)
+                if not test.is_done and accidents.idle_s > IDLE_TIMEOUT_S:
+                    return _hang_outcome(test, accidents, timeline)
         except Violation as violation:
-            return _of_raftcoord(violation, accidents, story)
+            return _violation_outcome(violation, accidents, timeline)
     if test.error is not None:
         raise test.error
-    return _judged(reports, accidents, story)
+    return _outcome_from_reports(reports, accidents, timeline)
 
 
-def _waiting(test: ProgramHost, accidents: Accidents, story: Story) -> Outcome:
+def _hang_outcome(test: ProgramHost, accidents: Accidents, timeline: Timeline) -> Outcome:
     """Say where a test waits for what no program will do any more."""
     assert test.process is not None
     frame = sys._current_frames()[test.process.loop.program.main_thread.ident]
     lines = traceback.format_stack(frame)
-    place = "".join(line for line in lines if not any(folder in line for folder in _NOT_OF_THE_TEST))
+    place = "".join(line for line in lines if not any(directory in line for directory in _HIDDEN_FRAME_PATHS))
     return Outcome(
-        failure=f"{place}\nThe test waits here, and nothing has happened for {WAITS_S_MAX:g} s.",
+        failure=f"{place}\nThe test waits here, and nothing has happened for {IDLE_TIMEOUT_S:g} s.",
         kind="waits",
-        struck=accidents.struck,
-        lines=story.as_data(),
+        injected=accidents.injected,
+        lines=timeline.as_data(),
     )
 
 
-def _of_raftcoord(violation: Violation, accidents: Accidents, story: Story) -> Outcome:
+def _violation_outcome(violation: Violation, accidents: Accidents, timeline: Timeline) -> Outcome:
     return Outcome(
         failure=str(violation),
         kind="raftcoord",
-        struck=accidents.struck,
-        lines=story.as_data(),
+        injected=accidents.injected,
+        lines=timeline.as_data(),
     )
 
 
-def _judged(reports: list[pytest.TestReport], accidents: Accidents, story: Story) -> Outcome:
+def _outcome_from_reports(
+    reports: list[pytest.TestReport], accidents: Accidents, timeline: Timeline
+) -> Outcome:
     for report in reports:
         if report.skipped:
             reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longreprtext
@@ -133,8 +135,8 @@ def _judged(reports: list[pytest.TestReport], accidents: Accidents, story: Story
             return Outcome(
                 failure=report.longreprtext,
                 kind=message.partition(":")[0].partition("\n")[0],
-                struck=accidents.struck,
-                lines=story.as_data(),
+                injected=accidents.injected,
+                lines=timeline.as_data(),
                 output=report.capstdout + report.capstderr,
             )
-    return Outcome(struck=accidents.struck)
+    return Outcome(injected=accidents.injected)

@@ -8,7 +8,7 @@ from typing import Any, Final
 import pytest
 
 # What the user's command line says to the pytest that has started this one, and not to this one.
-_NOT_HERE: Final[dict[str, Any]] = {
+_OPTION_OVERRIDES: Final[dict[str, Any]] = {
     "keyword": "",
     "markexpr": "",
     "deselect": None,
@@ -36,7 +36,7 @@ _NOT_HERE: Final[dict[str, Any]] = {
 }
 
 
-class OneTest:
+class SingleTestPlugin:
     """Collects one test.
 
     Args:
@@ -56,7 +56,7 @@ class OneTest:
         """Leave out what concerns other tests."""
         config = yield
         config.args = [self._test]
-        for name, value in _NOT_HERE.items():
+        for name, value in _OPTION_OVERRIDES.items():
             if hasattr(config.option, name):
                 setattr(config.option, name, value)
         return config

@@ -16,14 +16,14 @@ from typing import Final
 
 import msgspec
 
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 COUNT_MAX: Final = 5  # of accidents in one seed
-ANSWERS_MAX: Final = 100  # the latest answer for which one waits
+RESPONSES_MAX: Final = 100  # the latest answer for which one waits
 
-# What befalls the program that was answered, and how often; durations are in `LAST_PARTS`.
-OF_PROGRAMS: Final = {"kill": 4, "stand still": 5, "cut off": 2, "restart all": 1}
-OF_REPLICAS: Final = {
+# What befalls the program that was answered, and how often; durations are in `DURATION_TTL_RATIOS`.
+PROGRAM_FAULTS: Final = {"kill": 4, "stand still": 5, "cut off": 2, "restart all": 1}
+REPLICA_FAULTS: Final = {
     "crash": 3,
     "power failure": 1,
     "all lose power": 1,
@@ -31,13 +31,13 @@ OF_REPLICAS: Final = {
     "slow network": 1,
     "slow disk": 1,
 }
-KINDS: Final = OF_PROGRAMS | OF_REPLICAS
+KINDS: Final = PROGRAM_FAULTS | REPLICA_FAULTS
 DELAYS_S: Final = (0.001, 1.0)  # some strike a while after the answer, while the program works
-DELAYED: Final = 0.4
-LAST_PARTS: Final = (0.05, 2.5)  # of the time to live of the program's session: longer ones lose it
+DELAY_PROBABILITY: Final = 0.4
+DURATION_TTL_RATIOS: Final = (0.05, 2.5)  # of the time to live of the program's session: longer ones lose it
 
 
-class Accident(msgspec.Struct, frozen=True):
+class PlannedFault(msgspec.Struct, frozen=True):
     """One accident.
 
     Attributes:
@@ -51,34 +51,34 @@ class Accident(msgspec.Struct, frozen=True):
     number: int
     kind: str
     program: int
-    answer: int
+    response_number: int
     delay_s: float
-    part: float
+    ttl_ratio: float
 
 
-def draw(seed: int, run: int, programs: int, kinds: Sequence[str]) -> list[Accident]:
+def draw_plan(seed: int, run: int, programs: int, kinds: Sequence[str]) -> list[PlannedFault]:
     """Return the plan of a seed.
 
     Args:
         run: counts the plans of a test from 1.
     """
-    rng = stream(seed, "accidents", run)
+    rng = seeded_rng(seed, "accidents", run)
     count = rng.randint(1, COUNT_MAX) if kinds else 0
     # Each seed has few kinds, so that different seeds reach different corners.
     chosen = [kind for kind in kinds if rng.random() < 0.5] or list(kinds)
     return [
-        Accident(
+        PlannedFault(
             number=number,
             kind=rng.choices(chosen, [KINDS[kind] for kind in chosen])[0],
             program=rng.randint(1, programs),
-            answer=round(_any_size(rng, 1, ANSWERS_MAX)),
-            delay_s=_any_size(rng, *DELAYS_S) if rng.random() < DELAYED else 0,
-            part=_any_size(rng, *LAST_PARTS),
+            response_number=round(_log_uniform(rng, 1, RESPONSES_MAX)),
+            delay_s=_log_uniform(rng, *DELAYS_S) if rng.random() < DELAY_PROBABILITY else 0,
+            ttl_ratio=_log_uniform(rng, *DURATION_TTL_RATIOS),
         )
         for number in range(100 * run + 1, 100 * run + count + 1)
     ]
 
 
-def _any_size(rng: random.Random, low: float, high: float) -> float:
+def _log_uniform(rng: random.Random, low: float, high: float) -> float:
     """Draw a number: small ones are as likely as large ones."""
     return math.exp(rng.uniform(math.log(low), math.log(high)))

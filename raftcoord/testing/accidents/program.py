@@ -22,14 +22,14 @@ from raftcoord.testing.world.hosts import CLIENT_PORT, ReplicaHost, SimRng
 from raftcoord.testing.world.loops import ProgramNetwork
 from raftcoord.testing.world.process import Process, SimClock
 from raftcoord.testing.world.programs import ProgramLoop
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.threads import SimThread, run_as
 from raftcoord.testing.world.world import World
 
 RESTART_S: Final = (0.1, 1.0)
 SESSION_TTL_S: Final = 10.0  # of a program that has no client yet: the default
 
-Tell = Callable[[str, str, bool], None]
+EventLogger = Callable[[str, str, bool], None]
 
 
 class UserLoop(ProgramLoop):
@@ -46,7 +46,7 @@ class UserLoop(ProgramLoop):
         self._callbacks: deque[Callable[[], object]] = deque()
         self._is_calling_back = False
 
-    def call_back(self, function: Callable[[], object]) -> None:
+    def run_callback(self, function: Callable[[], object]) -> None:
         """Call a function of the user soon, on a thread on which it may block; one after the other."""
         self._callbacks.append(function)
         if not self._is_calling_back:
@@ -80,16 +80,16 @@ class ProgramHost:
         function: Callable[[], object],
         *,
         number: int,
-        tell: Tell,
+        log_event: EventLogger,
         on_end: Callable[[], None],
     ) -> None:
         self.name, self.number = name, number
         self.process: Process | None = None
-        self.answers = 0
+        self.response_count = 0
         self.is_done = False
         self.error: BaseException | None = None
-        self.function, self._world, self._tell, self._on_end = function, world, tell, on_end
-        self._rng = stream(world.seed, name)
+        self.function, self._world, self._log_event, self._on_end = function, world, log_event, on_end
+        self._rng = seeded_rng(world.seed, name)
         self._starts = 0
         self.clock = SimClock(world.scheduler, start_s=5000.0 + number, rate=1.0)
 
@@ -102,7 +102,7 @@ class ProgramHost:
             return
         self._starts += 1
         if self._starts > 1:
-            self._tell(self.name, "is started again", False)
+            self._log_event(self.name, "is started again", False)
         world = self._world
         self.process = process = Process(
             world.scheduler, name=self.name, number=100 + self.number, clock=self.clock, rng=self._rng
@@ -110,7 +110,7 @@ class ProgramHost:
         process.on_death.append(self._died)
         runtime = Runtime(
             clock=self.clock,
-            rng=SimRng(stream(world.seed, self.name, self._starts)),
+            rng=SimRng(seeded_rng(world.seed, self.name, self._starts)),
             network=ProgramNetwork(
                 world.network, process, self.name, [(name, CLIENT_PORT) for name in world.replicas]
             ),
@@ -126,20 +126,20 @@ class ProgramHost:
             result = self.function()
             if inspect.iscoroutine(result):
                 asyncio.run(result)
-            self._leave(process.loop.program)
+            self._shut_down(process.loop.program)
         except RaftcoordError as error:
-            self._tell(self.name, f"ends with {type(error).__name__}: {error}", True)
-        except SystemExit as leaving:
-            self.is_done = leaving.code in (None, 0)
+            self._log_event(self.name, f"ends with {type(error).__name__}: {error}", True)
+        except SystemExit as system_exit:
+            self.is_done = system_exit.code in (None, 0)
             if not self.is_done:
-                self._tell(self.name, f"exits with {leaving.code!r}", True)
+                self._log_event(self.name, f"exits with {system_exit.code!r}", True)
         except BaseException as error:
             self.is_done, self.error = True, error
         else:
             self.is_done = True
         process.kill()
 
-    def _leave(self, program: UserLoop) -> None:
+    def _shut_down(self, program: UserLoop) -> None:
         """Do what Python does at the end of a program: wait for threads, and end the sessions."""
         for thread in threading.enumerate():
             if not thread.daemon and thread is not program.main_thread and _belongs_to(thread, program):

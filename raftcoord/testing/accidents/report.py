@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 LINES_MAX: Final = 40
-AROUND: Final = 3  # lines before and after each accident that are told
+CONTEXT_LINES: Final = 3  # lines before and after each accident that are told
 LAST_LINES: Final = 10
 
 
-class Line(NamedTuple):
+class TimelineEvent(NamedTuple):
     """One thing that happened.
 
     Attributes:
@@ -18,34 +18,34 @@ class Line(NamedTuple):
     """
 
     at_s: float
-    who: str
+    actor: str
     text: str
-    is_special: bool
+    is_fault: bool
 
     def __str__(self) -> str:
-        return f"{self.at_s:9.3f} s  {self.who:<10}  {self.text}"
+        return f"{self.at_s:9.3f} s  {self.actor:<10}  {self.text}"
 
 
-class Story:
+class Timeline:
     """Takes down what happens."""
 
     def __init__(self) -> None:
-        self.lines: list[Line] = []
+        self.lines: list[TimelineEvent] = []
 
-    def tell(self, at_s: float, who: str, text: str, *, is_special: bool = False) -> None:
+    def add(self, at_s: float, actor: str, text: str, *, is_fault: bool = False) -> None:
         """Add a line."""
-        self.lines.append(Line(at_s, who, text, is_special))
+        self.lines.append(TimelineEvent(at_s, actor, text, is_fault))
 
     def as_data(self) -> list[tuple[float, str, str, bool]]:
         """Return all lines as plain values."""
-        return [(line.at_s, line.who, line.text, line.is_special) for line in self.lines]
+        return [(line.at_s, line.actor, line.text, line.is_fault) for line in self.lines]
 
 
-def shortened(lines: list[Line]) -> Iterator[str]:
+def abridge(lines: list[TimelineEvent]) -> Iterator[str]:
     """Yield the lines that a reader needs: accidents, what was around them, and the end."""
-    special = [number for number, line in enumerate(lines) if line.is_special]
+    special = [number for number, line in enumerate(lines) if line.is_fault]
     chosen = set(special)
-    for distance in range(1, AROUND + 1):
+    for distance in range(1, CONTEXT_LINES + 1):
         for number in special:
             if len(chosen) < LINES_MAX - LAST_LINES:
                 chosen |= {number - distance, number + distance} & set(range(len(lines)))

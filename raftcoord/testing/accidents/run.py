@@ -7,30 +7,30 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from raftcoord.client.timeouts import Timeout, parse_duration, parse_timeout
-from raftcoord.testing.accidents.injector import Striking
-from raftcoord.testing.accidents.plan import KINDS, Accident, draw
+from raftcoord.testing.accidents.injector import FaultInjector
+from raftcoord.testing.accidents.plan import KINDS, PlannedFault, draw_plan
 from raftcoord.testing.accidents.program import ProgramHost
-from raftcoord.testing.accidents.report import Story
+from raftcoord.testing.accidents.report import Timeline
 from raftcoord.testing.accidents.table import Table
 from raftcoord.testing.world.hosts import ReplicaHost
 from raftcoord.testing.world.process import Process
-from raftcoord.testing.world.scheduler import stream
-from raftcoord.testing.world.threads import Turns, pause
+from raftcoord.testing.world.scheduler import seeded_rng
+from raftcoord.testing.world.threads import ThreadGate, pause
 from raftcoord.testing.world.world import World
 
-LOOK_EVERY_S: Final = 0.1  # at what `until` says
-DONE_WITHIN: Final = "60s"
+POLL_INTERVAL_S: Final = 0.1  # at what `until` says
+DEFAULT_TIMEOUT: Final = "60s"
 
 
 class NotEnded(AssertionError):
     """Programs have not ended, long after the last accident."""
 
 
-class _Caused(NamedTuple):
+class _ManualFault(NamedTuple):
     """An accident that the test has ordered."""
 
     kind: str
-    last_s: float
+    duration_s: float
     at_s: float
     after: str
     program: Callable[[], object] | None
@@ -44,19 +44,19 @@ class Accidents:
         table: plays the database of the programs.
     """
 
-    def __init__(self, world: World[ReplicaHost], story: Story, left_out: frozenset[int]) -> None:
+    def __init__(self, world: World[ReplicaHost], timeline: Timeline, skipped: frozenset[int]) -> None:
         self.seed = world.seed
-        self.struck: list[int] = []  # the numbers of the accidents that happened
-        self._world, self._story, self._left_out = world, story, left_out
+        self.injected: list[int] = []  # the numbers of the accidents that happened
+        self._world, self._timeline, self._skipped = world, timeline, skipped
         self._programs: list[ProgramHost] = []
-        self._plan: list[Accident] = []
-        self._caused: list[_Caused] = []
-        self._striking: Striking | None = None
-        self._waiting: tuple[Turns, object] | None = None
-        self._is_asking = False  # what `until` says, which is no part of the story
-        self._last_accident_s = 0.0
+        self._plan: list[PlannedFault] = []
+        self._manual_faults: list[_ManualFault] = []
+        self._injector: FaultInjector | None = None
+        self._waiting: tuple[ThreadGate, object] | None = None
+        self._is_evaluating_until = False  # what `until` says, which is no part of the story
+        self._last_fault_s = 0.0
         self._runs = 0
-        self.table = Table(stream(world.seed, "table"), self.on_answer)
+        self.table = Table(seeded_rng(world.seed, "table"), self.on_response)
 
     def __repr__(self) -> str:
         return f"<Accidents seed={self.seed}>"
@@ -79,18 +79,20 @@ class Accidents:
             program: whom it concerns, of those that are given to `run`; None for the first.
             lasts: how long it lasts, if it ends by itself.
         """
-        (kind,) = _checked([kind])
-        caused = _Caused(kind, parse_duration(lasts, what="lasts"), parse_timeout(at) or 0, after, program)
-        self._caused.append(caused)
-        if self._striking is not None:
-            self._begin(caused)
+        (kind,) = _validate_kinds([kind])
+        manual_fault = _ManualFault(
+            kind, parse_duration(lasts, what="lasts"), parse_timeout(at) or 0, after, program
+        )
+        self._manual_faults.append(manual_fault)
+        if self._injector is not None:
+            self._schedule_manual(manual_fault)
 
     def run(
         self,
         *programs: Callable[[], object],
         until: Callable[[], object] | None = None,
         kinds: Iterable[str] = tuple(KINDS),
-        timeout: Timeout = DONE_WITHIN,
+        timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> None:
         """Run programs side by side, each as a process of its own, until all have ended.
 
@@ -107,26 +109,28 @@ class Accidents:
             Exception: what a program raised.
         """
         __tracebackhide__ = True
-        timeout_s, chosen = parse_duration(timeout, what="timeout"), _checked(kinds)
+        timeout_s, chosen = parse_duration(timeout, what="timeout"), _validate_kinds(kinds)
         if not programs:
             raise ValueError("run takes the programs, such as run(worker, worker)")
         self._runs += 1
         first, names = 100 * self._runs, _names(programs)
         self._programs = [
-            ProgramHost(self._world, name, program, number=number, tell=self.tell, on_end=self._look)
+            ProgramHost(
+                self._world, name, program, number=number, log_event=self.log_event, on_end=self._wake_test
+            )
             for number, (name, program) in enumerate(zip(names, programs, strict=True), start=first)
         ]
-        plan = draw(self.seed, self._runs, len(programs), chosen)
-        self._plan = [accident for accident in plan if accident.number not in self._left_out]
-        self._striking = Striking(self._world, self._programs, self.tell)
+        plan = draw_plan(self.seed, self._runs, len(programs), chosen)
+        self._plan = [fault for fault in plan if fault.number not in self._skipped]
+        self._injector = FaultInjector(self._world, self._programs, self.log_event)
         for host in self._programs:
             host.start()
-        for caused in self._caused:
-            self._begin(caused)
+        for manual_fault in self._manual_faults:
+            self._schedule_manual(manual_fault)
         self._wait(until, timeout_s)
-        self._striking.heal()
-        self._striking = None
-        self._caused.clear()
+        self._injector.heal()
+        self._injector = None
+        self._manual_faults.clear()
         for replica in self._world.replicas.values():
             replica.start_soon()
         for host in self._programs:
@@ -137,23 +141,23 @@ class Accidents:
         """Wait until all programs have ended, and end them if that is time."""
         __tracebackhide__ = True
         while not all(host.is_done for host in self._programs):
-            if any(host.error is not None for host in self._programs) or self._is_enough(until):
+            if any(host.error is not None for host in self._programs) or self._is_until_met(until):
                 break
-            if self._world.scheduler.now > self._last_accident_s + timeout_s:
-                raise NotEnded(self._why_late(until, timeout_s))
-            pause(LOOK_EVERY_S if until is not None else timeout_s / 10, self._register)
+            if self._world.scheduler.now > self._last_fault_s + timeout_s:
+                raise NotEnded(self._timeout_message(until, timeout_s))
+            pause(POLL_INTERVAL_S if until is not None else timeout_s / 10, self._register)
         for host in self._programs:
             if not host.is_done:
                 host.end()
 
-    def _is_enough(self, until: Callable[[], object] | None) -> bool:
-        self._is_asking = True
+    def _is_until_met(self, until: Callable[[], object] | None) -> bool:
+        self._is_evaluating_until = True
         try:
             return until is not None and bool(until())
         finally:
-            self._is_asking = False
+            self._is_evaluating_until = False
 
-    def _why_late(self, until: Callable[[], object] | None, timeout_s: float) -> str:
+    def _timeout_message(self, until: Callable[[], object] | None, timeout_s: float) -> str:
         late = ", ".join(host.name for host in self._programs if not host.is_done)
         if until is not None:
             return f"what `until=` says was not true {timeout_s:g} s after the last accident"
@@ -162,68 +166,72 @@ class Accidents:
             "`until=`, and slow ones a longer `timeout=`"
         )
 
-    def _register(self, turns: Turns, end: object) -> None:
-        self._waiting = turns, end
+    def _register(self, gate: ThreadGate, end: object) -> None:
+        self._waiting = gate, end
 
-    def _look(self) -> None:
+    def _wake_test(self) -> None:
         """A program has ended: have the test look whether it was the last."""
         if self._waiting is not None:
-            (turns, end), self._waiting = self._waiting, None
-            turns.process.loop.call_soon(turns.go_on, end)
+            (gate, end), self._waiting = self._waiting, None
+            gate.process.loop.call_soon(gate.resume, end)
 
     # What happens.
 
     @property
     def idle_s(self) -> float:
         """For how long nothing has happened, and no program runs."""
-        if self._striking is not None:
+        if self._injector is not None:
             return 0
-        return self._world.scheduler.now - (self._story.lines[-1].at_s if self._story.lines else 0)
+        return self._world.scheduler.now - (self._timeline.lines[-1].at_s if self._timeline.lines else 0)
 
-    def tell(self, who: str, text: str, is_special: bool = False) -> None:
+    def log_event(self, actor: str, text: str, is_fault: bool = False) -> None:
         """Add something to the story."""
-        self._story.tell(self._world.scheduler.now, who, text, is_special=is_special)
-        if is_special:
-            self._last_accident_s = self._world.scheduler.now
+        self._timeline.add(self._world.scheduler.now, actor, text, is_fault=is_fault)
+        if is_fault:
+            self._last_fault_s = self._world.scheduler.now
 
-    def _begin(self, caused: _Caused) -> None:
+    def _schedule_manual(self, manual_fault: _ManualFault) -> None:
         """Wait for the moment of an accident that the test has ordered."""
-        if not caused.after:
-            self._world.scheduler.after(caused.at_s, self._strike, caused)
+        if not manual_fault.after:
+            self._world.scheduler.after(manual_fault.at_s, self._inject_manual, manual_fault)
 
-    def _strike(self, caused: _Caused) -> None:
-        if self._striking is not None:
-            hosts = [host for host in self._programs if host.function is caused.program]
-            self._striking.strike(caused.kind, (hosts or self._programs)[0], caused.last_s)
+    def _inject_manual(self, manual_fault: _ManualFault) -> None:
+        if self._injector is not None:
+            hosts = [host for host in self._programs if host.function is manual_fault.program]
+            self._injector.inject(manual_fault.kind, (hosts or self._programs)[0], manual_fault.duration_s)
 
-    def _strike_as_planned(self, accident: Accident, host: ProgramHost) -> None:
-        if self._striking is not None and not host.is_done:
-            self.struck.append(accident.number)
-            self._striking.strike_as_planned(accident, host)
+    def _inject_planned(self, fault: PlannedFault, host: ProgramHost) -> None:
+        if self._injector is not None and not host.is_done:
+            self.injected.append(fault.number)
+            self._injector.inject_planned(fault, host)
 
-    def on_answer(self, process: Process, text: str) -> None:
+    def on_response(self, process: Process, text: str) -> None:
         """A program is about to learn something: now accidents strike."""
         host = next((host for host in self._programs if host.process is process), None)
-        if host is not None or not self._is_asking:
-            self.tell(process.name, text)
-        if host is None or self._striking is None:
+        if host is not None or not self._is_evaluating_until:
+            self.log_event(process.name, text)
+        if host is None or self._injector is None:
             return
-        host.answers += 1
+        host.response_count += 1
         number = self._programs.index(host) + 1
-        for accident in self._plan:
-            if (accident.program, accident.answer) == (number, host.answers):
-                if accident.delay_s:
-                    self._world.scheduler.after(accident.delay_s, self._strike_as_planned, accident, host)
+        for fault in self._plan:
+            if (fault.program, fault.response_number) == (number, host.response_count):
+                if fault.delay_s:
+                    self._world.scheduler.after(fault.delay_s, self._inject_planned, fault, host)
                 else:
-                    self._strike_as_planned(accident, host)
-        for caused in self._caused:
-            if caused.after and caused.after in text and caused.program in (None, host.function):
-                self._caused.remove(caused)
-                self._striking.strike(caused.kind, host, caused.last_s)
+                    self._inject_planned(fault, host)
+        for manual_fault in self._manual_faults:
+            if (
+                manual_fault.after
+                and manual_fault.after in text
+                and manual_fault.program in (None, host.function)
+            ):
+                self._manual_faults.remove(manual_fault)
+                self._injector.inject(manual_fault.kind, host, manual_fault.duration_s)
                 break
 
 
-def _checked(kinds: Iterable[str]) -> Sequence[str]:
+def _validate_kinds(kinds: Iterable[str]) -> Sequence[str]:
     chosen = [kinds] if isinstance(kinds, str) else list(kinds)
     unknown = [kind for kind in chosen if kind not in KINDS]
     if unknown:

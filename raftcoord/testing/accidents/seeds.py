@@ -18,8 +18,8 @@ from typing import Final
 import msgspec
 import pytest
 
-from raftcoord.testing.accidents.report import Line, shortened
-from raftcoord.testing.accidents.worker import NO_ANSWER, NOT_BEGUN, Beginning, Outcome, Task
+from raftcoord.testing.accidents.report import TimelineEvent, abridge
+from raftcoord.testing.accidents.worker import NO_RESPONSE, NOT_STARTED, Outcome, Task, WorkerSpec
 from raftcoord.version import __version__
 
 SEEDS_DEFAULT: Final = 10
@@ -32,21 +32,21 @@ class Worker:
     def __init__(self, item: pytest.Item) -> None:
         path, names = str(item.path), item.nodeid.split("::")[1:]
         arguments = [str(argument) for argument in item.config.invocation_params.args]
-        self._beginning = Beginning(arguments, "::".join([path, *names]))
-        self._folder = item.config.invocation_params.dir
+        self._spec = WorkerSpec(arguments, "::".join([path, *names]))
+        self._directory = item.config.invocation_params.dir
         self._process: subprocess.Popen[bytes] | None = None
 
     def _start(self) -> subprocess.Popen[bytes]:
         paths = os.pathsep.join(path or os.getcwd() for path in sys.path)
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "raftcoord.testing.accidents.worker"],
-            cwd=self._folder,
+            cwd=self._directory,
             env={**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": "0"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
         )
         assert process.stdin is not None
-        process.stdin.write(msgspec.json.encode(self._beginning) + b"\n")
+        process.stdin.write(msgspec.json.encode(self._spec) + b"\n")
         return process
 
     def run(self, task: Task) -> Outcome:
@@ -64,7 +64,7 @@ class Worker:
             if line:
                 return msgspec.json.decode(line, type=Outcome)
             self.close()
-        return Outcome(failure="the interpreter in which the test runs has ended", kind=NOT_BEGUN)
+        return Outcome(failure="the interpreter in which the test runs has ended", kind=NOT_STARTED)
 
     def stop(self) -> None:
         """End the interpreter while another thread waits for it."""
@@ -79,13 +79,13 @@ class Worker:
             process.communicate()
 
 
-def cores() -> int:
+def available_cores() -> int:
     """Return how many processes to use."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return max(count // int(os.environ.get(XDIST_COUNT, "1")), 1)
 
 
-class Search:
+class SeedSearch:
     """Looks for a seed that fails.
 
     Args:
@@ -96,7 +96,7 @@ class Search:
         self._item, self._seeds, self._progress = item, iter(seeds), progress
         self._lock = threading.Lock()
         self._passed = 0
-        self._jobs = min(cores(), len(seeds))
+        self._jobs = min(available_cores(), len(seeds))
         self._workers = [Worker(item) for _ in range(self._jobs)]
         self.failed: tuple[int, Outcome] | None = None
 
@@ -128,7 +128,7 @@ class Search:
             return next(self._seeds, None)
 
 
-def smaller(parts: Sequence[int]) -> Iterator[list[int]]:
+def shrink_candidates(parts: Sequence[int]) -> Iterator[list[int]]:
     """Yield what is left without some of the parts: first without all, last without single ones."""
     size = len(parts)
     while size >= 1:
@@ -137,17 +137,17 @@ def smaller(parts: Sequence[int]) -> Iterator[list[int]]:
         size //= 2
 
 
-def cut_down(run: Callable[[Task], Outcome], seed: int, outcome: Outcome) -> Outcome:
+def shrink(run: Callable[[Task], Outcome], seed: int, outcome: Outcome) -> Outcome:
     """Return the outcome with the fewest accidents that still makes the test fail in the same way."""
-    left_out: list[int] = []
+    skipped: list[int] = []
     is_smaller = True
-    while is_smaller and outcome.struck:
+    while is_smaller and outcome.injected:
         is_smaller = False
-        for kept in smaller(outcome.struck):
-            without = [*left_out, *(number for number in outcome.struck if number not in kept)]
-            again = run(Task(seed, without))
-            if again.kind == outcome.kind and len(again.struck) < len(outcome.struck):
-                left_out, outcome, is_smaller = without, again, True
+        for kept in shrink_candidates(outcome.injected):
+            without = [*skipped, *(number for number in outcome.injected if number not in kept)]
+            rerun = run(Task(seed, without))
+            if rerun.kind == outcome.kind and len(rerun.injected) < len(outcome.injected):
+                skipped, outcome, is_smaller = without, rerun, True
                 break
     return outcome
 
@@ -156,25 +156,25 @@ def first_difference(one: Outcome, other: Outcome) -> str:
     """Say what differed in two runs of one seed; nothing if they were the same."""
     for before, after in zip(one.lines, other.lines, strict=False):
         if before != after:
-            return f"{Line(*before)}\n{Line(*after)}"
+            return f"{TimelineEvent(*before)}\n{TimelineEvent(*after)}"
     if len(one.lines) != len(other.lines):
         longer = max(one.lines, other.lines, key=len)
-        return f"only one of them had this:\n{Line(*longer[min(len(one.lines), len(other.lines))])}"
+        return f"only one of them had this:\n{TimelineEvent(*longer[min(len(one.lines), len(other.lines))])}"
     return "" if one.kind == other.kind else f"{one.kind or 'passed'}\n{other.kind or 'passed'}"
 
 
-def describe(item: pytest.Item, seed: int, found: Outcome) -> str:
+def describe_failure(item: pytest.Item, seed: int, found: Outcome) -> str:
     """Repeat a seed that fails in another interpreter, cut it down, and return its story."""
     file = os.path.relpath(item.path, item.config.invocation_params.dir)
     test = "::".join([file, *item.nodeid.split("::")[1:]])
     command = f'Repeat it with: pytest "{test}" --raftcoord-seed {seed}'
-    if found.kind == NO_ANSWER:
+    if found.kind == NO_RESPONSE:
         return f"{found.failure}\n\n{command}"
     worker = Worker(item)
     try:
-        again = worker.run(Task(seed))
-        difference = first_difference(found, again)
-        least = found if difference else cut_down(worker.run, seed, again)
+        rerun = worker.run(Task(seed))
+        difference = first_difference(found, rerun)
+        minimal = found if difference else shrink(worker.run, seed, rerun)
     finally:
         worker.close()
     parts = [f"Seed {seed} fails."]
@@ -183,13 +183,13 @@ def describe(item: pytest.Item, seed: int, found: Outcome) -> str:
             f"Under seed {seed}, raftcoord {__version__} itself has broken a promise. This is no fault of "
             "your program: please report it to the developers of raftcoord, with the seed and the test."
         ]
-    count = len(least.struck)
-    kept = f"With {count} of its {len(found.struck)} accidents" if count else "Without any accident"
+    count = len(minimal.injected)
+    kept = f"With {count} of its {len(found.injected)} accidents" if count else "Without any accident"
     parts.append(f"{kept}, this happens:" if not difference else "This happened:")
-    parts += shortened([Line(*line) for line in least.lines])
-    parts += ["", least.failure]
-    if least.output:
-        parts += ["", "The test and its programs have printed:", least.output.rstrip()]
+    parts += abridge([TimelineEvent(*line) for line in minimal.lines])
+    parts += ["", minimal.failure]
+    if minimal.output:
+        parts += ["", "The test and its programs have printed:", minimal.output.rstrip()]
     if difference:
         parts += [
             "",
@@ -201,13 +201,13 @@ def describe(item: pytest.Item, seed: int, found: Outcome) -> str:
 
 def run_seeds(item: pytest.Item, seeds: Sequence[int], progress: Callable[[int], object]) -> None:
     """Run a test under seeds. Raises as `pytest.fail` or `pytest.skip`."""
-    search = Search(item, seeds, progress)
+    search = SeedSearch(item, seeds, progress)
     search.run()
     if search.failed is None:
         return
     seed, outcome = search.failed
     if outcome.kind == "skipped":
         pytest.skip(outcome.failure)
-    if outcome.kind == NOT_BEGUN:
+    if outcome.kind == NOT_STARTED:
         raise RuntimeError(f"the test cannot run in an interpreter of its own: {outcome.failure}")
-    pytest.fail(describe(item, seed, outcome), pytrace=False)
+    pytest.fail(describe_failure(item, seed, outcome), pytrace=False)

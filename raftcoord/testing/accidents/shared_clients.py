@@ -13,29 +13,29 @@ from typing import Any, Final
 
 from raftcoord import aio
 from raftcoord.client.token_source import TokenSource
-from raftcoord.testing.world.programs import program_here
+from raftcoord.testing.world.programs import current_program
 
 # What a client knows of its process, with how that begins.
-_OF_PROCESS: Final[dict[str, Callable[[Any], object]]] = {
+_PER_PROCESS_ATTRIBUTES: Final[dict[str, Callable[[Any], object]]] = {
     "_core": lambda program: None,
     "_closed": lambda program: False,
     "_runtime": lambda program: program.runtime,
 }
 
 
-def _attribute(name: str, begin: Callable[[Any], object]) -> property:
+def _per_process_property(name: str, initial: Callable[[Any], object]) -> property:
     def get(client: aio.Client) -> Any:
-        program = program_here()
+        program = current_program()
         if program is None:
             return vars(client)[name]
-        own = program.own.setdefault(client, {})
-        if name not in own:
-            own[name] = begin(program)
-        return own[name]
+        state = program.local_state.setdefault(client, {})
+        if name not in state:
+            state[name] = initial(program)
+        return state[name]
 
     def set_(client: aio.Client, value: object) -> None:
-        program = program_here()
-        (vars(client) if program is None else program.own.setdefault(client, {}))[name] = value
+        program = current_program()
+        (vars(client) if program is None else program.local_state.setdefault(client, {}))[name] = value
 
     return property(get, set_)
 
@@ -43,14 +43,14 @@ def _attribute(name: str, begin: Callable[[Any], object]) -> property:
 def share_clients() -> None:
     """Give each simulated process its own part of every client. This is never undone."""
     setattr(TokenSource, "find", lambda source: None)  # noqa: B010  # simulated replicas have no tokens
-    for name, begin in _OF_PROCESS.items():
-        setattr(aio.Client, name, _attribute(name, begin))
+    for name, initial in _PER_PROCESS_ATTRIBUTES.items():
+        setattr(aio.Client, name, _per_process_property(name, initial))
 
 
 def open_clients(program: Any) -> list[aio.Client]:
     """Return the clients whose sessions a process ends when it exits: those of its synchronous objects."""
     return [
         client
-        for client, own in program.own.items()
-        if isinstance(client, aio.Client) and client._is_in_use and own["_core"].loop is program.loop
+        for client, state in program.local_state.items()
+        if isinstance(client, aio.Client) and client._is_in_use and state["_core"].loop is program.loop
     ]

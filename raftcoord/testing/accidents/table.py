@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from raftcoord.testing.world.process import Process
-from raftcoord.testing.world.threads import process_here, sleep
+from raftcoord.testing.world.threads import current_process, sleep
 
 ACCESS_S: Final = (0.0005, 0.004)  # on the way there, and again on the way back
 
@@ -65,7 +65,7 @@ class Table:
         low_s, high_s = ACCESS_S
         sleep(self._rng.uniform(low_s, high_s))
         result, text = work()
-        process = process_here()
+        process = current_process()
         assert process is not None
         self._on_access(process, f"table: {text}")
         sleep(self._rng.uniform(low_s, high_s))

@@ -1,6 +1,6 @@
 """An interpreter in which one test runs, once for each seed it is given.
 
-It reads a line of JSON with a `Beginning`, and then one with a `Task` for each run, which it answers with an
+It reads a line of JSON with a `WorkerSpec`, and then one with a `Task` for each run, which it answers with an
 `Outcome`. Each run is a process of its own, so that all begin with the same modules. Without `fork`, each run
 needs another interpreter.
 
@@ -19,17 +19,17 @@ import msgspec
 
 from raftcoord.testing.world import stdlib_patches
 
-REAL_S_MAX: Final = 120.0  # for one run: code that never waits would take for ever
+WALL_TIMEOUT_S: Final = 120.0  # for one run: code that never waits would take for ever
 REPLICAS: Final = ("r1", "r2", "r3")  # the names of their hosts
 CAN_FORK: Final = hasattr(os, "fork")
 # Whoever makes an error of each warning does not mean that raftcoord was imported before pytest.
 _QUIET: Final = ("-W", "ignore::pytest.PytestAssertRewriteWarning")
 # Kinds of outcomes in which the test did not end:
-NOT_BEGUN: Final = "not begun"
-NO_ANSWER: Final = "no answer"
+NOT_STARTED: Final = "not begun"
+NO_RESPONSE: Final = "no answer"
 
 
-class Beginning(msgspec.Struct):
+class WorkerSpec(msgspec.Struct):
     """What to run.
 
     Attributes:
@@ -45,7 +45,7 @@ class Task(msgspec.Struct):
     """One run: the seed, and the accidents that do not happen."""
 
     seed: int
-    left_out: list[int] = []
+    skipped: list[int] = []
 
 
 class Outcome(msgspec.Struct):
@@ -62,7 +62,7 @@ class Outcome(msgspec.Struct):
 
     failure: str = ""
     kind: str = ""
-    struck: list[int] = []
+    injected: list[int] = []
     lines: list[tuple[float, str, str, bool]] = []
     output: str = ""
 
@@ -70,34 +70,34 @@ class Outcome(msgspec.Struct):
 def main() -> None:
     """Serve the process that has started this one."""
     stdlib_patches.install()
-    tasks, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(2 if os.environ.get("DBG") else nowhere, 1)
-    beginning = msgspec.json.decode(tasks.readline(), type=Beginning)
+    tasks, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(2 if os.environ.get("DBG") else devnull, 1)
+    spec = msgspec.json.decode(tasks.readline(), type=WorkerSpec)
     # Modules may make clients when they are imported.
     os.environ["RAFTCOORD_ADDRESS"] = ",".join(REPLICAS)
     for name in ("RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"):
         os.environ.pop(name, None)
     import pytest
 
-    from raftcoord.testing.accidents.one_test import OneTest
+    from raftcoord.testing.accidents.one_test import SingleTestPlugin
 
-    plugin = OneTest(beginning.test, lambda item: serve(item, tasks, answers))
+    plugin = SingleTestPlugin(spec.test, lambda item: serve(item, tasks, outcomes))
     try:
-        pytest.main([*beginning.arguments, *_QUIET], plugins=[plugin])
+        pytest.main([*spec.arguments, *_QUIET], plugins=[plugin])
     except Exception:
         plugin.problem = traceback.format_exc()
-    answer(answers, Outcome(failure=plugin.problem or "pytest ends without a word", kind=NOT_BEGUN))
+    write_outcome(outcomes, Outcome(failure=plugin.problem or "pytest ends without a word", kind=NOT_STARTED))
     os._exit(1)
 
 
-def answer(answers: IO[bytes], outcome: Outcome) -> None:
+def write_outcome(outcomes: IO[bytes], outcome: Outcome) -> None:
     """Write a line."""
-    answers.write(msgspec.json.encode(outcome) + b"\n")
-    answers.flush()
+    outcomes.write(msgspec.json.encode(outcome) + b"\n")
+    outcomes.flush()
 
 
-def serve(item: Any, tasks: IO[bytes], answers: IO[bytes]) -> NoReturn:
+def serve(item: Any, tasks: IO[bytes], outcomes: IO[bytes]) -> NoReturn:
     """Run the test for each task that comes."""
     import gc
 
@@ -109,9 +109,9 @@ def serve(item: Any, tasks: IO[bytes], answers: IO[bytes]) -> NoReturn:
     while line := tasks.readline():
         task = msgspec.json.decode(line, type=Task)
         if CAN_FORK:
-            answer(answers, _run_in_child(item, task))
+            write_outcome(outcomes, _run_in_child(item, task))
         else:
-            answer(answers, run_item(item, task))
+            write_outcome(outcomes, run_item(item, task))
             break
     os._exit(0)
 
@@ -130,25 +130,25 @@ def _run_in_child(item: Any, task: Task) -> Outcome:
         os._exit(0)
     os.close(writer)
     with os.fdopen(reader, "rb") as pipe:
-        data = _read_in_time(pipe, child)
+        data = _read_with_timeout(pipe, child)
     os.waitpid(child, 0)
     if not data:
         return Outcome(
-            failure=f"seed {task.seed} took more than {REAL_S_MAX:g} s, or its process has crashed: does a "
+            failure=f"seed {task.seed} took more than {WALL_TIMEOUT_S:g} s, or its process has crashed: does a "
             "program run in a loop that never waits?",
-            kind=NO_ANSWER,
+            kind=NO_RESPONSE,
         )
     return msgspec.json.decode(data, type=Outcome)
 
 
-def _read_in_time(pipe: IO[bytes], child: int) -> bytes:
+def _read_with_timeout(pipe: IO[bytes], child: int) -> bytes:
     import select
     import signal
 
     if sys.platform == "win32":
         return b""
 
-    if not select.select([pipe], [], [], REAL_S_MAX)[0]:
+    if not select.select([pipe], [], [], WALL_TIMEOUT_S)[0]:
         os.kill(child, signal.SIGKILL)
     return pipe.read()
 

@@ -13,15 +13,15 @@ from raftcoord.peers import messages as m
 if TYPE_CHECKING:
     from raftcoord.testing.raft_checks.probe import EngineView
 
-CHANGED: Final = "entries applied while a snapshot was written"
-ROLLED_OVER: Final = "journal files begun while a snapshot was written"
-LATE_ANSWER: Final = "answers to an earlier leadership of the same leader"
-BY_TIME: Final = "entries of time alone, after a second of silence"
-CORNERS: Final = (CHANGED, ROLLED_OVER, LATE_ANSWER, BY_TIME)
+APPLIED_DURING_SNAPSHOT: Final = "entries applied while a snapshot was written"
+ROLLOVER_DURING_SNAPSHOT: Final = "journal files begun while a snapshot was written"
+STALE_RESPONSE: Final = "answers to an earlier leadership of the same leader"
+TIME_ONLY_ENTRY: Final = "entries of time alone, after a second of silence"
+COVERAGE_MARKS: Final = (APPLIED_DURING_SNAPSHOT, ROLLOVER_DURING_SNAPSHOT, STALE_RESPONSE, TIME_ONLY_ENTRY)
 SILENCE_S: Final = 1.0
 
 
-class Corners:
+class CoverageMarks:
     """What a run has reached; `counts` has it by the names above."""
 
     def __init__(self) -> None:
@@ -30,19 +30,19 @@ class Corners:
         self._last_entry_at = 0.0
 
     def __repr__(self) -> str:
-        return f"<Corners {dict(self.counts)}>"
+        return f"<CoverageMarks {dict(self.counts)}>"
 
     def on_applied(self, view: EngineView, commands: int, now: float) -> None:
         """A replica applied an entry with so many commands."""
-        newest, before = view.newest_file, self._files.get(view.name, 0)
+        newest, before = view.active_segment, self._files.get(view.name, 0)
         self._files[view.name] = newest
         if view.is_writing_snapshot:
-            self.counts[CHANGED] += 1
-            self.counts[ROLLED_OVER] += 0 < before < newest
-        self.counts[BY_TIME] += not commands and now - self._last_entry_at > SILENCE_S
+            self.counts[APPLIED_DURING_SNAPSHOT] += 1
+            self.counts[ROLLOVER_DURING_SNAPSHOT] += 0 < before < newest
+        self.counts[TIME_ONLY_ENTRY] += not commands and now - self._last_entry_at > SILENCE_S
         self._last_entry_at = now
 
     def on_received(self, view: EngineView, envelope: m.Envelope) -> None:
         """A message of a peer arrives at a replica."""
         echo = envelope["echo"]
-        self.counts[LATE_ANSWER] += view.is_leader and echo is not None and echo[0] < view.term
+        self.counts[STALE_RESPONSE] += view.is_leader and echo is not None and echo[0] < view.term

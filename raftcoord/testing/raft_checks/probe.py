@@ -25,18 +25,18 @@ from raftcoord.raft.interface import Role, StateMachine, TurnEvents
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import segment_name
-from raftcoord.testing.raft_checks.coverage_marks import Corners
+from raftcoord.testing.raft_checks.coverage_marks import CoverageMarks
 from raftcoord.testing.raft_checks.read_index import (
-    Confirmations,
+    ExpiryCheckingBatcher,
+    OrderCheckingBatcher,
+    QuorumConfirmations,
     WatchedConnection,
-    WatchedExpiry,
-    WatchedOrder,
 )
 from raftcoord.testing.raft_checks.safety import DurableLog, Entry, RaftChecks
 from raftcoord.testing.raft_checks.voters import MEMBERS
 from raftcoord.testing.world.violation import Violation
 
-MARK = "/data/synced"  # path of the synced mark on a simulated disk
+SYNCED_MARK_PATH = "/data/synced"  # path of the synced mark on a simulated disk
 
 
 class Observer(Protocol):
@@ -104,7 +104,7 @@ class EngineView:
     """A `ReplicaView` of the real engine."""
 
     def __init__(self, engine: RaftEngine, incarnation: int) -> None:
-        self.name = engine._recovered.folder.id
+        self.name = engine._recovered.directory.id
         self.incarnation = incarnation
         self.engine = engine
         self._core = engine._core
@@ -177,17 +177,17 @@ class EngineView:
 
     @property
     def is_writing_snapshot(self) -> bool:
-        return not self.engine._state_machine._machine._context.copies.is_at_rest  # type: ignore[attr-defined]
+        return not self.engine._state_machine._machine._context.cow.is_at_rest  # type: ignore[attr-defined]
 
     @property
-    def newest_file(self) -> int:
+    def active_segment(self) -> int:
         """The number of the journal's file that is written to."""
         return self.engine._journal._files._active.number
 
     def entry(self, index: int) -> Entry:
         return self.engine._journal.entries[index - self.engine._journal.first_index]
 
-    def matches(self) -> dict[str, int]:
+    def match_indexes(self) -> dict[str, int]:
         """Return up to which index the leader takes each peer's log for its own."""
         return {peer: progress.match_index for peer, progress in self.engine._replication._progress.items()}
 
@@ -205,7 +205,9 @@ def watch_machine(server: ReplicaServer, host: str, observer: Observer) -> Watch
     return watched
 
 
-def watch_clients(server: ReplicaServer, confirmations: Confirmations, check: Callable[..., None]) -> None:
+def watch_clients(
+    server: ReplicaServer, confirmations: QuorumConfirmations, check: Callable[..., None]
+) -> None:
     """Have checked what clients are answered; before the server is started.
 
     Args:
@@ -216,11 +218,13 @@ def watch_clients(server: ReplicaServer, confirmations: Confirmations, check: Ca
     def new_connection() -> WatchedConnection:
         return WatchedConnection(gateway.connections.shared, gateway._hello.handle, confirmations, check)
 
-    sessions = gateway.session_clock
-    expiry = WatchedExpiry(sessions._batcher, sessions.entries, sessions._clock.now, confirmations, check)
+    sessions = gateway.session_expirer
+    expiry = ExpiryCheckingBatcher(
+        sessions._batcher, sessions.entries, sessions._clock.now, confirmations, check
+    )
     setattr(gateway, "new_connection", new_connection)  # noqa: B010
     setattr(sessions, "_batcher", expiry)  # noqa: B010
-    setattr(gateway._hello._requests, "_batcher", WatchedOrder(gateway.batcher, check))  # noqa: B010
+    setattr(gateway._hello._requests, "_batcher", OrderCheckingBatcher(gateway.batcher, check))  # noqa: B010
 
 
 def watch_engine(
@@ -228,10 +232,10 @@ def watch_engine(
     watched: WatchedMachine,
     incarnation: int,
     checks: RaftChecks,
-    confirmations: Confirmations,
+    confirmations: QuorumConfirmations,
     check: Callable[..., None],
     on_message: Callable[[str, str, m.Envelope], None],
-    corners: Corners,
+    coverage_marks: CoverageMarks,
 ) -> EngineView:
     """Tell the checks what a replica recovered, and what it does from now on.
 
@@ -246,28 +250,28 @@ def watch_engine(
         watched.restored(store.latest.index)
     watched.snapshot_index = lambda: 0 if store.latest is None else store.latest.index
     watched.applied_index = lambda: view.applied_index
-    was_damaged = view.engine._recovered.promise.reached is not None
+    was_corrupt = view.engine._recovered.vote_floor.durable_mark is not None
     check(
-        partial(checks.recovered, was_damaged=was_damaged),
+        partial(checks.on_recovered, was_corrupt=was_corrupt),
         *(view, journal.term, journal.vote),
     )
     _watch_journal(view, journal, checks, check)
-    _watch_barriers(view, confirmations, check, corners)
+    _watch_barriers(view, confirmations, check, coverage_marks)
     _watch_reads(view, checks, check)
     send, count_vote = view.engine._transport.send, view._core.count_vote
 
     def watched_send(peer: str, envelope: m.Envelope) -> None:
-        check(checks.said, view, peer, envelope)
+        check(checks.on_send, view, peer, envelope)
         if envelope["body"]["type"] == m.REMOVED:
-            check(checks.electorate.check_told, view.name, peer, view.commit_index)
+            check(checks.voter_tracker.check_removal_notice, view.name, peer, view.commit_index)
         if envelope["body"]["type"] == m.READ_INDEX_REPLY:
-            check(confirmations.on_index_told, peer, envelope)
+            check(confirmations.on_read_index_reply, peer, envelope)
         confirmations.on_sent(envelope)
         on_message(view.name, peer, envelope)
         send(peer, envelope)
 
     def watched_count(voter: str, vote: m.Body) -> None:
-        check(checks.takes_vote, view, voter, vote["term"])
+        check(checks.on_vote_counted, view, voter, vote["term"])
         count_vote(voter, vote)
 
     setattr(view.engine._transport, "send", watched_send)  # noqa: B010
@@ -276,32 +280,35 @@ def watch_engine(
 
 
 def _watch_barriers(
-    view: EngineView, confirmations: Confirmations, check: Callable[..., None], corners: Corners
+    view: EngineView,
+    confirmations: QuorumConfirmations,
+    check: Callable[..., None],
+    coverage_marks: CoverageMarks,
 ) -> None:
     engine = view.engine
     read_barrier, begin_turn, receive = engine.read_barrier, engine.begin_turn, engine._receive
-    asked: dict[int, tuple[object, int]] = {}  # by the identity of its token: the token, and what had left
+    pending: dict[int, tuple[object, int]] = {}  # by the identity of its token: the token, and what had left
     confirmations.is_watching = True
 
     def watched_barrier(token: object) -> bool:
-        asked[id(token)] = token, confirmations.sent
+        pending[id(token)] = token, confirmations.sent
         return read_barrier(token)
 
     def watched_begin() -> TurnEvents:
-        happened = begin_turn()
-        if happened.leadership_lost:
-            asked.clear()
-        for token in happened.reads:
-            check(confirmations.require, asked.pop(id(token))[1], "lets a read pass")
-        return happened
+        events = begin_turn()
+        if events.leadership_lost:
+            pending.clear()
+        for token in events.reads:
+            check(confirmations.require_quorum, pending.pop(id(token))[1], "lets a read pass")
+        return events
 
     def watched_message(peer: str, envelope: m.Envelope) -> None:
         confirmations.on_received(peer, envelope)
-        corners.on_received(view, envelope)
-        takes_part = view.engine._elections.takes_part
+        coverage_marks.on_received(view, envelope)
+        is_active = view.engine._elections.is_active
         receive(peer, envelope)
-        if takes_part and envelope["body"]["type"] == m.PRE_VOTE:
-            check(_require_answer, view, peer)
+        if is_active and envelope["body"]["type"] == m.PRE_VOTE:
+            check(_require_pre_vote_reply, view, peer)
 
     setattr(engine, "read_barrier", watched_barrier)  # noqa: B010
     setattr(engine, "begin_turn", watched_begin)  # noqa: B010
@@ -319,24 +326,24 @@ def _watch_reads(view: EngineView, checks: RaftChecks, check: Callable[..., None
         return begin_read(token)
 
     def watched_begin() -> TurnEvents:
-        happened = begin_turn()
-        for token, is_confirmed in (*happened.follower_reads, *((token, True) for token in happened.reads)):
+        events = begin_turn()
+        for token, is_confirmed in (*events.follower_reads, *((token, True) for token in events.reads)):
             _, index = committed.pop(id(token))
             if is_confirmed:
-                check(checks.reads, view, index)
-        return happened
+                check(checks.on_read, view, index)
+        return events
 
-    for name in ("read_barrier", "read_at_follower"):
+    for name in ("read_barrier", "follower_read_barrier"):
         setattr(engine, name, partial(watched, getattr(engine, name)))
     setattr(engine, "begin_turn", watched_begin)  # noqa: B010
 
 
-def _require_answer(view: EngineView, peer: str) -> None:
+def _require_pre_vote_reply(view: EngineView, peer: str) -> None:
     """Check that a replica answers one that asks for its vote: known or not, and whether it counts or not."""
-    answers = [
+    recipients = [
         to for to, envelope in view.engine._outbox.waiting if envelope["body"]["type"] == m.PRE_VOTE_REPLY
     ]
-    if peer not in answers:
+    if peer not in recipients:
         raise Violation(
             "every replica answers", f"{view.name} does not answer {peer}, which asks for its vote"
         )
@@ -346,7 +353,7 @@ def _watch_journal(
     view: EngineView, journal: Journal, checks: RaftChecks, check: Callable[..., None]
 ) -> None:
     durable: DurableLog = checks.durable[view.name]
-    names = ("add", "clear", "truncate", "reset_to", "set_term", "sync")
+    names = ("add", "clear", "truncate", "reset_to", "set_hard_state", "sync")
     originals = {name: getattr(journal, name) for name in names}
     is_resetting = False
 
@@ -355,10 +362,10 @@ def _watch_journal(
         originals["add"](command, index, term)
         durable.pending.append(("add", (index, term)))
         if not is_resetting:
-            check(checks.entry_added, view.name, (command, index, term), before[2] if before else None)
+            check(checks.on_entry_added, view.name, (command, index, term), before[2] if before else None)
             if command[0] == MEMBERS and view.is_leader:
                 is_own_term = view.entry(view.commit_index)[2] == view.term
-                check(checks.electorate.proposed, view.name, view.commit_index, is_own_term)
+                check(checks.voter_tracker.on_change_proposed, view.name, view.commit_index, is_own_term)
 
     def clear() -> None:
         originals["clear"]()
@@ -367,7 +374,7 @@ def _watch_journal(
     def delete_entries_from(position: int) -> None:
         first = journal.first_index
         if not is_resetting:
-            check(checks.removing, view, first + position)
+            check(checks.on_truncate, view, first + position)
         originals["truncate"](position)
         durable.pending.append(("truncate", first + position))
 
@@ -378,15 +385,15 @@ def _watch_journal(
             originals["reset_to"](index, term)
         finally:
             is_resetting = False
-        checks.electorate.replaced(view.name, index)
+        checks.voter_tracker.on_log_replaced(view.name, index)
 
     def set_current_term(term: int, vote: str | None) -> None:
-        originals["set_term"](term, vote)
+        originals["set_hard_state"](term, vote)
         durable.pending.append(("vote", (term, vote)))
 
     def sync() -> bool:
         done: bool = originals["sync"]()
-        durable.synced()
+        durable.on_synced()
         durable.snapshot_index = max(durable.snapshot_index, view.snapshot_index)
         return done
 
@@ -395,76 +402,80 @@ def _watch_journal(
         "clear": clear,
         "truncate": delete_entries_from,
         "reset_to": reset_to,
-        "set_term": set_current_term,
+        "set_hard_state": set_current_term,
         "sync": sync,
     }
     for name, function in replaced.items():
         setattr(journal, name, function)
 
 
-def watch_return(view: EngineView, returns: Callable[[str], None]) -> None:
+def watch_reactivation(view: EngineView, on_reactivated: Callable[[str], None]) -> None:
     """Have `returns` told the number of its start when a replica that took part before does so again."""
-    lives, elections = view.engine._recovered.lives, view.engine._elections
-    begin = elections.begin
+    boot_history, elections = view.engine._recovered.boot_history, view.engine._elections
+    begin = elections.activate
 
     def watched_begin() -> None:
-        if lives._has_taken_part:
-            returns(lives.start)
+        if boot_history._was_bootstrapped:
+            on_reactivated(boot_history.boot_id)
         begin()
 
-    setattr(elections, "begin", watched_begin)  # noqa: B010
+    setattr(elections, "activate", watched_begin)  # noqa: B010
 
 
 def needed_files(view: EngineView) -> set[str]:
     """Return the journal's files from the first entry on, and the newest snapshot."""
     journal, latest = view.engine._journal, view.engine._recovered.store.latest
-    first, last = journal._held.first_segment() or 0, journal._files._active.number
+    first, last = journal._log.first_segment() or 0, journal._files._active.number
     full = {f"{journal._directory}/{segment_name(number)}" for number in range(first, last)}
     return {*view.journal_ends(), *full, *([] if latest is None else [latest.path])}
 
 
-def has_begun_again(server: ReplicaServer) -> bool:
+def has_rejoined(server: ReplicaServer) -> bool:
     """Whether a replica that has lost its folder takes its old place as a new member."""
-    return bool(server._engine._recovered.folder.owner.join)
+    return bool(server._engine._recovered.directory.owner.join)
 
 
-def is_needless(server: ReplicaServer, path: str) -> bool:
+def is_corruption_harmless(server: ReplicaServer, path: str) -> bool:
     """Whether a damaged file does no harm.
 
     Either it has only not been removed yet: the log was written anew behind it. Or it is the mark, which
     proves nothing then.
     """
-    return path == MARK or path in server._engine._journal._files._retired
+    return path == SYNCED_MARK_PATH or path in server._engine._journal._files._retired
 
 
 def members_of(server: ReplicaServer) -> tuple[str, Membership, bool]:
     """Return the id of a replica, the members by its log, and whether it knows that they are committed."""
     found = server._engine._recovered
-    return found.folder.id, found.in_force.newest, found.in_force.index <= found.journal.commit_index
+    return (
+        found.directory.id,
+        found.membership_log.newest,
+        found.membership_log.index <= found.journal.commit_index,
+    )
 
 
-def counted_by(server: ReplicaServer) -> list[frozenset[str]]:
+def counted_voter_sets(server: ReplicaServer) -> list[frozenset[str]]:
     """Return whom a replica counts for elections, and for commits and reads; nothing before it knows any."""
     engine = server._engine
     if not engine._recovered.bootstrap.is_announced:
         return []
-    own = [engine._recovered.folder.id] if engine._elections.is_voter else []
+    own = [engine._recovered.directory.id] if engine._elections.is_voter else []
     others = [node.id for node in engine._core.otherNodes], engine._replication._voters
     return [frozenset([*own, *each]) for each in others]
 
 
-def requests_to_answer(server: ReplicaServer) -> list[object]:
+def answerable_subscriptions(server: ReplicaServer) -> list[object]:
     """Return the requests of subscribers that wait although there is an answer."""
-    follow = server._machine.follow
+    follow = server._machine.follower_query
     return [
         wait for wait in server.gateway.subscribers._waits if follow(wait.operation) not in (None, BEHIND)
     ]
 
 
-def forgotten_deadlines(machine: Machine) -> list[object]:
+def untracked_deadlines(machine: Machine) -> list[object]:
     """Return the objects that have a time to live, of which no heap knows."""
     deadlines = machine._context.deadlines
-    known = {id(entry) for heap in (deadlines._heap, deadlines._older) for entry in heap}
+    known = {id(entry) for heap in (deadlines._heap, deadlines._old_heap) for entry in heap}
     return [place for place, (_, _, entry) in deadlines._current.items() if id(entry) not in known]
 
 
@@ -475,13 +486,20 @@ def state_of(machine: Machine) -> list[Any]:
     What is not stored, as it follows from the rest, must be the same after a restore, too.
     """
     context = machine._context
-    values: list[Any] = [machine.now_ms, context.number, context.waiter_count, sorted(context.facts.items())]
+    values: list[Any] = [
+        machine.now_ms,
+        context.number,
+        context.waiter_count,
+        sorted(context.metadata.items()),
+    ]
     values += [context.deadlines.all(), sorted(machine._by_nonce.items())]
     for session in context.sessions.values():
         values += [session.fields(), sorted(session.holds), sorted(session.waits)]
     for kind in machine._kinds:
-        values.append([item.fields() for item in kind.stored()])
-        values.append([list(line) for item in kind.stored() for line in _lines_of(item)])
+        values.append([item.fields() for item in kind.snapshot_objects()])
+        values.append(
+            [list(wait_queue) for item in kind.snapshot_objects() for wait_queue in _wait_queues_of(item)]
+        )
     return values
 
 
@@ -489,13 +507,13 @@ def size_of_store(machine: Machine) -> int:
     """Return how many bytes a machine holds, by looking at all of it."""
     stored = [
         *machine._context.sessions.values(),
-        *machine.tokens.stored(),
-        *(item for kind in machine._kinds for item in kind.stored()),
+        *machine.tokens.snapshot_objects(),
+        *(item for kind in machine._kinds for item in kind.snapshot_objects()),
     ]
     return sum(size_of_stored(item.fields()) for item in stored)
 
 
-def _lines_of(item: Any) -> Iterator[OrderedDict[Any, Any]]:
+def _wait_queues_of(item: Any) -> Iterator[OrderedDict[Any, Any]]:
     for name in type(item).__slots__:
         value = getattr(item, name)
         if isinstance(value, OrderedDict):

@@ -26,13 +26,13 @@ from raftcoord.protocol.frames import MAGIC
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions
 from raftcoord.server.leader.session_expiry import SessionEntry
-from raftcoord.server.net.connection import Connection, ConnectionState, Handler, Shared
+from raftcoord.server.net.connection import Connection, ConnectionContext, ConnectionState, Handler
 from raftcoord.server.proposals.batcher import Batcher, OnResult
 from raftcoord.testing.world.violation import Violation
 
-_ASK_FOR_ANSWERS: Final = frozenset({m.APPEND, m.SNAPSHOT_CHUNK})
+_ACKNOWLEDGED_TYPES: Final = frozenset({m.APPEND, m.SNAPSHOT_CHUNK})
 # What a replica may say of itself, or of the request, whoever leads.
-_SAYS_NOTHING: Final = frozenset(
+_LOCAL_CODES: Final = frozenset(
     {
         Code.NOT_LEADER,
         Code.BUSY,
@@ -46,7 +46,7 @@ _SAYS_NOTHING: Final = frozenset(
 )
 
 
-class Confirmations:
+class QuorumConfirmations:
     """What one process of a replica sent that asks for an answer, and what it was answered.
 
     Args:
@@ -62,33 +62,37 @@ class Confirmations:
         self.is_watching = False  # whether messages are told to this; nothing is required before
         self._replicas = replicas
         self.has_majority: Callable[[Collection[str]], bool] | None = None
-        self._answered: dict[str, int] = {}  # by peer: the newest of them that it answered
-        self._questions: dict[tuple[str, int], tuple[int, int]] = {}  # by peer and number: term, and `sent`
-        self.heard: dict[int, float] = {}  # by session: when bytes of its client last arrived
+        self._acknowledged: dict[str, int] = {}  # by peer: the newest of them that it answered
+        self._read_index_requests: dict[
+            tuple[str, int], tuple[int, int]
+        ] = {}  # by peer and number: term, and `sent`
+        self.last_heard_at: dict[int, float] = {}  # by session: when bytes of its client last arrived
 
     def __repr__(self) -> str:
-        return f"<Confirmations of {self.name} sent={self.sent} answered={self._answered}>"
+        return f"<QuorumConfirmations of {self.name} sent={self.sent} answered={self._acknowledged}>"
 
     def on_sent(self, envelope: m.Envelope) -> None:
         """The replica sends a message."""
-        if envelope["body"]["type"] in _ASK_FOR_ANSWERS:
+        if envelope["body"]["type"] in _ACKNOWLEDGED_TYPES:
             self.sent = max(self.sent, envelope["number"])
 
-    def on_index_told(self, peer: str, envelope: m.Envelope) -> None:
+    def on_read_index_reply(self, peer: str, envelope: m.Envelope) -> None:
         """The replica answers the question of a follower. Raises Violation."""
-        term, since = self._questions.pop((peer, envelope["body"]["number"]))
+        term, since = self._read_index_requests.pop((peer, envelope["body"]["number"]))
         if envelope["body"]["index"]:
-            self.require(since, f"tells {peer} an index", also=[peer] if term == envelope["term"] else [])
+            self.require_quorum(
+                since, f"tells {peer} an index", also=[peer] if term == envelope["term"] else []
+            )
 
     def on_received(self, peer: str, envelope: m.Envelope) -> None:
         """A message of a peer arrives."""
         echo = envelope["echo"]
         if echo is not None:
-            self._answered[peer] = max(self._answered.get(peer, 0), echo[1])
+            self._acknowledged[peer] = max(self._acknowledged.get(peer, 0), echo[1])
         if envelope["body"]["type"] == m.READ_INDEX:
-            self._questions[peer, envelope["body"]["number"]] = envelope["term"], self.sent
+            self._read_index_requests[peer, envelope["body"]["number"]] = envelope["term"], self.sent
 
-    def require(self, since: int, what: str, also: Collection[str] = ()) -> None:
+    def require_quorum(self, since: int, what: str, also: Collection[str] = ()) -> None:
         """Check that a majority answered what has left since `sent` was `since`. Raises Violation.
 
         Args:
@@ -96,15 +100,17 @@ class Confirmations:
         """
         if not self.is_watching:
             return
-        answered = sorted({*also, *(peer for peer, number in self._answered.items() if number > since)})
-        is_enough = 2 * (1 + len(answered)) > self._replicas
+        acknowledged = sorted(
+            {*also, *(peer for peer, number in self._acknowledged.items() if number > since)}
+        )
+        is_enough = 2 * (1 + len(acknowledged)) > self._replicas
         if self.has_majority is not None:
-            is_enough = self.has_majority(answered)
+            is_enough = self.has_majority(acknowledged)
         if not is_enough:
             raise Violation(
                 "confirmed since it was asked",
                 f"{self.name} {what}; of what it sent since it was asked for that, from number {since + 1} "
-                f"on, only {answered} answered something",
+                f"on, only {acknowledged} answered something",
             )
 
 
@@ -115,34 +121,38 @@ class WatchedConnection(Connection):
         check: `Scheduler.check`.
     """
 
-    __slots__ = ("_arrived", "_asked", "_check", "_confirmations")
+    __slots__ = ("_arrived", "_check", "_confirmations", "_pending_since")
 
     def __init__(
-        self, shared: Shared, handler: Handler, confirmations: Confirmations, check: Callable[..., None]
+        self,
+        shared: ConnectionContext,
+        handler: Handler,
+        confirmations: QuorumConfirmations,
+        check: Callable[..., None],
     ) -> None:
         super().__init__(shared, handler)
         self._confirmations, self._check = confirmations, check
         self._arrived = 0  # what had left when the newest bytes, or the end of the hello, arrived
-        self._asked: dict[int, int] = {}  # likewise, by the sequence of what is not answered
+        self._pending_since: dict[int, int] = {}  # likewise, by the sequence of what is not answered
 
     def data_received(self, data: bytes) -> None:
         """See `asyncio.Protocol`."""
         if self.state is not ConnectionState.ATTACHING:
             self._arrived = self._confirmations.sent
         if self.is_backlogged and not self.closed:
-            self._check(self._fail_to_stop)
+            self._check(self._fail_backpressure)
         super().data_received(data)
         if not self.closed:
-            self._check(self._check_counted)
-            self._confirmations.heard[self.session] = self._shared.clock.now()
+            self._check(self._check_buffer_accounting)
+            self._confirmations.last_heard_at[self.session] = self._shared.clock.now()
 
-    def _fail_to_stop(self) -> None:
+    def _fail_backpressure(self) -> None:
         raise Violation(
             "memory is counted",
-            f"{self.peer} is read from, though {len(self.unanswered)} of its requests have no answer",
+            f"{self.peer} is read from, though {len(self.in_flight)} of its requests have no answer",
         )
 
-    def _check_counted(self) -> None:
+    def _check_buffer_accounting(self) -> None:
         counted, held = self.buffered_bytes, self._decoder.buffered_bytes
         if counted != held:
             raise Violation(
@@ -150,29 +160,29 @@ class WatchedConnection(Connection):
                 f"{self.peer} has {held} bytes of an incomplete frame, counted are {counted}",
             )
 
-    def accept(self, sequence: int) -> bool:
-        """See `Connection.accept`."""
+    def admit_request(self, sequence: int) -> bool:
+        """See `Connection.admit_request`."""
         if self.state is ConnectionState.SESSION:
-            self._asked.setdefault(sequence, self._arrived)  # a repetition may meet the first answer
-        return super().accept(sequence)
+            self._pending_since.setdefault(sequence, self._arrived)  # a repetition may meet the first answer
+        return super().admit_request(sequence)
 
     def send_at_once(self, message: Any) -> None:
         """See `Connection.send_at_once`; a hello is answered by it alone."""
         if self.state is ConnectionState.SESSION and message[0] == MAGIC and message[2] == Code.OK:
             what = f"attaches a client to session {message[3]['session']}"
-            self._check(self._confirmations.require, self._arrived, what)
+            self._check(self._confirmations.require_quorum, self._arrived, what)
         super().send_at_once(message)
 
-    def answer(self, sequence: int, code: int, payload: Any) -> None:
-        """See `Connection.answer`."""
-        asked = self._asked.pop(sequence, None)
-        if asked is not None and not self.closed and code not in _SAYS_NOTHING:
+    def respond(self, sequence: int, code: int, payload: Any) -> None:
+        """See `Connection.respond`."""
+        since = self._pending_since.pop(sequence, None)
+        if since is not None and not self.closed and code not in _LOCAL_CODES:
             what = f"answers request {sequence} of {self.peer} with code {code}"
-            self._check(self._confirmations.require, asked, what)
-        super().answer(sequence, code, payload)
+            self._check(self._confirmations.require_quorum, since, what)
+        super().respond(sequence, code, payload)
 
 
-class WatchedOrder:
+class OrderCheckingBatcher:
     """Stands between the requests of clients and their batcher.
 
     Args:
@@ -181,7 +191,7 @@ class WatchedOrder:
 
     def __init__(self, batcher: Batcher, check: Callable[..., None]) -> None:
         self._batcher, self._check = batcher, check
-        self._taken = 0  # how many commands were
+        self._submitted = 0  # how many commands were
         self._applied: dict[str, int] = {}  # by token: the place of the newest one among those
 
     def __getattr__(self, name: str) -> Any:
@@ -189,31 +199,31 @@ class WatchedOrder:
 
     def submit(self, on_result: OnResult, *command: Any, bearer: str) -> bool:
         """See `Batcher.submit`."""
-        place = self._taken + 1
+        position = self._submitted + 1
 
         def watched_result(sequence: int, code: int, payload: Any) -> None:
-            if place <= self._taken:  # else it is refused at once, and not logged
-                self._check(self._check_order, bearer, place)
+            if position <= self._submitted:  # else it is refused at once, and not logged
+                self._check(self._check_order, bearer, position)
             on_result(sequence, code, payload)
 
-        is_taken = self._batcher.submit(watched_result, *command, bearer=bearer)
-        self._taken = place
-        return is_taken
+        is_accepted = self._batcher.submit(watched_result, *command, principal=bearer)
+        self._submitted = position
+        return is_accepted
 
-    def _check_order(self, bearer: str, place: int) -> None:
-        if place <= self._applied.get(bearer, 0):
-            text = f"of token {bearer!r}, command {place} is applied after command {self._applied[bearer]}"
+    def _check_order(self, bearer: str, position: int) -> None:
+        if position <= self._applied.get(bearer, 0):
+            text = f"of token {bearer!r}, command {position} is applied after command {self._applied[bearer]}"
             raise Violation("commands stay in order", text)
-        self._applied[bearer] = place
+        self._applied[bearer] = position
 
 
-class Submits(Protocol):
+class Submitter(Protocol):
     """What a session clock needs of its batcher."""
 
     def submit(self, on_result: OnResult, command: Command[Any], *, bounded: bool = True) -> bool: ...
 
 
-class WatchedExpiry:
+class ExpiryCheckingBatcher:
     """Stands between a session clock, whose `entries` these are, and its batcher.
 
     Args:
@@ -222,10 +232,10 @@ class WatchedExpiry:
 
     def __init__(
         self,
-        batcher: Submits,
+        batcher: Submitter,
         entries: Mapping[int, SessionEntry],
         now: Callable[[], float],
-        confirmations: Confirmations,
+        confirmations: QuorumConfirmations,
         check: Callable[..., None],
     ) -> None:
         self._batcher, self._entries, self._now = batcher, entries, now
@@ -238,10 +248,10 @@ class WatchedExpiry:
         return self._batcher.submit(on_result, command, bounded=bounded)
 
     def _check_time(self, session: int) -> None:
-        heard, ttl_s = self._confirmations.heard.get(session), self._entries[session].ttl_ms / 1000
-        if heard is not None and self._now() < heard + ttl_s:
+        heard_at, ttl_s = self._confirmations.last_heard_at.get(session), self._entries[session].ttl_ms / 1000
+        if heard_at is not None and self._now() < heard_at + ttl_s:
             raise Violation(
                 "a session has its time",
-                f"{self._confirmations.name} ends session {session} {self._now() - heard:.3f} s after "
+                f"{self._confirmations.name} ends session {session} {self._now() - heard_at:.3f} s after "
                 f"the last bytes of its client, which may be silent for {ttl_s:g} s",
             )

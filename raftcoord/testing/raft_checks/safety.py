@@ -31,7 +31,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, Protocol
 
 from raftcoord.peers import messages as m
-from raftcoord.testing.raft_checks.voters import Electorate
+from raftcoord.testing.raft_checks.voters import VoterTracker
 from raftcoord.testing.world.violation import Violation
 
 Entry = tuple[bytes, int, int]  # command, index, term
@@ -75,7 +75,7 @@ class ReplicaView(Protocol):
 
     def entry(self, index: int) -> Entry: ...
 
-    def matches(self) -> dict[str, int]: ...
+    def match_indexes(self) -> dict[str, int]: ...
 
 
 class DurableLog:
@@ -91,7 +91,7 @@ class DurableLog:
         self.vote: str | None = None
         self.snapshot_index = 0
         self.pending: list[tuple[str, Any]] = []
-        self.promised: DurableLog | None = None
+        self.before_corruption: DurableLog | None = None
 
     def __repr__(self) -> str:
         last = max(self.terms, default=0)
@@ -101,30 +101,30 @@ class DurableLog:
         """Whether an entry would survive a loss of power."""
         if index <= self.snapshot_index or self.terms.get(index) == term:
             return True
-        return self.promised is not None and self.promised.holds(index, term)
+        return self.before_corruption is not None and self.before_corruption.holds(index, term)
 
     @property
     def last(self) -> tuple[int, int]:
         """Term and index of the last entry."""
         return max(((term, index) for index, term in self.terms.items()), default=(0, 0))
 
-    def synced(self) -> None:
+    def on_synced(self) -> None:
         """Everything so far is on the disk."""
         for what, value in self.pending:
             if what == "add":
                 self.terms[value[0]] = value[1]
             elif what == "truncate":
-                for index in [one for one in self.terms if one >= value]:
+                for index in [item for item in self.terms if item >= value]:
                     del self.terms[index]
             elif what == "clear":
                 self.terms.clear()
             else:
                 self.term, self.vote = value
         self.pending.clear()
-        if self.promised is not None and self.last >= self.promised.last:
-            self.promised = None
+        if self.before_corruption is not None and self.last >= self.before_corruption.last:
+            self.before_corruption = None
 
-    def possible(self, *, in_parts: bool) -> Iterator[DurableLog]:
+    def possible_states(self, *, in_parts: bool) -> Iterator[DurableLog]:
         """Yield the states in which none or all of the pending changes reached the disk.
 
         Args:
@@ -134,7 +134,7 @@ class DurableLog:
             later = DurableLog()
             later.terms, later.term, later.vote = dict(self.terms), self.term, self.vote
             later.snapshot_index, later.pending = self.snapshot_index, self.pending[:count]
-            later.synced()
+            later.on_synced()
             yield later
 
     def state_above(self, index: int) -> tuple[dict[int, int], int, str | None]:
@@ -151,7 +151,7 @@ class RaftChecks:
     """
 
     def __init__(self, replicas: int, *, founders: Collection[str] = (), in_parts: bool = False) -> None:
-        self.electorate = Electorate(replicas, founders)
+        self.voter_tracker = VoterTracker(replicas, founders)
         self._in_parts = in_parts
         self.durable: dict[str, DurableLog] = {}
         self.committed: dict[int, tuple[int, int | None]] = {}  # index -> term, CRC of the command
@@ -160,7 +160,7 @@ class RaftChecks:
         self._leaders: dict[int, tuple[str, int]] = {}
         self._entries: dict[tuple[int, int], tuple[int, int | None]] = {}  # (index, term) -> CRC, term before
         self._votes: dict[tuple[str, int], str] = {}
-        self._agreed: dict[tuple[str, int], set[str]] = {}  # to an election, by candidate and term
+        self._pre_votes: dict[tuple[str, int], set[str]] = {}  # to an election, by candidate and term
         self._seen: dict[str, tuple[int, int, int]] = {}  # incarnation, term, commit index
 
     def __repr__(self) -> str:
@@ -173,10 +173,10 @@ class RaftChecks:
 
     # Logs.
 
-    def entry_added(self, name: str, entry: Entry, term_before: int | None) -> None:
+    def on_entry_added(self, name: str, entry: Entry, term_before: int | None) -> None:
         """A replica appended an entry; `term_before` is that of the one before it, None when unknown."""
         command, index, term = entry
-        self.electorate.added(name, index, term, command)
+        self.voter_tracker.on_entry_added(name, index, term, command)
         crc = zlib.crc32(command)
         known = self._entries.get((index, term))
         if known is None:
@@ -194,7 +194,7 @@ class RaftChecks:
 
     # After every iteration of a replica.
 
-    def look_at(self, view: ReplicaView) -> None:
+    def check_replica(self, view: ReplicaView) -> None:
         """Compare a replica with what it was, and with all others."""
         term, commit = view.term, view.commit_index
         incarnation, old_term, old_commit = self._seen.get(view.name, (0, 0, 0))
@@ -205,25 +205,25 @@ class RaftChecks:
                 raise Violation("nothing goes back", f"{view.name}: commit index {commit} after {old_commit}")
         else:
             old_commit = 0
-        self._note_snapshot(view)
+        self._record_snapshot(view)
         if view.is_leader:
-            led_before = self._note_leader(view, term)
-            self._check_counted(view)
+            led_before = self._record_leader(view, term)
+            self._check_match_indexes(view)
             if led_before and commit != old_commit:
                 self._check_own_term(view, commit, "commits")
             if view.is_ready_leader:
                 self._check_own_term(view, view.applied_index, "serves, and has applied")
         if commit != old_commit:
-            self._note_commit(view, old_commit, commit)
+            self._record_commit(view, old_commit, commit)
         self._seen[view.name] = (view.incarnation, term, commit)
-        self.electorate.looked_at(view.name)
+        self.voter_tracker.mark_checked(view.name)
 
-    def _note_snapshot(self, view: ReplicaView) -> None:
+    def _record_snapshot(self, view: ReplicaView) -> None:
         durable = self.durable.get(view.name)
         if durable is not None:
             durable.snapshot_index = max(durable.snapshot_index, view.snapshot_index)
 
-    def _note_leader(self, view: ReplicaView, term: int) -> bool:
+    def _record_leader(self, view: ReplicaView, term: int) -> bool:
         """Check a new leader; return whether it is one that was seen to lead before."""
         this = (view.name, view.incarnation)
         known = self._leaders.get(term)
@@ -235,15 +235,15 @@ class RaftChecks:
         voters = {
             name for (name, in_term), choice in self._votes.items() if (in_term, choice) == (term, view.name)
         }
-        if self.durable and not self.electorate.has_majority(voters | {view.name}, view.name):
+        if self.durable and not self.voter_tracker.has_majority(voters | {view.name}, view.name):
             raise Violation(
                 "elected by a majority",
                 f"{view.name} leads in term {term}; it was voted for by {sorted(voters)}",
             )
-        self._check_complete(view, term)
+        self._check_leader_completeness(view, term)
         return False
 
-    def _check_complete(self, view: ReplicaView, term: int) -> None:
+    def _check_leader_completeness(self, view: ReplicaView, term: int) -> None:
         newest = self.commit_index
         while newest and self._commit_terms.get(newest, 0) >= term:
             newest -= 1  # committed by a later leader: this one comes too late, and will commit nothing
@@ -262,8 +262,8 @@ class RaftChecks:
                     f"that of term {want} is committed",
                 )
 
-    def _check_counted(self, view: ReplicaView) -> None:
-        for peer, index in view.matches().items():
+    def _check_match_indexes(self, view: ReplicaView) -> None:
+        for peer, index in view.match_indexes().items():
             durable = self.durable.get(peer)
             if durable is None or durable.term > view.term or index < view.first_index:
                 continue
@@ -280,14 +280,14 @@ class RaftChecks:
                 f"{view.name} leads in term {view.term} and {what} {index} of term {view.entry(index)[2]}",
             )
 
-    def removing(self, view: ReplicaView, first: int) -> None:
+    def on_truncate(self, view: ReplicaView, first: int) -> None:
         """A replica removes its entries from an index on, because a leader has others there."""
         for index in range(first, min(view.last_index, self.commit_index) + 1):
             if index in self.committed and view.entry(index)[2] == self.committed[index][0]:
                 raise Violation("committed is for ever", f"{view.name} removes the committed entry {index}")
-        self.electorate.truncated(view.name, first)
+        self.voter_tracker.on_truncated(view.name, first)
 
-    def _note_commit(self, view: ReplicaView, old: int, new: int) -> None:
+    def _record_commit(self, view: ReplicaView, old: int, new: int) -> None:
         if new > view.last_index:
             raise Violation(
                 "durable majority", f"{view.name}: commit index {new}, log ends at {view.last_index}"
@@ -309,14 +309,14 @@ class RaftChecks:
             elif known[1] is None:
                 self.committed[index] = (term, crc)
 
-    def applying(self, view: ReplicaView, index: int) -> None:
+    def on_apply(self, view: ReplicaView, index: int) -> None:
         """A replica applies an entry: whoever asked for it may be told from now on."""
-        if index <= self.commit_index and self.electorate.has_changed:
+        if index <= self.commit_index and self.voter_tracker.has_changed:
             return  # it was checked when it was committed; others may count by now
         if index >= view.first_index and self.durable:
             self._require_durable(view, index, view.entry(index)[2])
 
-    def reads(self, view: ReplicaView, committed: int) -> None:
+    def on_read(self, view: ReplicaView, committed: int) -> None:
         """A replica may read its state for a client; so far the log was committed when that asked."""
         if view.applied_index < committed:
             raise Violation(
@@ -333,13 +333,13 @@ class RaftChecks:
         # The first entry is the same everywhere and counts as committed from the start.
         if index > 1 and self.durable:
             self._require_durable(view, index, term)
-        self.electorate.committed(index, term)
+        self.voter_tracker.on_committed(index, term)
 
     def _require_durable(self, view: ReplicaView, index: int, term: int) -> None:
         holders = [other for other, log in self.durable.items() if log.holds(index, term)]
         # If the leader crashed at the moment of the commit, a follower is the first to be seen with it.
         leader = self._leaders.get(view.term, (view.name, 0))[0]
-        if not self.electorate.has_majority(holders, view.name, leader):
+        if not self.voter_tracker.has_majority(holders, view.name, leader):
             raise Violation(
                 "durable majority",
                 f"{view.name} commits entry {index} of term {term}, which only {holders} hold durably",
@@ -347,7 +347,9 @@ class RaftChecks:
 
     # Restarts.
 
-    def recovered(self, view: ReplicaView, term: int, vote: str | None, *, was_damaged: bool = False) -> None:
+    def on_recovered(
+        self, view: ReplicaView, term: int, vote: str | None, *, was_corrupt: bool = False
+    ) -> None:
         """A replica started from its disk: all that was durable must be there, unless that was damaged."""
         now = DurableLog()
         now.snapshot_index = view.snapshot_index
@@ -357,18 +359,20 @@ class RaftChecks:
                 "nothing goes back",
                 f"{view.name} starts in term {view.term} with vote {view.vote}, not {term} and {vote}",
             )
-        self.electorate.replaced(view.name, view.snapshot_index)
+        self.voter_tracker.on_log_replaced(view.name, view.snapshot_index)
         before: int | None = None
         for entry in _entries_of(view):
             now.terms[entry[1]] = entry[2]
             if entry[1] > view.snapshot_index:
-                self.entry_added(view.name, entry, before)
+                self.on_entry_added(view.name, entry, before)
             before = entry[2]
         old = self.durable.get(view.name)
         self.durable[view.name] = now
-        if was_damaged and old is not None:
-            now.promised = old.promised or old  # a second start during the healing promises no less
-        if old is None or was_damaged:
+        if was_corrupt and old is not None:
+            now.before_corruption = (
+                old.before_corruption or old
+            )  # a second start during the healing promises no less
+        if old is None or was_corrupt:
             return
         if now.snapshot_index < old.snapshot_index:
             raise Violation(
@@ -377,11 +381,11 @@ class RaftChecks:
             )
         covered = now.snapshot_index
         found = now.state_above(covered)
-        possible = list(old.possible(in_parts=self._in_parts))
+        possible = list(old.possible_states(in_parts=self._in_parts))
         if old.terms.get(covered, view.snapshot_term) != view.snapshot_term:
-            for one in possible:  # the log that the snapshot replaced was another one: nothing of it counts
-                one.terms.clear()
-        if all(found != one.state_above(covered) for one in possible):
+            for item in possible:  # the log that the snapshot replaced was another one: nothing of it counts
+                item.terms.clear()
+        if all(found != item.state_above(covered) for item in possible):
             raise Violation(
                 "nothing goes back",
                 f"{view.name} starts with {_brief(found)}; {_brief(old.state_above(covered))} was durable, "
@@ -390,9 +394,9 @@ class RaftChecks:
 
     # Messages.
 
-    def said(self, view: ReplicaView, peer: str, envelope: m.Envelope) -> None:
+    def on_send(self, view: ReplicaView, peer: str, envelope: m.Envelope) -> None:
         """A replica sends a message to another one."""
-        self._note_snapshot(view)
+        self._record_snapshot(view)
         durable, body = self.durable[view.name], envelope["body"]
         if envelope["term"] > durable.term:
             raise Violation(
@@ -401,19 +405,19 @@ class RaftChecks:
             )
         kind = body["type"]
         if kind == m.VOTE_REPLY:
-            self._voted(view.name, body["term"], peer)
+            self._check_vote(view.name, body["term"], peer)
         elif kind == m.VOTE_REQUEST:
-            self._voted(view.name, body["term"], view.name)
+            self._check_vote(view.name, body["term"], view.name)
             if not body["transfer"]:
-                self._check_agreed(view.name, body["term"])
+                self._check_pre_vote_quorum(view.name, body["term"])
         elif kind == m.PRE_VOTE_REPLY and body["granted"]:
-            self._agreed.setdefault((peer, body["term"]), {peer}).add(view.name)
+            self._pre_votes.setdefault((peer, body["term"]), {peer}).add(view.name)
         elif kind == m.APPEND_REPLY and body["success"]:
-            self._acknowledged(view, body["next_node_idx"] - 1)
+            self._check_acknowledged(view, body["next_node_idx"] - 1)
         elif kind == m.SNAPSHOT_REPLY and body["next_index"] > 0:
-            self._acknowledged(view, body["next_index"] - 1)
+            self._check_acknowledged(view, body["next_index"] - 1)
 
-    def _voted(self, name: str, term: int, choice: str) -> None:
+    def _check_vote(self, name: str, term: int, choice: str) -> None:
         before = self._votes.setdefault((name, term), choice)
         if before != choice:
             raise Violation("one vote a term", f"{name} votes for {choice} in term {term}, after {before}")
@@ -424,15 +428,15 @@ class RaftChecks:
                 f"{name} votes for {choice} in term {term}, on its disk is a vote for {durable.vote}",
             )
 
-    def _check_agreed(self, name: str, term: int) -> None:
-        agreed = self._agreed.get((name, term), {name})
-        if not self.electorate.has_majority(agreed, name):
+    def _check_pre_vote_quorum(self, name: str, term: int) -> None:
+        pre_votes = self._pre_votes.get((name, term), {name})
+        if not self.voter_tracker.has_majority(pre_votes, name):
             raise Violation(
                 "nobody disturbs a leader",
-                f"{name} begins an election of term {term}, to which only {sorted(agreed)} agreed",
+                f"{name} begins an election of term {term}, to which only {sorted(pre_votes)} agreed",
             )
 
-    def takes_vote(self, view: ReplicaView, peer: str, term: int) -> None:
+    def on_vote_counted(self, view: ReplicaView, peer: str, term: int) -> None:
         """A replica takes a message for a vote that a peer gave it in a term."""
         if self._votes.get((peer, term)) != view.name:
             raise Violation(
@@ -440,7 +444,7 @@ class RaftChecks:
                 f"{view.name} counts a vote of {peer} in term {term}, which it did not give",
             )
 
-    def _acknowledged(self, view: ReplicaView, index: int) -> None:
+    def _check_acknowledged(self, view: ReplicaView, index: int) -> None:
         durable = self.durable[view.name]
         if index <= durable.snapshot_index:
             return

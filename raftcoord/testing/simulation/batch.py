@@ -48,7 +48,7 @@ def load_patch(text: str) -> Patch:
     return patch
 
 
-def _begin_worker() -> None:
+def _init_worker() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides when to end
 
 
@@ -76,7 +76,7 @@ def run_batch(
         yield from map(_simulate_patched, tasks)
         return
     context = multiprocessing.get_context("spawn")
-    pool: Pool = context.Pool(jobs, _begin_worker, maxtasksperchild=SEEDS_PER_PROCESS)
+    pool: Pool = context.Pool(jobs, _init_worker, maxtasksperchild=SEEDS_PER_PROCESS)
     try:
         yield from pool.imap_unordered(_simulate_patched, tasks)
     finally:

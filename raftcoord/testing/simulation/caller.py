@@ -24,19 +24,21 @@ from raftcoord.protocol.errors import (
     StoreFull,
     UnsupportedVersion,
 )
-from raftcoord.testing.simulation.objects import Objects
+from raftcoord.testing.simulation.objects import ClientObjects
 from raftcoord.testing.simulation.records import Outcome, Record
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Step
 from raftcoord.testing.world.process import SimClock
 from raftcoord.testing.world.programs import use_threads_of
 from raftcoord.testing.world.violation import Violation
 
-PATIENCE_MS_MIN: Final = 3000  # the least that a call without a timeout of its own may take
-_HASTY: Final = frozenset({"ttl", "join", "pass_on", "watch_folder"})  # calls that name a shorter one
+DEFAULT_TIMEOUT_MS_MIN: Final = 3000  # the least that a call without a timeout of its own may take
+_SHORT_TIMEOUT_CALLS: Final = frozenset(
+    {"ttl", "join", "pass_on", "watch_folder"}
+)  # calls that name a shorter one
 _WAITS_FOR_GRANTS: Final = frozenset(
     {"acquire", "acquire_read", "acquire_write", "acquire_many", "acquire_lease", "claim", "take"}
 )
-TOLERATED: Final = 1.3  # times as long as the timeout of a call
+TIMEOUT_TOLERANCE: Final = 1.3  # times as long as the timeout of a call
 CALLS_AFTER_HEAL: Final = 5  # of each thread: enough to see that everything works again
 
 
@@ -46,10 +48,10 @@ class Host(Protocol):
     name: str
     plan: ClientPlan
     positions: list[int]  # of each thread: how many steps were begun
-    is_hurrying: bool
+    is_winding_down: bool
     notes: dict[Hashable, Any]  # as on its disk: they outlive its processes
 
-    impatient: set[asyncio.Future[Any]]  # cancelled in the moment in which they are answered
+    cancel_on_response: set[asyncio.Future[Any]]  # cancelled in the moment in which they are answered
 
     clock: SimClock
 
@@ -64,7 +66,7 @@ class Host(Protocol):
 
     def new_record(self, thread: int, kind: str, name: str, argument: Any) -> Record: ...
 
-    def be_patient(self, task: asyncio.Future[Any]) -> None: ...
+    def cancel_after_heal(self, task: asyncio.Future[Any]) -> None: ...
 
     def fail(self, violation: Violation) -> None: ...
 
@@ -82,7 +84,7 @@ class Caller:
     def __init__(
         self,
         host: Host,
-        objects: Objects,
+        objects: ClientObjects,
         thread: int,
         work: Mapping[str, Work],
         waits: Container[str] = (),
@@ -94,9 +96,9 @@ class Caller:
         """Make the calls that are left, one after the other."""
         host, steps = self.host, self.host.plan.threads[self.thread]
         use_threads_of(self.objects.program)
-        left = len(steps)
-        while host.positions[self.thread] < len(steps) and left:
-            left = min(left, CALLS_AFTER_HEAL) - 1 if host.is_hurrying else left
+        remaining = len(steps)
+        while host.positions[self.thread] < len(steps) and remaining:
+            remaining = min(remaining, CALLS_AFTER_HEAL) - 1 if host.is_winding_down else remaining
             position = host.positions[self.thread]
             host.positions[self.thread] += 1
             step = steps[position]
@@ -109,38 +111,38 @@ class Caller:
         record = self.host.new_record(self.thread, kind, step.name, argument)
         task = asyncio.ensure_future(work)
         if step.cancel_at_answer:
-            self.host.impatient.add(task)
-        giving_up: asyncio.TimerHandle | None = None
+            self.host.cancel_on_response.add(task)
+        cancel_timer: asyncio.TimerHandle | None = None
         if step.cancel_ms is not None:
-            giving_up = asyncio.get_running_loop().call_later(step.cancel_ms / 1000, task.cancel)
+            cancel_timer = asyncio.get_running_loop().call_later(step.cancel_ms / 1000, task.cancel)
         if step.is_patient:
-            self.host.be_patient(task)
+            self.host.cancel_after_heal(task)
         try:
-            await self._learn(step, record, task)
+            await self._record_outcome(step, record, task)
         finally:
-            if giving_up is not None:
-                giving_up.cancel()
-        self._close(record)
+            if cancel_timer is not None:
+                cancel_timer.cancel()
+        self._finish_record(record)
         return record
 
-    async def call_here(self, step: Step, kind: str, argument: Any, work: Awaitable[Any]) -> Record:
+    async def call_inline(self, step: Step, kind: str, argument: Any, work: Awaitable[Any]) -> Record:
         """Make one call in the caller's own task, and without giving it up."""
         record = self.host.new_record(self.thread, kind, step.name, argument)
-        await self._learn(step, record, work)
-        self._close(record)
+        await self._record_outcome(step, record, work)
+        self._finish_record(record)
         return record
 
-    async def _learn(self, step: Step, record: Record, work: Awaitable[Any]) -> None:
-        now, leaps = asyncio.get_running_loop().time, self.host.clock.leaps
-        began = now()
+    async def _record_outcome(self, step: Step, record: Record, work: Awaitable[Any]) -> None:
+        now, leaps = asyncio.get_running_loop().time, self.host.clock.jumps
+        started_at = now()
         try:
             record.result = await work
             record.outcome = Outcome.OK
         except (CallTimeout, NotConnected) as error:
             record.outcome = Outcome.FAILED
-            self._check_patience(step, record, now() - began, error)
-            if leaps == self.host.clock.leaps:
-                self._check_timeout(step, record, now() - began)
+            self._check_no_early_timeout(step, record, now() - started_at, error)
+            if leaps == self.host.clock.jumps:
+                self._check_timeout(step, record, now() - started_at)
         except ClientClosed:
             record.outcome = Outcome.UNKNOWN
             if record.call_at > self.host.notes.get("closed", -1):
@@ -148,7 +150,7 @@ class Caller:
         except UnsupportedVersion:  # the cluster was not upgraded yet
             record.outcome = Outcome.FAILED
         except StoreFull:
-            record.outcome, record.found_no_room = Outcome.FAILED, True
+            record.outcome, record.hit_store_full = Outcome.FAILED, True
         except (NotApplied, LimitReached, AuthenticationFailed, AccessDenied):
             record.outcome = Outcome.FAILED
         except Rejected as error:
@@ -159,12 +161,14 @@ class Caller:
         except (RaftcoordError, asyncio.CancelledError):
             record.outcome = Outcome.UNKNOWN
 
-    def _check_patience(self, step: Step, record: Record, took_s: float, error: Exception) -> None:
+    def _check_no_early_timeout(self, step: Step, record: Record, elapsed_s: float, error: Exception) -> None:
         """A call that nobody answers is repeated until its timeout."""
-        allowed_ms = min(step.timeout_ms or PATIENCE_MS_MIN, self.host.plan.timeout_ms, PATIENCE_MS_MIN)
-        is_patient = step.timeout_ms != 0 and record.kind not in _HASTY
-        if is_patient and took_s < 0.9 * allowed_ms / 1000:
-            self.fail("no call gives up early", f"{record} ended after {took_s:.3f} s: {error!r}")
+        allowed_ms = min(
+            step.timeout_ms or DEFAULT_TIMEOUT_MS_MIN, self.host.plan.timeout_ms, DEFAULT_TIMEOUT_MS_MIN
+        )
+        is_patient = step.timeout_ms != 0 and record.kind not in _SHORT_TIMEOUT_CALLS
+        if is_patient and elapsed_s < 0.9 * allowed_ms / 1000:
+            self.fail("no call gives up early", f"{record} ended after {elapsed_s:.3f} s: {error!r}")
 
     def _check_session(self, step: Step, record: Record, error: Exception) -> None:
         """A call that waits goes on in the next session, unless its caller held something in the old one."""
@@ -174,13 +178,13 @@ class Caller:
         if waits and not has_lost and not client.closed:
             self.fail("waits outlast sessions", f"{record} ended with its session: {error!r}")
 
-    def _check_timeout(self, step: Step, record: Record, took_s: float) -> None:
+    def _check_timeout(self, step: Step, record: Record, elapsed_s: float) -> None:
         """A call that consists of several has one timeout for all of them."""
-        allowed_s = TOLERATED * (step.timeout_ms or 0) / 1000 + CANCEL_GRACE_S
-        if step.kind in self._waits and step.timeout_ms and took_s > allowed_s:
-            self.fail("no call outlasts its timeout", f"{record} ended after {took_s:.3f} s")
+        allowed_s = TIMEOUT_TOLERANCE * (step.timeout_ms or 0) / 1000 + CANCEL_GRACE_S
+        if step.kind in self._waits and step.timeout_ms and elapsed_s > allowed_s:
+            self.fail("no call outlasts its timeout", f"{record} ended after {elapsed_s:.3f} s")
 
-    def _close(self, record: Record) -> None:
+    def _finish_record(self, record: Record) -> None:
         record.return_at = self.host.now
         record.session = self.host.session_id
         self.host.on_return(record)
@@ -193,6 +197,6 @@ class Caller:
 Work: TypeAlias = Callable[[Caller, Step, str], Awaitable[None]]  # with a value that is its own
 
 
-def seconds(step: Step) -> float | None:
+def step_timeout_s(step: Step) -> float | None:
     """Return the timeout of a step."""
     return None if step.timeout_ms is None else step.timeout_ms / 1000

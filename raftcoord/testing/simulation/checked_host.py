@@ -18,7 +18,12 @@ from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.data_directory import Excluded, read_owner
 from raftcoord.storage.eligibility import Condition
 from raftcoord.testing.raft_checks.probe import EngineView
-from raftcoord.testing.simulation.faults.bit_rot import GIVEN_UP, GIVING_UP, PROMISE, Damage
+from raftcoord.testing.simulation.faults.bit_rot import (
+    ABANDONED_DIR,
+    REJOIN_MARKER_PATH,
+    VOTE_FLOOR_PATH,
+    Corruption,
+)
 from raftcoord.testing.simulation.faults.mixed_versions import (
     FIRST_RELEASE,
     RELEASES,
@@ -61,7 +66,7 @@ def config_of(name: str, settings: Settings) -> SimServerConfig:
     )
 
 
-class JudgedHost(ReplicaHost):
+class CheckedHost(ReplicaHost):
     """One replica's host.
 
     Attributes:
@@ -97,11 +102,11 @@ class JudgedHost(ReplicaHost):
         scheduler: Scheduler,
         network: SimNetwork,
         settings: Settings,
-        on_server: Callable[[JudgedHost, ReplicaServer], None],
-        on_serving: Callable[[JudgedHost, ReplicaServer], EngineView | None],
-        after_iteration: Callable[[JudgedHost], None],
-        tell: Callable[[str, object], None],
-        on_out: Callable[[JudgedHost], None],
+        on_server: Callable[[CheckedHost, ReplicaServer], None],
+        on_serving: Callable[[CheckedHost, ReplicaServer], EngineView | None],
+        after_iteration: Callable[[CheckedHost], None],
+        trace: Callable[[str, object], None],
+        on_removed: Callable[[CheckedHost], None],
         cluster_version: Callable[[], int],
     ) -> None:
         rates = settings.replica_rates
@@ -119,30 +124,30 @@ class JudgedHost(ReplicaHost):
         self.replica, self.join, self.port = name, "", PEER_PORT
         self.peers: dict[str, str] | None = None
         self.replica_id = ""
-        self.was_told = self.may_not_take_part = False
-        self.founds_at_once = True
-        self.heals, self.is_new = True, False
+        self.was_notified_of_removal = self.must_stay_inactive = False
+        self.bootstraps_immediately = True
+        self.heals, self.is_rejoining = True, False
         self.view: EngineView | None = None
-        self.excuse: str | None = None  # why it may stop by itself
-        began_with = RELEASES["first" if number <= settings.of_first_release else "this"]
-        self.release = self.running_release = began_with  # what is installed, and what the process runs
-        self.newest_release = began_with  # that was ever installed here
-        self._went_back = False  # to an older release, which the cluster may have left behind
-        self._excuse_at_start: str | None = None
-        self._full_at_start = 0  # the writes for which there had been no room
-        self.rotten: Damage | None = None
-        self.stopped_by_itself = 0
+        self.allowed_stop_reason: str | None = None  # why it may stop by itself
+        initial_release = RELEASES["first" if number <= settings.of_first_release else "this"]
+        self.release = self.running_release = initial_release  # what is installed, and what the process runs
+        self.newest_release = initial_release  # that was ever installed here
+        self._was_downgraded = False  # to an older release, which the cluster may have left behind
+        self._allowed_stop_reason_at_start: str | None = None
+        self._full_count_at_start = 0  # the writes for which there had been no room
+        self.corruption: Corruption | None = None
+        self.self_stop_count = 0
         self._on_server, self._on_serving = on_server, on_serving
         self._cluster_version = cluster_version
-        self._after_iteration, self._tell, self._on_out = after_iteration, tell, on_out
+        self._after_iteration, self._trace, self._on_removed = after_iteration, trace, on_removed
 
     @property
     def address(self) -> str:
         """Where its peers reach it."""
         return f"{self.name}:{self.port}"
 
-    def _config_now(self) -> SimServerConfig:
-        config = replace(self.config, found=self.founds_at_once, heal="on" if self.heals else "off")
+    def _current_config(self) -> SimServerConfig:
+        config = replace(self.config, found=self.bootstraps_immediately, heal="on" if self.heals else "off")
         if self.peers is None and not self.join:
             return config
         peers = {**(self.peers or {}), self.replica: self.address}
@@ -156,25 +161,27 @@ class JudgedHost(ReplicaHost):
         return self.view is not None
 
     @property
-    def is_damaged(self) -> bool:
+    def is_corrupt(self) -> bool:
         """Whether something on its disk is damaged, or was, and the replica lacks it still."""
-        is_rotten = self.rotten is not None and self.rotten.is_there(self.disk.store)
-        return is_rotten or PROMISE in self.disk.store.files
+        is_rotten = self.corruption is not None and self.corruption.is_present(self.disk.store)
+        return is_rotten or VOTE_FLOOR_PATH in self.disk.store.files
 
     @property
-    def given_up(self) -> str:
+    def abandoned_replica_id(self) -> str:
         """The id of the replica whose folder was given up here last; empty if there was none."""
-        if GIVING_UP in self.disk.store.files:
+        if REJOIN_MARKER_PATH in self.disk.store.files:
             return self.replica_id
-        has_any = f"{GIVEN_UP}/identity" in self.disk.store.files
-        return read_owner(self.disk.store, GIVEN_UP).id if has_any else ""
+        has_any = f"{ABANDONED_DIR}/identity" in self.disk.store.files
+        return read_owner(self.disk.store, ABANDONED_DIR).id if has_any else ""
 
     # What the host tells.
 
     def on_start(self) -> None:
         """See `ReplicaHost`."""
-        self._excuse_at_start = self.excuse  # it may find damage long after the disk was repaired
-        self._full_at_start = self.disk.store.full_count
+        self._allowed_stop_reason_at_start = (
+            self.allowed_stop_reason
+        )  # it may find damage long after the disk was repaired
+        self._full_count_at_start = self.disk.store.full_count
 
     def new_network(self, process: Process) -> HostNetwork:
         """See `ReplicaHost`."""
@@ -187,13 +194,13 @@ class JudgedHost(ReplicaHost):
         self.running_release = self.release
         if self.running_release is FIRST_RELEASE:
             self._scheduler.check(refuse_newer_files, self.disk.store.contents(), self._cluster_version())
-        server = ReplicaServer(self._config_now(), runtime, machine_of(self.running_release))
+        server = ReplicaServer(self._current_config(), runtime, machine_of(self.running_release))
         self._on_server(self, server)
         return server
 
     def on_started(self, server: ReplicaServer) -> None:
         """See `ReplicaHost`."""
-        self._excuse_at_start = None
+        self._allowed_stop_reason_at_start = None
         self.server, self.view = server, self._on_serving(self, server)
 
     def on_iteration(self) -> None:
@@ -202,19 +209,19 @@ class JudgedHost(ReplicaHost):
 
     def on_stopped(self, error: BaseException | None) -> None:
         """See `ReplicaHost`. Judges whether the replica had a reason."""
-        self._tell(self.name, f"stopped: {error}")
-        if self.may_not_take_part:
-            self._tell(self.name, "as it must")
-        elif isinstance(error, Excluded) and Condition.REMOVED in error.facts:
-            self.was_told = self.is_out = True
+        self._trace(self.name, f"stopped: {error}")
+        if self.must_stay_inactive:
+            self._trace(self.name, "as it must")
+        elif isinstance(error, Excluded) and Condition.REMOVED in error.conditions:
+            self.was_notified_of_removal = self.is_retired = True
         elif error is not None:
-            self.stopped_by_itself += 1
-            is_outdated = self._went_back and "or newer on this host" in str(error)
+            self.self_stop_count += 1
+            is_outdated = self._was_downgraded and "or newer on this host" in str(error)
             # It cannot give up an older folder while the disk is full, and tries again at its next start.
-            was_full = self.disk.store.full_count > self._full_at_start
-            is_full = was_full and isinstance(error, Excluded) and Condition.OLDER in error.facts
-            has_reason = is_outdated or is_full or self.excuse is not None
-            if not has_reason and self._excuse_at_start is None:
+            was_full = self.disk.store.full_count > self._full_count_at_start
+            is_full = was_full and isinstance(error, Excluded) and Condition.ROLLED_BACK in error.conditions
+            has_reason = is_outdated or is_full or self.allowed_stop_reason is not None
+            if not has_reason and self._allowed_stop_reason_at_start is None:
                 violation = Violation("replicas run on", f"{self.name} stopped: {error}")
                 violation.__cause__ = error
                 self._scheduler.fail(violation)
@@ -224,9 +231,11 @@ class JudgedHost(ReplicaHost):
     def install(self, release: Release) -> None:
         """Install a release, which the replica runs from its next start on; that is soon."""
         if release is not self.release:
-            self._went_back = self._went_back or release.newest < self.release.newest
+            self._was_downgraded = self._was_downgraded or release.max_version < self.release.max_version
             self.release = release
-            self.newest_release = max(self.newest_release, release, key=lambda one: one.newest)
+            self.newest_release = max(
+                self.newest_release, release, key=lambda candidate: candidate.max_version
+            )
         if release is not self.running_release:
             self.stop()
 
@@ -238,13 +247,13 @@ class JudgedHost(ReplicaHost):
     def _died(self) -> None:
         self.view = None
         super()._died()
-        if self.is_out:
-            self._on_out(self)
+        if self.is_retired:
+            self._on_removed(self)
 
-    def leave(self) -> None:
+    def decommission(self) -> None:
         """End the replica for good: it is not needed any more."""
-        self.is_out = True
+        self.is_retired = True
         if self.process is not None:
             self.process.kill()
         else:
-            self._on_out(self)
+            self._on_removed(self)

@@ -10,57 +10,57 @@ from typing import Any, Final
 from raftcoord.machine import Machine
 from raftcoord.peers.messages import Envelope
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.testing.raft_checks.coverage_marks import Corners
+from raftcoord.testing.raft_checks.coverage_marks import CoverageMarks
 from raftcoord.testing.raft_checks.probe import (
     EngineView,
     WatchedMachine,
-    counted_by,
-    has_begun_again,
-    is_needless,
+    counted_voter_sets,
+    has_rejoined,
+    is_corruption_harmless,
     needed_files,
     watch_clients,
     watch_engine,
     watch_machine,
-    watch_return,
+    watch_reactivation,
 )
-from raftcoord.testing.raft_checks.read_index import Confirmations
+from raftcoord.testing.raft_checks.read_index import QuorumConfirmations
 from raftcoord.testing.raft_checks.safety import RaftChecks
-from raftcoord.testing.simulation.checked_host import SECRET, JudgedHost, replica_names
-from raftcoord.testing.simulation.checks.disk import check_ends, check_files
+from raftcoord.testing.simulation.checked_host import SECRET, CheckedHost, replica_names
+from raftcoord.testing.simulation.checks.disk import check_files, check_no_torn_tail
 from raftcoord.testing.simulation.checks.history import check_histories
-from raftcoord.testing.simulation.checks.liveness import LOOK_EVERY_S, Overdue
-from raftcoord.testing.simulation.checks.mutual_exclusion import check_beliefs
+from raftcoord.testing.simulation.checks.liveness import POLL_INTERVAL_S, LivenessChecker
+from raftcoord.testing.simulation.checks.mutual_exclusion import check_believed_grants
 from raftcoord.testing.simulation.checks.oracle import Oracle
 from raftcoord.testing.simulation.checks.state_machine import StateChecks
 from raftcoord.testing.simulation.clients import ClientHost
 from raftcoord.testing.simulation.faults.backups import BackupTaker, check_restores
-from raftcoord.testing.simulation.faults.data_directory import check_start_is_known, forbid_to_take_part
+from raftcoord.testing.simulation.faults.data_directory import check_boot_id_is_stored, forbid_participation
 from raftcoord.testing.simulation.faults.membership import Operator
-from raftcoord.testing.simulation.faults.mitm import SomebodyBetween
-from raftcoord.testing.simulation.faults.mixed_versions import FIRST_RELEASE, speak_as_first
+from raftcoord.testing.simulation.faults.mitm import ManInTheMiddle
+from raftcoord.testing.simulation.faults.mixed_versions import FIRST_RELEASE, emulate_first_release
 from raftcoord.testing.simulation.faults.nemesis import Nemesis
-from raftcoord.testing.simulation.kinds.read_only_clients import check_unnoticed
+from raftcoord.testing.simulation.kinds.read_only_clients import check_read_only_isolation
 from raftcoord.testing.simulation.records import Record
 from raftcoord.testing.simulation.scenarios.knobs import replica_limits
 from raftcoord.testing.simulation.scenarios.scenario import Scenario
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.violation import Violation
 from raftcoord.testing.world.world import World
 
-ANSWERED_S: Final = 10.0  # after everything healed, no call that need not wait is given up any more
+RESPONSE_DEADLINE_S: Final = 10.0  # after everything healed, no call that need not wait is given up any more
 CLIENTS_DONE_S: Final = 60.0  # after everything healed, every call of every client has ended
 SETTLED_S: Final = 30.0  # and after that, all sessions have ended and all replicas are at one point
 AT_REST_S: Final = 10.0  # and after that, nothing is left in any part of a replica
 
 
-class JudgedWorld(World[JudgedHost]):
+class CheckedWorld(World[CheckedHost]):
     """One run.
 
     Args:
         tell: takes (time, who, what) of everything worth reading; None when nobody reads.
     """
 
-    def __init__(self, scenario: Scenario, tell: Callable[[float, str, Any], None] | None = None) -> None:
+    def __init__(self, scenario: Scenario, on_event: Callable[[float, str, Any], None] | None = None) -> None:
         seed, settings = scenario.seed, scenario.settings
         super().__init__(
             seed,
@@ -69,10 +69,10 @@ class JudgedWorld(World[JudgedHost]):
             has_zones=settings.has_zones,
         )
         self.scenario, scheduler = scenario, self.scheduler
-        self._tell = tell
+        self._on_event = on_event
         heal_s = scenario.heal_ms / 1000
         if not any(fault.kind == "twin" for fault in scenario.faults):  # it would get the place of its model
-            self.network.between = SomebodyBetween(stream(seed, "between"), heal_s, scheduler.fail)
+            self.network.interceptor = ManInTheMiddle(seeded_rng(seed, "between"), heal_s, scheduler.fail)
         self.oracle = Oracle(self._on_holders, self._on_expired)
         bounds = replica_limits(scenario.settings.tuning)
         self.oracle.ttls_ms = range(bounds.session_ttl_ms_min, bounds.session_ttl_ms_max + 1)
@@ -81,13 +81,13 @@ class JudgedWorld(World[JudgedHost]):
             settings.replicas, founders=names, in_parts="journal_batch_bytes" in settings.tuning
         )
         self.state_checks = StateChecks(self.oracle)
-        self.corners = Corners()
+        self.coverage_marks = CoverageMarks()
         self._expired: set[int | None] = set()  # sessions in which no client may believe any more
         self._watched: dict[str, WatchedMachine] = {}
         self._replay_ends: dict[str, int] = {}  # the first commit index that a replica has learned
-        self._confirmations: dict[str, Confirmations] = {}
+        self._confirmations: dict[str, QuorumConfirmations] = {}
         self.replicas = {name: self.make_host(name, number) for number, name in enumerate(names, start=1)}
-        self.told_to_leave: set[str] = set()  # by the ids of replicas
+        self.notified_of_removal: set[str] = set()  # by the ids of replicas
         self.operator = Operator(self)
         self._spares = settings.spares
         addresses = ",".join(self.client_addresses())
@@ -104,15 +104,15 @@ class JudgedWorld(World[JudgedHost]):
                 oracle=self.oracle,
                 secret=SECRET if number % 2 and not settings.of_first_release else None,
                 on_return=self._on_return,
-                on_given_up=self._on_given_up,
+                on_call_timeout=self._on_call_timeout,
             )
             for number, plan in enumerate(scenario.clients, start=1)
         }
         self.backups = BackupTaker(
             seed, self.network, self.client_addresses, self.oracle, self.state_checks.on_backup
         )
-        self.nemesis = Nemesis(self, stream(seed, "nemesis"))
-        self._overdue = Overdue(
+        self.nemesis = Nemesis(self, seeded_rng(seed, "nemesis"))
+        self._liveness_checker = LivenessChecker(
             settings=settings,
             quiet_s=scenario.heal_ms / 1000 if scenario.faults else 0,
             replicas=self.replicas,
@@ -121,11 +121,11 @@ class JudgedWorld(World[JudgedHost]):
         )
 
     def __repr__(self) -> str:
-        return f"<JudgedWorld {self.scenario.summary()} {self.scheduler!r}>"
+        return f"<CheckedWorld {self.scenario.summary()} {self.scheduler!r}>"
 
-    def make_host(self, name: str, number: int) -> JudgedHost:
+    def make_host(self, name: str, number: int) -> CheckedHost:
         """Return a machine that is none of the replicas yet."""
-        return JudgedHost(
+        return CheckedHost(
             name,
             number=number,
             seed=self.scenario.seed,
@@ -135,12 +135,12 @@ class JudgedWorld(World[JudgedHost]):
             on_server=self._on_server,
             on_serving=self._on_serving,
             after_iteration=self._after_iteration,
-            tell=self.trace,
-            on_out=self._on_out,
+            trace=self.trace,
+            on_removed=self._on_removed,
             cluster_version=lambda: self.oracle.cluster.version,
         )
 
-    def take_spare(self) -> JudgedHost | None:
+    def take_spare(self) -> CheckedHost | None:
         """Return a machine that has not been used, and is one of the replicas from now on."""
         if not self._spares:
             return None
@@ -149,16 +149,16 @@ class JudgedWorld(World[JudgedHost]):
         host = self.replicas[f"r{number}"] = self.make_host(f"r{number}", number)
         return host
 
-    def _on_out(self, host: JudgedHost) -> None:
-        self.trace(host.name, f"is out, told={host.was_told}")
-        if host.was_told:
-            self.told_to_leave.add(host.replica_id)
+    def _on_removed(self, host: CheckedHost) -> None:
+        self.trace(host.name, f"is out, told={host.was_notified_of_removal}")
+        if host.was_notified_of_removal:
+            self.notified_of_removal.add(host.replica_id)
         self.replicas.pop(host.name, None)
 
-    def trace(self, who: str, what: Any) -> None:
+    def trace(self, source: str, event: Any) -> None:
         """Tell the reader, if there is one."""
-        if self._tell is not None:
-            self._tell(self.scheduler.now, who, what)
+        if self._on_event is not None:
+            self._on_event(self.scheduler.now, source, event)
 
     @property
     def records(self) -> list[Record]:
@@ -167,30 +167,34 @@ class JudgedWorld(World[JudgedHost]):
 
     # What hosts and probes report.
 
-    def _on_server(self, host: JudgedHost, server: ReplicaServer) -> None:
-        if host.may_not_take_part:
+    def _on_server(self, host: CheckedHost, server: ReplicaServer) -> None:
+        if host.must_stay_inactive:
             return
-        self.state_checks.started(host.name)
+        self.state_checks.on_started(host.name)
         self._replay_ends.pop(host.name, None)
         self._watched[host.name] = watch_machine(server, host.name, self)
-        confirmations = Confirmations(host.name, len(self.replicas))
+        confirmations = QuorumConfirmations(host.name, len(self.replicas))
         self._confirmations[host.name] = confirmations
         watch_clients(server, confirmations, self.scheduler.check)
 
-    def _on_serving(self, host: JudgedHost, server: ReplicaServer) -> EngineView | None:
-        host.is_new = host.is_new and not (host.join or has_begun_again(server))  # each has a new id
-        if host.may_not_take_part or host.is_new:
-            forbid_to_take_part(host.name, server, self.scheduler.fail)
+    def _on_serving(self, host: CheckedHost, server: ReplicaServer) -> EngineView | None:
+        host.is_rejoining = host.is_rejoining and not (host.join or has_rejoined(server))  # each has a new id
+        if host.must_stay_inactive or host.is_rejoining:
+            forbid_participation(host.name, server, self.scheduler.fail)
             return None
-        rot = host.rotten
-        if rot is not None and rot.is_there(host.disk.store) and not is_needless(server, rot.path):
-            self.scheduler.fail(Violation("damage is refused", f"{host.name} serves from {rot}"))
+        corruption = host.corruption
+        if (
+            corruption is not None
+            and corruption.is_present(host.disk.store)
+            and not is_corruption_harmless(server, corruption.path)
+        ):
+            self.scheduler.fail(Violation("damage is refused", f"{host.name} serves from {corruption}"))
         elif host.disk.store.capacity_bytes is None:
-            if rot is not None:
+            if corruption is not None:
                 self.nemesis.count("rot: set aside")
-            host.excuse = host.rotten = None
+            host.allowed_stop_reason = host.corruption = None
         if host.running_release is FIRST_RELEASE:
-            speak_as_first(server, self.scheduler.fail)
+            emulate_first_release(server, self.scheduler.fail)
         view = watch_engine(
             server,
             self._watched[host.name],
@@ -199,47 +203,47 @@ class JudgedWorld(World[JudgedHost]):
             self._confirmations[host.name],
             self.scheduler.check,
             partial(self._on_message, host.name),
-            self.corners,
+            self.coverage_marks,
         )
-        electorate, own_id = self.raft_checks.electorate, view.name
+        electorate, own_id = self.raft_checks.voter_tracker, view.name
         host.replica_id = own_id
         self._confirmations[host.name].has_majority = lambda answered: electorate.has_majority(
             [*answered, own_id], own_id
         )
         if not self.scenario.settings.spares:  # else disks are lost, and with them what they knew
-            watch_return(view, partial(self.scheduler.check, self._check_start, host))
+            watch_reactivation(view, partial(self.scheduler.check, self._check_boot_id, host))
         if not view.has_failed:
-            self.scheduler.check(check_ends, host.name, host.disk.store, view.journal_ends())
+            self.scheduler.check(check_no_torn_tail, host.name, host.disk.store, view.journal_ends())
         return view
 
-    def _check_start(self, host: JudgedHost, start: str) -> None:
+    def _check_boot_id(self, host: CheckedHost, boot_id: str) -> None:
         others = [other for other in self.replicas.values() if other is not host]
-        if not any(other.may_not_take_part for other in others):  # what these knew is set aside for a while
-            check_start_is_known(host, start, others, self.raft_checks.electorate.has_majority)
+        if not any(other.must_stay_inactive for other in others):  # what these knew is set aside for a while
+            check_boot_id_is_stored(host, boot_id, others, self.raft_checks.voter_tracker.has_majority)
 
     def _on_message(self, sender: str, _id: str, receiver: str, envelope: Envelope) -> None:
-        if self._tell is not None:
-            self._tell(self.scheduler.now, f"{sender} > {receiver}", envelope)
+        if self._on_event is not None:
+            self._on_event(self.scheduler.now, f"{sender} > {receiver}", envelope)
         self.nemesis.on_message(sender, receiver, envelope)
 
-    def _after_iteration(self, host: JudgedHost) -> None:
+    def _after_iteration(self, host: CheckedHost) -> None:
         # What a replica that has failed believes is of no interest: it will tell nobody.
         view = host.view
         if view is not None and view.has_changed() and not view.has_failed:
-            self.scheduler.check(self.raft_checks.look_at, view)
+            self.scheduler.check(self.raft_checks.check_replica, view)
             if view.commit_index > view.snapshot_index:
                 self._replay_ends.setdefault(host.name, view.commit_index)
             if host.server is not None and self.scenario.settings.spares:
-                electorate = self.raft_checks.electorate
-                for counted in counted_by(host.server):
+                electorate = self.raft_checks.voter_tracker
+                for counted in counted_voter_sets(host.server):
                     self.scheduler.check(electorate.check_counted, view.name, counted)
 
     def on_applied(self, name: str, index: int, payload: bytes, applied: Any, machine: Machine) -> None:
         """See `Observer`."""
         view = self.replicas[name].view
         if view is not None:
-            self.scheduler.check(self.raft_checks.applying, view, index)
-            self.corners.on_applied(view, len(applied.results), self.scheduler.now)
+            self.scheduler.check(self.raft_checks.on_apply, view, index)
+            self.coverage_marks.on_applied(view, len(applied.results), self.scheduler.now)
         self.scheduler.check(self.state_checks.on_applied, name, index, payload, applied, machine)
         if self.scenario.settings.fair_clocks:
             self.scheduler.check(self._check_time, name, machine.now_ms)
@@ -274,9 +278,9 @@ class JudgedWorld(World[JudgedHost]):
         self.scheduler.mix(1, record.call_at, list(type(record.outcome)).index(record.outcome))
         self.trace(record.client, record)
 
-    def _on_holders(self, held: set[int], why: str) -> None:
+    def _on_holders(self, held: set[int], reason: str) -> None:
         if self.scenario.settings.fair_clocks:
-            check_beliefs(self.clients.values(), held, why)
+            check_believed_grants(self.clients.values(), held, reason)
 
     def _on_expired(self, session: int) -> None:
         if not self.scenario.settings.fair_clocks:
@@ -288,18 +292,18 @@ class JudgedWorld(World[JudgedHost]):
                     "known when it ends", f"{client.name} believes in session {session}, which expired"
                 )
 
-    def _on_given_up(self, client: ClientHost, call: str) -> None:
+    def _on_call_timeout(self, client: ClientHost, call: str) -> None:
         late_s = self.scheduler.now - self.scenario.heal_ms / 1000
-        if late_s > ANSWERED_S:
+        if late_s > RESPONSE_DEADLINE_S:
             raise Violation(
                 "liveness", f"{client.name} gives {call} up {late_s:.1f} s after everything healed"
             )
 
-    def _look_for_overdue(self) -> None:
-        if self.operator.why_not_settled() is not None:
-            self._overdue.disturbed(self.scheduler.now)
-        self._overdue.look(self.scheduler.now)
-        self.scheduler.after(LOOK_EVERY_S, self._look_for_overdue)
+    def _poll_liveness(self) -> None:
+        if self.operator.unsettled_reason() is not None:
+            self._liveness_checker.on_disturbance(self.scheduler.now)
+        self._liveness_checker.poll(self.scheduler.now)
+        self.scheduler.after(POLL_INTERVAL_S, self._poll_liveness)
 
     # The run.
 
@@ -311,74 +315,91 @@ class JudgedWorld(World[JudgedHost]):
         for client in self.clients.values():
             scheduler.after(0.01, client.start)
         for fault in self.scenario.faults:
-            scheduler.at(min(fault.at_ms / 1000, heal_s), self.nemesis.begin, fault)
-        self._look_for_overdue()
+            scheduler.at(min(fault.at_ms / 1000, heal_s), self.nemesis.inject, fault)
+        self._poll_liveness()
         scheduler.run(heal_s)
         self.trace("nemesis", "heal")
         self.nemesis.heal()
         for client in self.clients.values():
-            client.is_hurrying = True
-        self._require(self._clients_are_done, CLIENTS_DONE_S, self._open_calls)
+            client.is_winding_down = True
+        self._wait_until(self._clients_are_done, CLIENTS_DONE_S, self._describe_open_calls)
         self._settle()
         check_restores(self.backups.taken, self.oracle, scheduler.now)
         check_histories(self.records, self.oracle.model, self.scenario.settings.fair_clocks)
-        check_unnoticed(self.records, [name for name, client in self.clients.items() if client.plan.is_guest])
+        check_read_only_isolation(
+            self.records, [name for name, client in self.clients.items() if client.plan.is_guest]
+        )
         self._restart_all()
         self._settle()
-        self._check_promises()
+        self._check_vote_floors()
 
     def _settle(self) -> None:
         """Wait until nothing goes on any more; then replicas must be equal, with nothing left in them."""
-        self._require(self._is_settled, SETTLED_S, self._why_not_settled)
-        self._check_rest()
+        self._wait_until(self._is_settled, SETTLED_S, self._unsettled_reason)
+        self._check_at_rest()
         # In the meantime a message of a topic may have become too old: that brings one more entry.
-        self._require(lambda: self._is_settled() and not self._at_work(), SETTLED_S, self._why_not_settled)
+        self._wait_until(
+            lambda: self._is_settled() and not self._busy_components(), SETTLED_S, self._unsettled_reason
+        )
         self._compare_replicas()
 
-    def _check_rest(self) -> None:
+    def _check_at_rest(self) -> None:
         """Wait until every part of every replica is at rest."""
-        self._require(lambda: not self._at_work(), AT_REST_S, lambda: str(self._at_work()), "at rest")
-        self._require(lambda: not self._superfluous(), AT_REST_S, lambda: str(self._superfluous()), "at rest")
+        self._wait_until(
+            lambda: not self._busy_components(), AT_REST_S, lambda: str(self._busy_components()), "at rest"
+        )
+        self._wait_until(
+            lambda: not self._extra_connections(),
+            AT_REST_S,
+            lambda: str(self._extra_connections()),
+            "at rest",
+        )
         for name, view in self._views().items():
             check_files(name, self.replicas[name].disk.store, needed_files(view), view.journal_ends())
 
-    def _superfluous(self) -> list[str]:
+    def _extra_connections(self) -> list[str]:
         """Return what replicas have open besides one connection for each two of them."""
-        left = []
+        leftovers = []
         for name in self.replicas:
             ends = Counter(self.network.peers_of(name))
-            left += [f"{name} has {count} connections to {peer}" for peer, count in ends.items() if count > 1]
-            left += [f"{name} is still connected with {peer}" for peer in ends if peer not in self.replicas]
-        return left
+            leftovers += [
+                f"{name} has {count} connections to {peer}" for peer, count in ends.items() if count > 1
+            ]
+            leftovers += [
+                f"{name} is still connected with {peer}" for peer in ends if peer not in self.replicas
+            ]
+        return leftovers
 
-    def _check_promises(self) -> None:
+    def _check_vote_floors(self) -> None:
         """Each log has reached as far as before any damage: the new leader has logged an entry of its own."""
         for name, view in self._views().items():
-            promise = view.engine._recovered.promise
-            if promise.reached is not None:
-                raise Violation("at rest", f"{name} still waits for what it had before a damage: {promise}")
+            vote_floor = view.engine._recovered.vote_floor
+            if vote_floor.durable_mark is not None:
+                raise Violation(
+                    "at rest", f"{name} still waits for what it had before a damage: {vote_floor}"
+                )
 
     def _restart_all(self) -> None:
         """Start all replicas anew, after a stop or a loss of power: what they hold must be on their disks."""
         before = {name: host.incarnation for name, host in self.replicas.items()}
-        has_power = stream(self.scenario.seed, "restart").random() < 0.5
+        has_power = seeded_rng(self.scenario.seed, "restart").random() < 0.5
         for host in self.replicas.values():
             if has_power:
                 host.stop()
             else:
                 host.crash(power=True, down_s=0.1)
-        self._require(
+        self._wait_until(
             lambda: all(host.incarnation > before[name] for name, host in self.replicas.items()),
             SETTLED_S,
-            self._why_not_settled,
+            self._unsettled_reason,
         )
 
-    def _require(
+    def _wait_until(
         self,
         is_done: Callable[[], bool],
         within_s: float,
         describe: Callable[[], str],
-        promise: str = "liveness",
+        invariant: str = "liveness",
     ) -> None:
         """Let time pass until something is done, which it must be in time.
 
@@ -392,24 +413,24 @@ class JudgedWorld(World[JudgedHost]):
                 if view.received > furthest.get(name, (0, 0)):
                     furthest[name], deadline = view.received, scheduler.now + within_s
             if scheduler.now >= deadline:
-                raise Violation(promise, f"after {within_s:g} s without faults: {describe()}")
+                raise Violation(invariant, f"after {within_s:g} s without faults: {describe()}")
             scheduler.run(min(scheduler.now + 0.05, deadline))
 
     def _clients_are_done(self) -> bool:
         return all(client.is_done for client in self.clients.values()) and self.backups.is_done
 
-    def _open_calls(self) -> str:
+    def _describe_open_calls(self) -> str:
         open_records = [record for record in self.records if record.return_at == float("inf")]
         late: list[object] = [client for client in self.clients.values() if not client.is_done]
         late = [*late, *([] if self.backups.is_done else [self.backups])]
-        return f"clients {late} are not done; open calls {open_records[-5:]}; {self._why_not_settled()}"
+        return f"clients {late} are not done; open calls {open_records[-5:]}; {self._unsettled_reason()}"
 
     def _views(self) -> dict[str, EngineView]:
         return {name: host.view for name, host in self.replicas.items() if host.view is not None}
 
     def _is_settled(self) -> bool:
         views = self._views()
-        if len(views) < len(self.replicas) or self.operator.why_not_settled() is not None:
+        if len(views) < len(self.replicas) or self.operator.unsettled_reason() is not None:
             return False
         points = {(view.commit_index, view.applied_index, view.last_index) for view in views.values()}
         (commit, applied, last) = next(iter(points))
@@ -420,16 +441,16 @@ class JudgedWorld(World[JudgedHost]):
             and not self.oracle.model.sessions
         )
 
-    def _why_not_settled(self) -> str:
+    def _unsettled_reason(self) -> str:
         hosts = [f"{host!r} {host.view!r}" for host in self.replicas.values()]
-        members = self.operator.why_not_settled() or "members are settled"
+        members = self.operator.unsettled_reason() or "members are settled"
         return f"sessions {sorted(self.oracle.model.sessions)}, {members}, {'; '.join(hosts)}"
 
-    def _at_work(self) -> dict[str, list[object]]:
+    def _busy_components(self) -> dict[str, list[object]]:
         """Return what is not at rest, by replica."""
         servers = {name: host.server for name, host in self.replicas.items() if host.server is not None}
-        left = {name: server.at_work() for name, server in servers.items()}
-        return {name: parts for name, parts in left.items() if parts}
+        leftovers = {name: server.at_work() for name, server in servers.items()}
+        return {name: parts for name, parts in leftovers.items() if parts}
 
     def _compare_replicas(self) -> None:
         machines = {
@@ -438,10 +459,12 @@ class JudgedWorld(World[JudgedHost]):
         self.state_checks.compare_snapshots(machines)
         for name, machine in machines.items():
             counts = machine.counts()
-            left = {what: counts[what] for what in self.oracle.model.gone_at_the_end() if counts[what]}
-            if left:
-                raise Violation("nothing is left of ended clients", f"{name} still has {left}")
-        self.state_checks.check_fullness(machines, self.scenario.settings.store_bytes_max)
+            leftovers = {
+                event: counts[event] for event in self.oracle.model.transient_counts() if counts[event]
+            }
+            if leftovers:
+                raise Violation("nothing is left of ended clients", f"{name} still has {leftovers}")
+        self.state_checks.check_quota_state(machines, self.scenario.settings.store_bytes_max)
         self.state_checks.compare_with_model(machines)
 
     def close(self) -> None:

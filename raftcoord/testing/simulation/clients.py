@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from raftcoord import aio
 from raftcoord.client.core import Core
-from raftcoord.client.follower_reads import LOOK_LIMIT_S, FollowerReads
+from raftcoord.client.follower_reads import READ_TIMEOUT_S, FollowerReads
 from raftcoord.client.holdings import Hold
 from raftcoord.client.lease_handle import Guard
 from raftcoord.client.net.connection import ClientLink
@@ -23,7 +23,7 @@ from raftcoord.testing.simulation.caller import Caller
 from raftcoord.testing.simulation.checks.oracle import Oracle
 from raftcoord.testing.simulation.faults.tokens import token_of
 from raftcoord.testing.simulation.kinds import CALLS
-from raftcoord.testing.simulation.objects import Belief, Objects
+from raftcoord.testing.simulation.objects import BelievedGrant, ClientObjects
 from raftcoord.testing.simulation.records import Outcome, Record
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan
 from raftcoord.testing.world.disk import HostDisk, ProcessDisk
@@ -31,11 +31,11 @@ from raftcoord.testing.world.hosts import SimRng
 from raftcoord.testing.world.network import HostNetwork, SimNetwork
 from raftcoord.testing.world.process import Process, SimClock
 from raftcoord.testing.world.programs import Program, calling_task
-from raftcoord.testing.world.scheduler import Event, Scheduler, stream
+from raftcoord.testing.world.scheduler import Event, Scheduler, seeded_rng
 from raftcoord.testing.world.violation import Violation
 
 RESTART_S: Final = 0.2
-PATIENCE_S: Final = 5.0  # more than it takes to see that a call should have been answered (`testing/simulation/checks/liveness.py`)
+CANCEL_AFTER_HEAL_S: Final = 5.0  # more than it takes to see that a call should have been answered (`testing/simulation/checks/liveness.py`)
 REST_POLL_S: Final = 0.02
 REST_POLLS_MAX: Final = 100
 REST_POLLS_HEALED_MAX: Final = 500  # without faults
@@ -60,29 +60,31 @@ class ClientHost:
         oracle: Oracle,
         secret: str | None,
         on_return: Callable[[Record], None],
-        on_given_up: Callable[[ClientHost, str], None],
+        on_call_timeout: Callable[[ClientHost, str], None],
     ) -> None:
         self.name, self.plan = name, plan
         self.positions = [0] * len(plan.threads)
         self.records: list[Record] = []
         self.notes: dict[Hashable, Any] = {}  # as on its disk: they outlive its processes
-        self.on_return, self._on_given_up = on_return, on_given_up
-        self.impatient: set[asyncio.Future[Any]] = set()  # cancelled in the moment in which they are answered
-        self.ghosts: dict[int, float] = {}  # sessions whose process was killed, and when
+        self.on_return, self._on_call_timeout = on_return, on_call_timeout
+        self.cancel_on_response: set[asyncio.Future[Any]] = (
+            set()
+        )  # cancelled in the moment in which they are answered
+        self.orphaned_sessions: dict[int, float] = {}  # sessions whose process was killed, and when
         self.is_done = False
-        self.is_hurrying = False  # the faults are over: come to an end
+        self.is_winding_down = False  # the faults are over: come to an end
         self.process: Process | None = None
         self.incarnation = 0
         self.clock = SimClock(scheduler, start_s=5000.0 + number, rate=plan.rate)
         self._number, self._seed, self._addresses = number, seed, addresses
         self._healed_s = healed_s
         self._scheduler, self._network, self._oracle = scheduler, network, oracle
-        self._rng = stream(seed, name)
+        self._rng = seeded_rng(seed, name)
         self._secret = secret
-        self._disk = HostDisk(stream(seed, name, "disk"), sync_s=0)
-        self._refused: dict[Call, None] = {}  # by a busy replica, and not repeated yet
+        self._disk = HostDisk(seeded_rng(seed, name, "disk"), sync_s=0)
+        self._rejected_as_busy: dict[Call, None] = {}  # by a busy replica, and not repeated yet
         self._client: aio.Client | None = None
-        self._objects: Objects | None = None
+        self._objects: ClientObjects | None = None
         self._start_event: Event | None = None
 
     def __repr__(self) -> str:
@@ -102,11 +104,11 @@ class ClientHost:
         self.records.append(record)
         return record
 
-    def be_patient(self, task: asyncio.Future[Any]) -> None:
+    def cancel_after_heal(self, task: asyncio.Future[Any]) -> None:
         """Cancel this task only long after all faults: by then the log has no answer for it."""
         assert self.process is not None
-        patience_s = max(self._healed_s - self.now, 0) + PATIENCE_S
-        event = self._scheduler.after(patience_s, _cancel, self.process, task)
+        delay_s = max(self._healed_s - self.now, 0) + CANCEL_AFTER_HEAL_S
+        event = self._scheduler.after(delay_s, _cancel, self.process, task)
         task.add_done_callback(lambda _: event.cancel())
 
     def fail(self, violation: Violation) -> None:
@@ -128,7 +130,7 @@ class ClientHost:
     async def _main(self, process: Process) -> None:
         runtime = Runtime(
             clock=self.clock,
-            rng=SimRng(stream(self._seed, self.name, self.incarnation)),
+            rng=SimRng(seeded_rng(self._seed, self.name, self.incarnation)),
             network=HostNetwork(self._network, process, self.name),
             disk=ProcessDisk(self._disk, process),
         )
@@ -145,49 +147,49 @@ class ClientHost:
         if self._secret is not None and not self.plan.has_token:  # else it proves that
             client._token = TokenSource.of_secret(self._secret)
         core = await client._open()
-        self._refused = {}
-        watch_exchange(core.exchange, self._oracle, self._scheduler.check, self._refused)
+        self._rejected_as_busy = {}
+        watch_dispatcher(core.dispatcher, self._oracle, self._scheduler.check, self._rejected_as_busy)
         _watch_followers(core.follower_reads, self._oracle, self._scheduler.check)
-        _watch_callers(core.exchange, self.impatient, self._given_up)
-        program = Program(process, client, runtime, self.impatient)
-        self._objects = objects = Objects(client, self._number, program, self.plan.is_synchronous)
+        _watch_callers(core.dispatcher, self.cancel_on_response, self._report_timeout)
+        program = Program(process, client, runtime, self.cancel_on_response)
+        self._objects = objects = ClientObjects(client, self._number, program, self.plan.is_synchronous)
         callers = [
             Caller(self, objects, thread, _WORK, _WAITS).run() for thread in range(len(self.plan.threads))
         ]
         await asyncio.gather(*callers)
         self._objects = None  # what is given up by closing is not believed in
-        await self._come_to_rest(core, objects.holds())
+        await self._wait_until_at_rest(core, objects.holds())
         await client.close()
         for other in clients_in_use():
             if other._core is not None:
-                await self._come_to_rest(other._core, set())
+                await self._wait_until_at_rest(other._core, set())
             await other.close()
-        if left := process.at_work():
-            self.fail(Violation("at rest", f"{self.name} has closed its client, and has left {left}"))
+        if leftovers := process.pending_work():
+            self.fail(Violation("at rest", f"{self.name} has closed its client, and has left {leftovers}"))
         self.is_done = True
         process.kill()
 
-    async def _come_to_rest(self, core: Core, abandoned: set[Hold]) -> None:
+    async def _wait_until_at_rest(self, core: Core, abandoned: set[Hold]) -> None:
         """Wait until every part of the client is at rest; then its session must hold nothing.
 
         While there are faults, a client that is not at rest after a while closes as it is.
         """
-        must_rest, session = self.is_hurrying, core.session
+        must_rest, session = self.is_winding_down, core.session
         for _ in range(REST_POLLS_HEALED_MAX if must_rest else REST_POLLS_MAX):
             await asyncio.sleep(REST_POLL_S)
-            left = [part for part in core.at_work() if part not in abandoned]
-            if not left:
+            leftovers = [part for part in core.at_work() if part not in abandoned]
+            if not leftovers:
                 if core.session is session and core.is_alive(session):
                     if self.plan.has_token:
                         self._scheduler.check(self._oracle.tokens.check_owner, session.id, self.name)
                     self._scheduler.check(self._oracle.check_holds_nothing, session.id)
                 return
         if must_rest:
-            self.fail(Violation("at rest", f"{self.name} has no calls and is not: {left}"))
+            self.fail(Violation("at rest", f"{self.name} has no calls and is not: {leftovers}"))
 
-    def _given_up(self, call: Call) -> None:
+    def _report_timeout(self, call: Call) -> None:
         if call.deadline:  # the client's own bound: what a caller allows may be too short for what it asks
-            self._scheduler.check(self._on_given_up, self, repr(call))
+            self._scheduler.check(self._on_call_timeout, self, repr(call))
 
     @property
     def live_session(self) -> int | None:
@@ -210,9 +212,9 @@ class ClientHost:
 
     def _died(self) -> None:
         if self.session_id is not None and not self.is_done:
-            self.ghosts[self.session_id] = self._scheduler.now
+            self.orphaned_sessions[self.session_id] = self._scheduler.now
         self.process = self._client = self._objects = None
-        self.impatient.clear()
+        self.cancel_on_response.clear()
         self._network.process_died(self.name)
         for record in self.records:
             if record.outcome is Outcome.OPEN:
@@ -225,19 +227,19 @@ class ClientHost:
         """The inside of the client that runs, once it has one."""
         return None if self._client is None else self._client._core
 
-    def beliefs(self) -> Iterator[Belief]:
+    def believed_grants(self) -> Iterator[BelievedGrant]:
         """Yield every grant that this client, at this moment, takes for its own."""
-        return iter(()) if self._objects is None else self._objects.beliefs()
+        return iter(()) if self._objects is None else self._objects.believed_grants()
 
-    def losses(self) -> Iterator[tuple[object, str]]:
+    def unreported_losses(self) -> Iterator[tuple[object, str]]:
         """Yield what this client has lost and does not know; with a key that tells it apart."""
         core = self._core
         if core is not None and core.session.id and not core.is_alive(core.session):
             yield id(core.session), f"has not given up {core.session!r}"
         if self._objects is not None:
-            yield from self._objects.losses()
+            yield from self._objects.unreported_losses()
 
-    def lost_before(self) -> Iterator[Hold]:
+    def stale_loss_callbacks(self) -> Iterator[Hold]:
         """Yield what this client would report as lost, and has lost with an earlier session."""
         core = self._core
         if core is not None:
@@ -246,70 +248,70 @@ class ClientHost:
                 if isinstance(hold, Hold) and hold.session is not core.session:
                     yield hold
 
-    def attached_to(self) -> tuple[object, str, float] | None:
+    def awaited_connection(self) -> tuple[object, str, float] | None:
         """Return the connection that owes an answer, its address, and how long a replica may be silent."""
         core = self._core
-        if core is None or core.exchange.connection is None or core._heartbeat is None:
+        if core is None or core.dispatcher.connection is None or core._heartbeat is None:
             return None
-        connection, heartbeat = core.exchange.connection, core._heartbeat
+        connection, heartbeat = core.dispatcher.connection, core._heartbeat
         if not heartbeat._sent_at and not core.session.state.has_unanswered:
             return None
-        return connection, connection.address, 1.5 * heartbeat._limit_s / self.plan.rate
+        return connection, connection.address, 1.5 * heartbeat._timeout_s / self.plan.rate
 
-    def kept_for_ever(self) -> Iterator[tuple[object, str]]:
+    def leaked_results(self) -> Iterator[tuple[object, str]]:
         """Yield the answers that replicas keep and this client will not confirm, with a key for each."""
         core = self._core
-        kept = None if core is None else self._oracle.model.sessions.get(core.session.id)
-        if core is None or kept is None or not kept.answered_waits:
+        model_session = None if core is None else self._oracle.model.sessions.get(core.session.id)
+        if core is None or model_session is None or not model_session.completed_waits:
             return
         state = core.session.state
         known = {*state.to_confirm, *state.blocking, *state.registered}
-        known.update(sequence for call in state.blocking.values() for sequence in call.listed)
-        known.update(sequence for call in state.registered.values() for sequence in call.listed)
-        for sequence in kept.answered_waits:
-            if sequence <= kept.floor and sequence not in known:
+        known.update(sequence for call in state.blocking.values() for sequence in call.piggybacked)
+        known.update(sequence for call in state.registered.values() for sequence in call.piggybacked)
+        for sequence in model_session.completed_waits:
+            if sequence <= model_session.floor and sequence not in known:
                 yield ("kept", core.session.id, sequence), f"will never confirm answer {sequence}"
 
-    def unconfirmed(self) -> int | None:
+    def first_unconfirmed_sequence(self) -> int | None:
         """Return the first answer that this client should confirm now, if it does nothing about that."""
         core = self._core
-        if core is None or core.exchange.connection is None or core.exchange._confirm_handle is not None:
+        if core is None or core.dispatcher.connection is None or core.dispatcher._confirm_handle is not None:
             return None
-        state, confirming = core.session.state, core.exchange._confirm_call
+        state, confirming = core.session.state, core.dispatcher._confirm_call
         if confirming is not None and state.is_open(confirming):
             return None
         return min(state.to_confirm) if state.needs_confirm() and state.can_confirm() else None
 
-    def late(self) -> Iterator[Call]:
+    def overdue_calls(self) -> Iterator[Call]:
         """Yield the calls that have outlived the client's own timeout."""
         core, now = self._core, self.clock.now()
         if core is not None:
-            outbox = core.exchange.outbox
-            for call in (*outbox.session.state.blocking.values(), *outbox.unsent):
+            send_queue = core.dispatcher.send_queue
+            for call in (*send_queue.session.state.blocking.values(), *send_queue.unsent):
                 if 0 < call.deadline < now and call.is_awaited and not call.wait:
                     yield call
 
-    def refused(self) -> Iterator[Call]:
+    def calls_to_retry(self) -> Iterator[Call]:
         """Yield the calls for which the present replica was too busy, and which are still to be repeated."""
         core = self._core
-        connection = None if core is None else core.exchange.connection
+        connection = None if core is None else core.dispatcher.connection
         if core is not None and connection is not None and connection.writable:
-            for call in self._refused:
+            for call in self._rejected_as_busy:
                 if core.session.state.is_open(call) and call.state is State.SENT:
                     yield call
 
-    def at_silent_follower(self) -> Iterator[object]:
+    def stalled_follower_reads(self) -> Iterator[object]:
         """Yield the reads at a follower that the leader should have answered by now."""
         core = self._core
         if core is not None:
-            for future, sent_at in core.follower_reads._newest.values():
-                if self.clock.now() - sent_at > LOOK_LIMIT_S:
+            for future, sent_at in core.follower_reads._pending_linearizable.values():
+                if self.clock.now() - sent_at > READ_TIMEOUT_S:
                     yield future
 
-    def unanswered(self) -> Iterator[tuple[tuple[int, int], Call]]:
+    def pending_calls(self) -> Iterator[tuple[tuple[int, int], Call]]:
         """Yield the calls that wait for an answer on the present connection, by session and sequence."""
         core = self._core
-        if core is not None and core.exchange.connection is not None:
+        if core is not None and core.dispatcher.connection is not None:
             for call in core.session.state.open_calls():
                 if call.state in UNANSWERED:
                     yield (core.session.id, call.sequence), call
@@ -319,64 +321,66 @@ def _cancel(process: Process, task: asyncio.Future[Any]) -> None:
     process.loop.call_soon(task.cancel)
 
 
-def watch_exchange(
-    exchange: Dispatcher, oracle: Oracle, check: Callable[..., None], refused: dict[Call, None]
+def watch_dispatcher(
+    dispatcher: Dispatcher, oracle: Oracle, check: Callable[..., None], rejected_as_busy: dict[Call, None]
 ) -> None:
     """Hold every answer that a client takes in against the log; `check` is `Scheduler.check`.
 
     `refused` gets the calls for which a replica was too busy, until they are repeated or have ended.
     """
     sent: dict[tuple[int, int], tuple[Operation[Any], int]] = {}
-    send, take = exchange.outbox._send, exchange.on_answer
+    send, on_response = dispatcher.send_queue._send, dispatcher.on_response
 
     def watched_send(call: Call, connection: ClientLink) -> None:
         send(call, connection)
-        refused.pop(call, None)
-        key = (exchange.session.id, call.sequence)
+        rejected_as_busy.pop(call, None)
+        key = (dispatcher.session.id, call.sequence)
         if key not in sent:
-            sent[key] = call.operation, oracle.answered_index
+            sent[key] = call.operation, oracle.acknowledged_index
 
-    def watched_answer(sequence: int, code: int, payload: Any) -> None:
-        key = (exchange.session.id, sequence)
-        call = exchange.session.state.find(sequence)
+    def watched_response(sequence: int, code: int, payload: Any) -> None:
+        key = (dispatcher.session.id, sequence)
+        call = dispatcher.session.state.find(sequence)
         # A CANCEL that the answer of its target overtook may be taken for a duplicate: it is of no interest.
         is_overtaken = call is not None and call.target is not None and call.target.state not in UNANSWERED
         if call is not None and key in sent and not (is_overtaken and code == Code.STALE):
             operation, sent_index = sent[key]
-            check(oracle.check_answer, key, operation, code, payload, sent_index)
-        take(sequence, code, payload)
-        if call is not None and code == Code.BUSY and exchange.connection is not None:
-            refused[call] = None
+            check(oracle.check_response, key, operation, code, payload, sent_index)
+        on_response(sequence, code, payload)
+        if call is not None and code == Code.BUSY and dispatcher.connection is not None:
+            rejected_as_busy[call] = None
 
-    setattr(exchange.outbox, "_send", watched_send)  # noqa: B010
-    setattr(exchange, "on_answer", watched_answer)  # noqa: B010
+    setattr(dispatcher.send_queue, "_send", watched_send)  # noqa: B010
+    setattr(dispatcher, "on_response", watched_response)  # noqa: B010
 
 
 def _watch_followers(reads: FollowerReads, oracle: Oracle, check: Callable[..., None]) -> None:
     """Hold every linearizable read that a follower has answered against the log."""
-    read = reads.read_newest
+    read = reads.read_linearizable
 
     async def watched_read(session: int, operation: Operation[Any]) -> tuple[int, Any] | None:
-        sent_index = oracle.answered_index
-        answer = await read(session, operation)
-        if answer is not None:
-            check(oracle.check_answer, (session, 0), operation, *answer, sent_index)
-        return answer
+        sent_index = oracle.acknowledged_index
+        response = await read(session, operation)
+        if response is not None:
+            check(oracle.check_response, (session, 0), operation, *response, sent_index)
+        return response
 
-    setattr(reads, "read_newest", watched_read)  # noqa: B010
+    setattr(reads, "read_linearizable", watched_read)  # noqa: B010
 
 
 def _watch_callers(
-    exchange: Dispatcher, impatient: set[asyncio.Future[Any]], on_given_up: Callable[[Call], None]
+    dispatcher: Dispatcher,
+    cancel_on_response: set[asyncio.Future[Any]],
+    on_call_timeout: Callable[[Call], None],
 ) -> None:
     """Cancel those callers that are to be cancelled between their answer and their next step."""
     callers: dict[Call, asyncio.Future[Any] | None] = {}
-    start, deliver, give_up = exchange._start, exchange._deliver, exchange._give_up
+    start, deliver, give_up = dispatcher._start, dispatcher._deliver, dispatcher._give_up
 
     def watched_start(*arguments: Any) -> Call:
         call = start(*arguments)
         task = calling_task()
-        if task in impatient:
+        if task in cancel_on_response:
             callers[call] = task
         return call
 
@@ -387,9 +391,9 @@ def _watch_callers(
             task.cancel()
 
     def watched_give_up(call: Call) -> None:
-        on_given_up(call)
+        on_call_timeout(call)
         give_up(call)
 
-    setattr(exchange, "_start", watched_start)  # noqa: B010
-    setattr(exchange, "_deliver", watched_deliver)  # noqa: B010
-    setattr(exchange, "_give_up", watched_give_up)  # noqa: B010
+    setattr(dispatcher, "_start", watched_start)  # noqa: B010
+    setattr(dispatcher, "_deliver", watched_deliver)  # noqa: B010
+    setattr(dispatcher, "_give_up", watched_give_up)  # noqa: B010

@@ -16,9 +16,9 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raftcoord.cli.exits import EXPECTED_ERRORS, Exit, report
+from raftcoord.cli.exits import EXPECTED_ERRORS, Exit, report_error
 from raftcoord.testing.simulation.batch import load_patch, run_batch
-from raftcoord.testing.simulation.checks.invariants import PROMISES
+from raftcoord.testing.simulation.checks.invariants import INVARIANTS
 from raftcoord.testing.simulation.same_as import commit_of, compare
 from raftcoord.testing.simulation.scenarios.generate import generate
 from raftcoord.testing.simulation.scenarios.scenario import Scenario, decode, encode
@@ -93,7 +93,7 @@ def simulate_command(
         commit = None if same_as is None else commit_of(same_as)
         first = secrets.randbits(FRESH_SEED_BITS) if first_seed is None else first_seed
         print(f"seeds {first} … {first + seeds - 1}", flush=True)
-        chosen = [*seeds_in(also), *range(first, first + seeds)]
+        chosen = [*read_seeds(also), *range(first, first + seeds)]
         return run_seeds(chosen, jobs, patch) if commit is None else compare_seeds(chosen, jobs, commit)
     if scenario_path is None:
         scenario, source = generate(seed or 0), f"--seed {seed}"
@@ -102,10 +102,10 @@ def simulate_command(
     if patch is not None:
         source += f" --patch {patch}"
     with _patched(patch):
-        return run_one(scenario, source, trace=trace, shrink=shrink)
+        return run_scenario(scenario, source, trace=trace, shrink=shrink)
 
 
-def seeds_in(path: str | None) -> list[int]:
+def read_seeds(path: str | None) -> list[int]:
     """Return the seeds of a file: the first word of every line that does not begin with "#"."""
     if path is None:
         return []
@@ -119,7 +119,7 @@ def _patched(patch: str | None) -> AbstractContextManager[object]:
 
 def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
     """Run seeds on all cores with a progress bar; stop at the first failure and show it."""
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     simulated_s = cpu_s = 0.0
     calls = 0
     with (
@@ -134,7 +134,7 @@ def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
                 failed = result
                 break
             next(advance)
-    took_s = time.perf_counter() - began
+    elapsed_s = time.perf_counter() - started_at
     if failed is not None:
         with _patched(patch):
             source = f"--seed {failed.seed}" + ("" if patch is None else f" --patch {patch}")
@@ -142,8 +142,8 @@ def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
         return Exit.NO
     print(
         f"{len(seeds)} seeds, no promise broken: {simulated_s:,.0f} simulated seconds, {calls:,} calls, "
-        f"in {took_s:,.0f} s ({simulated_s / cpu_s:.0f} simulated seconds per second of a core, "
-        f"{3600 * len(seeds) / took_s:,.0f} seeds per hour)"
+        f"in {elapsed_s:,.0f} s ({simulated_s / cpu_s:.0f} simulated seconds per second of a core, "
+        f"{3600 * len(seeds) / elapsed_s:,.0f} seeds per hour)"
     )
     return Exit.OK
 
@@ -178,32 +178,32 @@ def _progress(total: int) -> Iterator[Iterator[None]]:
         yield advance()
 
 
-def run_one(scenario: Scenario, source: str, *, trace: bool, shrink: bool) -> int:
+def run_scenario(scenario: Scenario, source: str, *, trace: bool, shrink: bool) -> int:
     """Run one scenario and say what came of it; `source` are the options that name it."""
-    say = partial(
+    echo = partial(
         print, file=sys.stderr if shrink else sys.stdout
     )  # the smallest scenario stands alone there
-    say(scenario.summary())
-    result = simulate(scenario, Trace(say).tell if trace else None)
-    say(
+    echo(scenario.summary())
+    result = simulate(scenario, Trace(echo).record if trace else None)
+    echo(
         f"hash {result.hash}, {result.steps} steps, {result.entries} entries, {result.simulated_s:.1f} s "
         f"simulated in {result.real_s:.2f} s"
     )
     if result.violation is None:
-        say("no promise broken")
+        echo("no promise broken")
         return Exit.OK
     if shrink:
         scenario, source = _shrink(scenario), "--scenario FILE"
         print(encode(scenario).decode())
-    _show_failure(scenario, source, result, with_trace=not trace, say=say)
+    _show_failure(scenario, source, result, with_trace=not trace, echo=echo)
     return Exit.NO
 
 
 def _shrink(scenario: Scenario) -> Scenario:
-    def tell(smaller: Scenario, result: Result) -> None:
+    def on_shrunk(smaller: Scenario, result: Result) -> None:
         print(f"still fails: {smaller.summary()}: {result.violation}"[:200], file=sys.stderr)
 
-    return Shrinker(scenario, tell=tell).run()
+    return Shrinker(scenario, on_shrunk=on_shrunk).run()
 
 
 def _show_failure(
@@ -212,20 +212,20 @@ def _show_failure(
     result: Result,
     *,
     with_trace: bool = True,
-    say: Callable[[str], object] = print,
+    echo: Callable[[str], object] = print,
 ) -> None:
     """Run it once more, now writing down what happens, and print the end of that."""
     trace = Trace()
-    again = simulate(scenario, trace.tell)
+    rerun = simulate(scenario, trace.record)
     if with_trace:
         for line in trace.lines(LINES_SHOWN):
-            say(line[:240])
-    violation = again.violation or result.violation
+            echo(line[:240])
+    violation = rerun.violation or result.violation
     assert violation is not None
-    say(f"\nbroken: {violation.invariant}\n  {violation.text}")
-    say(f"promised: {PROMISES.get(violation.invariant, violation.invariant)}")
-    say(f"at step {again.steps}, {again.simulated_s:.6f} s; {scenario.summary()}")
-    say(f"replay: raftcoord-sim {source} --trace")
+    echo(f"\nbroken: {violation.invariant}\n  {violation.text}")
+    echo(f"promised: {INVARIANTS.get(violation.invariant, violation.invariant)}")
+    echo(f"at step {rerun.steps}, {rerun.simulated_s:.6f} s; {scenario.summary()}")
+    echo(f"replay: raftcoord-sim {source} --trace")
 
 
 def run(arguments: list[str]) -> int:
@@ -233,4 +233,4 @@ def run(arguments: list[str]) -> int:
     try:
         return int(simulate_command.main(arguments, prog_name="raftcoord-sim", standalone_mode=False) or 0)
     except EXPECTED_ERRORS as error:
-        return report(error)
+        return report_error(error)

@@ -39,7 +39,7 @@ class Call:
     closes: bool = False
 
     @property
-    def is_cancelled(self) -> bool:
+    def is_cancellable(self) -> bool:
         """Whether its caller may give up."""
         return self.waits if self.cancelled is None else self.cancelled
 

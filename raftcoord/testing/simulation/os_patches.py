@@ -34,40 +34,40 @@ from raftcoord.client.current import spawn
 from raftcoord.client.token_source import TokenSource
 from raftcoord.console import api, viewer
 from raftcoord.protocol.authentication import Credential
-from raftcoord.runtime.tls import certificate_of, client_context, seen_by
+from raftcoord.runtime.tls import channel_binding, client_context, peer_fingerprint
 from raftcoord.sync.loop_thread import call
-from raftcoord.testing.world.programs import Program, ProgramThread, program_here
+from raftcoord.testing.world.programs import Program, ProgramThread, current_program
 
 HAS_HTTP: Final = find_spec("prometheus_client") is not None
-NOWHERE: Final = "nowhere:7400"
+UNREACHABLE_ADDRESS: Final = "nowhere:7400"
 HTTP_TIMEOUT_S: Final = 1.0
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 
 
-def _here() -> Program:
-    program: Program | None = program_here()
+def _current_program() -> Program:
+    program: Program | None = current_program()
     assert program is not None
     return program
 
 
-class _Module:
+class _PatchedModule:
     """A module of which programs get some functions of their own."""
 
-    def __init__(self, real: Any, **own: Callable[..., Any]) -> None:
-        self._real, self._own = real, own
+    def __init__(self, real: Any, **overrides: Callable[..., Any]) -> None:
+        self._real, self._overrides = real, overrides
 
     def __getattr__(self, name: str) -> Any:
-        if name in self._own and program_here() is not None:
-            return self._own[name]
+        if name in self._overrides and current_program() is not None:
+            return self._overrides[name]
         return getattr(self._real, name)
 
 
 def _random_bytes(count: int) -> bytes:
-    return _here().runtime.rng.token(count)
+    return _current_program().runtime.rng.token(count)
 
 
-class _Received(asyncio.Protocol):
+class _ReceiveBuffer(asyncio.Protocol):
     """What has come over a connection, until somebody reads it."""
 
     def __init__(self) -> None:
@@ -97,12 +97,12 @@ class _Socket:
 
     def __init__(self, address: tuple[str, int], timeout: float | None = None, *, tls: bool = False) -> None:
         self._address, self._timeout_s = address, timeout
-        self._network = _here().runtime.network
-        self._transport, self._received = self._in_time(
-            lambda: self._network.connect(_Received, *address, tls=tls)
+        self._network = _current_program().runtime.network
+        self._transport, self._received = self._run_with_timeout(
+            lambda: self._network.connect(_ReceiveBuffer, *address, tls=tls)
         )
 
-    def _in_time(self, work: Callable[[], Any]) -> Any:
+    def _run_with_timeout(self, work: Callable[[], Any]) -> Any:
         async def wait() -> Any:
             async with asyncio.timeout(self._timeout_s):
                 return await work()
@@ -115,9 +115,9 @@ class _Socket:
         return _Socket(self._address, self._timeout_s, tls=True)
 
     @property
-    def seen(self) -> bytes:
+    def peer_certificate(self) -> bytes:
         """What the other end has shown."""
-        return certificate_of(self._transport)
+        return channel_binding(self._transport)
 
     def setsockopt(self, *options: int) -> None:
         """Do nothing: nothing is held back here."""
@@ -132,7 +132,7 @@ class _Socket:
         call(send())
 
     def recv(self, count: int) -> bytes:
-        received: bytes = self._in_time(lambda: self._received.read(count))
+        received: bytes = self._run_with_timeout(lambda: self._received.read(count))
         return received
 
     def close(self) -> None:
@@ -142,12 +142,12 @@ class _Socket:
         call(close())
 
 
-def _addresses(host: str, port: int, **options: Any) -> list[Any]:
+def _getaddrinfo(host: str, port: int, **options: Any) -> list[Any]:
     """Return the one address that each simulated host has."""
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port))]
 
 
-def get_over_http(address: tuple[str, int], path: str) -> bytes:
+def http_get(address: tuple[str, int], path: str) -> bytes:
     """Return the whole answer to a GET. Raises OSError."""
     connection, parts = _Socket(address, HTTP_TIMEOUT_S), []
     try:
@@ -170,7 +170,7 @@ class _Tls:
         return plain.encrypted()
 
 
-class _Done:
+class _InlineThread:
     """A thread whose work takes no time."""
 
     def __init__(self, target: Callable[..., object], args: tuple[Any, ...], **options: object) -> None:
@@ -203,7 +203,7 @@ class _Pool:
         return call(work())
 
 
-class _Outputs:
+class _PerThreadStream:
     """A standard stream: each thread of a program that has one prints to its own."""
 
     def __init__(self, name: str) -> None:
@@ -214,7 +214,7 @@ class _Outputs:
         return getattr(outputs.get(self._name, self._real), name)
 
 
-class Ended(NamedTuple):
+class CommandResult(NamedTuple):
     """What came of a command."""
 
     code: int
@@ -222,13 +222,13 @@ class Ended(NamedTuple):
     errors: str
 
 
-def run_command(*arguments: str) -> Ended:
+def run_command(*arguments: str) -> CommandResult:
     """Run `raftcoord` with these arguments on a thread of a program."""
     thread = threading.current_thread()
     assert isinstance(thread, ProgramThread)
     thread.outputs = {"stdout": io.StringIO(), "stderr": io.StringIO()}
     code = run(["--address", thread.program.client.address, *arguments])
-    return Ended(code, *(stream.getvalue() for stream in thread.outputs.values()))
+    return CommandResult(code, *(stream.getvalue() for stream in thread.outputs.values()))
 
 
 _find: Final = TokenSource.find
@@ -236,7 +236,7 @@ _find: Final = TokenSource.find
 
 def _token(source: TokenSource) -> Credential | None:
     """Return what the client of the program proves, unless the command was given a token."""
-    program = program_here()
+    program = current_program()
     if program is None or source.is_given:
         return _find(source)
     return _find(program.client.aio._token)
@@ -255,47 +255,58 @@ def with_http() -> Iterator[None]:
 
 
 @contextmanager
-def with_systems() -> Iterator[None]:
+def with_os_patches() -> Iterator[None]:
     """Give threads of programs simulated systems inside a block."""
 
     def pool(count: int) -> Any:
-        program = program_here()
+        program = current_program()
         return ThreadPoolExecutor(count) if program is None else _Pool(program)
 
-    times = _Module(
-        time, monotonic=lambda: _here().runtime.clock.now(), sleep=lambda s: call(asyncio.sleep(s))
+    times = _PatchedModule(
+        time, monotonic=lambda: _current_program().runtime.clock.now(), sleep=lambda s: call(asyncio.sleep(s))
     )
-    sockets = _Module(socket, create_connection=_Socket, getaddrinfo=_addresses)
-    system = _Module(os, urandom=_random_bytes)
-    tokens = _Module(secrets, token_bytes=_random_bytes, token_hex=lambda count: _random_bytes(count).hex())
-    loops = _Module(
-        asyncio, to_thread=lambda work, *given, **named: _here().run(partial(work, *given, **named))
+    sockets = _PatchedModule(socket, create_connection=_Socket, getaddrinfo=_getaddrinfo)
+    system = _PatchedModule(os, urandom=_random_bytes)
+    tokens = _PatchedModule(
+        secrets, token_bytes=_random_bytes, token_hex=lambda count: _random_bytes(count).hex()
     )
-    names = _Module(uuid, uuid4=lambda: uuid.UUID(bytes=_random_bytes(16)))
+    loops = _PatchedModule(
+        asyncio,
+        to_thread=lambda work, *args, **kwargs: _current_program().run(partial(work, *args, **kwargs)),
+    )
+    names = _PatchedModule(uuid, uuid4=lambda: uuid.UUID(bytes=_random_bytes(16)))
     with ExitStack() as stack:
         replaced: tuple[tuple[Any, str, Any], ...] = (
             (admin, "time", times),
             (discovery, "time", times),
             (observer, "time", times),
             (discovery, "ThreadPoolExecutor", pool),
-            (observer, "Thread", lambda **work: Thread(**work) if program_here() is None else _Done(**work)),
+            (
+                observer,
+                "Thread",
+                lambda **work: Thread(**work) if current_program() is None else _InlineThread(**work),
+            ),
             (observer, "socket", sockets),
             (observer, "os", system),
             (backup, "os", system),
             (admin, "secrets", tokens),
             (handle, "uuid", names),
             (aio_client, "uuid", names),
-            (observer, "client_context", lambda: client_context() if program_here() is None else _Tls()),
-            (observer, "seen_by", lambda end: end.seen if isinstance(end, _Socket) else seen_by(end)),
+            (observer, "client_context", lambda: client_context() if current_program() is None else _Tls()),
+            (
+                observer,
+                "seen_by",
+                lambda end: end.peer_certificate if isinstance(end, _Socket) else peer_fingerprint(end),
+            ),
             (TokenSource, "find", _token),
             (viewer, "asyncio", loops),
             (api, "asyncio", loops),
-            (sys, "stdout", _Outputs("stdout")),
-            (sys, "stderr", _Outputs("stderr")),
+            (sys, "stdout", _PerThreadStream("stdout")),
+            (sys, "stderr", _PerThreadStream("stderr")),
         )
-        for place, name, value in replaced:
-            stack.enter_context(mock.patch.object(place, name, value))
+        for target, name, value in replaced:
+            stack.enter_context(mock.patch.object(target, name, value))
         stack.enter_context(mock.patch.dict(spawn._configuration()))
         # The addresses that a command was given must count.
-        stack.enter_context(mock.patch.dict(os.environ, {ADDRESS_ENVIRONMENT: NOWHERE}))
+        stack.enter_context(mock.patch.dict(os.environ, {ADDRESS_ENVIRONMENT: UNREACHABLE_ADDRESS}))
         yield

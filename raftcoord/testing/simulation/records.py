@@ -42,7 +42,7 @@ class Record:
     return_at: float = float("inf")
     outcome: Outcome = Outcome.OPEN
     result: Any = None
-    found_no_room: bool = False  # the store was full
+    hit_store_full: bool = False  # the store was full
 
     def __repr__(self) -> str:
         return (
@@ -51,25 +51,25 @@ class Record:
         )
 
 
-def took(record: Record) -> bool:
+def succeeded(record: Record) -> bool:
     """Whether a call succeeded, and was not refused."""
     return record.outcome is Outcome.OK and not isinstance(record.result, Rejected)
 
 
-def by_name(records: list[Record], kinds: Container[str]) -> Iterator[tuple[str, list[Record]]]:
+def group_by_name(records: list[Record], kinds: Container[str]) -> Iterator[tuple[str, list[Record]]]:
     """Yield each name with its calls of these kinds."""
-    own = [record for record in records if record.kind in kinds]
-    for name in sorted({record.name for record in own}):
-        yield name, [record for record in own if record.name == name]
+    matching = [record for record in records if record.kind in kinds]
+    for name in sorted({record.name for record in matching}):
+        yield name, [record for record in matching if record.name == name]
 
 
-def operation_of(record: Record, made: Any, output: Any) -> Operation:
+def operation_of(record: Record, model_input: Any, output: Any) -> Operation:
     """Return a call as the search for an order takes it; one of unknown outcome may happen at any time."""
-    known = record.outcome is Outcome.OK
+    is_known = record.outcome is Outcome.OK
     return Operation(
         client=record.client,
         call_at=record.call_at,
-        return_at=record.return_at if known else float("inf"),
-        input=made,
-        output=output if known else UNKNOWN,
+        return_at=record.return_at if is_known else float("inf"),
+        input=model_input,
+        output=output if is_known else UNKNOWN,
     )

@@ -36,10 +36,10 @@ for result in run_batch(map(int, seeds), jobs=int(jobs) or None):
 
 def _git(*arguments: str) -> bytes:
     """Return what git prints. Raises ValueError with its complaint."""
-    done = subprocess.run(("git", "-C", str(CHECKOUT), *arguments), capture_output=True)
-    if done.returncode:
-        raise ValueError(done.stderr.decode(errors="replace").strip())
-    return done.stdout
+    completed = subprocess.run(("git", "-C", str(CHECKOUT), *arguments), capture_output=True)
+    if completed.returncode:
+        raise ValueError(completed.stderr.decode(errors="replace").strip())
+    return completed.stdout
 
 
 def commit_of(revision: str) -> str:
@@ -50,10 +50,10 @@ def commit_of(revision: str) -> str:
         raise ValueError(f"{revision!r} is no revision of {CHECKOUT}: {error}") from error
 
 
-def _hashes(folder: str, seeds: Sequence[int], jobs: int | None) -> Generator[tuple[int, int], None, None]:
+def _hashes(directory: str, seeds: Sequence[int], jobs: int | None) -> Generator[tuple[int, int], None, None]:
     """Run seeds with the code in a folder; yield each with the hash of its run, in any order."""
-    command = [sys.executable, "-c", _PROGRAM, folder, str(jobs or 0), *map(str, seeds)]
-    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as process:
+    command = [sys.executable, "-c", _PROGRAM, directory, str(jobs or 0), *map(str, seeds)]
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
             for line in process.stdout:
@@ -63,7 +63,7 @@ def _hashes(folder: str, seeds: Sequence[int], jobs: int | None) -> Generator[tu
             process.terminate()
             raise
     if process.returncode:
-        raise ValueError(f"the simulation in {folder} has failed")
+        raise ValueError(f"the simulation in {directory} has failed")
 
 
 def compare(
@@ -76,12 +76,12 @@ def compare(
     Raises:
         ValueError: the commit has no simulation, or it cannot run.
     """
-    with tempfile.TemporaryDirectory(prefix="raftcoord-") as folder:
+    with tempfile.TemporaryDirectory(prefix="raftcoord-") as directory:
         archive = _git("archive", "--format=zip", commit, "raftcoord")
         with zipfile.ZipFile(io.BytesIO(archive)) as files:
-            files.extractall(folder)
+            files.extractall(directory)
         before: dict[int, int] = {}
-        with closing(_hashes(folder, seeds, jobs)) as runs:
+        with closing(_hashes(directory, seeds, jobs)) as runs:
             for seed, run_hash in runs:
                 before[seed] = run_hash
                 yield None

@@ -31,23 +31,23 @@ class Shrinker:
         scenario: Scenario,
         *,
         runs_max: int = RUNS_MAX,
-        tell: Callable[[Scenario, Result], object] = lambda scenario, result: None,
+        on_shrunk: Callable[[Scenario, Result], object] = lambda scenario, result: None,
     ) -> None:
         self.scenario = scenario
         self.runs = 0
         self._runs_max = runs_max
-        self._tell = tell
+        self._on_shrunk = on_shrunk
 
     def __repr__(self) -> str:
         return f"<Shrinker runs={self.runs} {self.scenario.summary()}>"
 
     def run(self) -> Scenario:
         """Return the smallest failing scenario that was found within the bound on runs."""
-        while self._pass() and self.runs < self._runs_max:
+        while self._run_pass() and self.runs < self._runs_max:
             pass
         return self.scenario
 
-    def _pass(self) -> bool:
+    def _run_pass(self) -> bool:
         before = self.scenario
         self._drop_parts("faults", self.scenario.faults)
         self._drop_parts("clients", self.scenario.clients)
@@ -56,14 +56,14 @@ class Shrinker:
         return self.scenario != before
 
     def _drop_parts(self, field: str, parts: Sequence[object]) -> None:
-        for kept in _smaller(parts):
+        for kept in _reductions(parts):
             self._try(msgspec.structs.replace(self.scenario, **{field: kept}))
 
     def _drop_threads(self, number: int) -> None:
-        for kept in _smaller(self.scenario.clients[number].threads):
+        for kept in _reductions(self.scenario.clients[number].threads):
             self._try_client(number, threads=kept)
         for thread in range(len(self.scenario.clients[number].threads)):
-            for steps in _smaller(self.scenario.clients[number].threads[thread]):
+            for steps in _reductions(self.scenario.clients[number].threads[thread]):
                 threads = list(self.scenario.clients[number].threads)
                 threads[thread] = steps
                 self._try_client(number, threads=tuple(threads))
@@ -80,7 +80,7 @@ class Shrinker:
         result = simulate(candidate)
         if result.violation is not None:
             self.scenario = candidate
-            self._tell(candidate, result)
+            self._on_shrunk(candidate, result)
 
 
 def _size(scenario: Scenario) -> int:
@@ -88,7 +88,7 @@ def _size(scenario: Scenario) -> int:
     return len(scenario.faults) + len(scenario.clients) + len(threads) + sum(map(len, threads))
 
 
-def _smaller(parts: Sequence[_T]) -> Iterator[tuple[_T, ...]]:
+def _reductions(parts: Sequence[_T]) -> Iterator[tuple[_T, ...]]:
     """Yield what is left of a sequence without one of its parts, large parts first."""
     size = len(parts)
     while size >= 1:

@@ -13,17 +13,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from raftcoord.testing.simulation.checked_world import JudgedWorld
-from raftcoord.testing.simulation.faults.disaster_recovery import Recovery
+from raftcoord.testing.simulation.checked_world import CheckedWorld
+from raftcoord.testing.simulation.faults.disaster_recovery import RecoveryWorld
 from raftcoord.testing.simulation.faults.nemesis import ALL_MOMENTS, FAULTS
 from raftcoord.testing.simulation.kinds import CALLS
-from raftcoord.testing.simulation.kinds.recipes import with_time_of_hosts
-from raftcoord.testing.simulation.os_patches import with_http, with_systems
+from raftcoord.testing.simulation.kinds.recipes import with_host_clocks
+from raftcoord.testing.simulation.os_patches import with_http, with_os_patches
 from raftcoord.testing.simulation.scenarios.generate import generate
 from raftcoord.testing.simulation.scenarios.knobs import REPLICA_LIMITS, TUNABLE, tuned
 from raftcoord.testing.simulation.scenarios.scenario import Scenario
-from raftcoord.testing.world.disk import GIVING_UP_MOMENTS
-from raftcoord.testing.world.programs import with_programs
+from raftcoord.testing.world.disk import REJOIN_FAILPOINTS
+from raftcoord.testing.world.programs import patch_for_programs
 from raftcoord.testing.world.violation import Violation
 
 
@@ -41,8 +41,10 @@ class Result:
     calls: int
     entries: int
     terms: int
-    happened: dict[str, int] = field(default_factory=dict)
-    corners: dict[str, int] = field(default_factory=dict)  # see `testing/raft_checks/coverage_marks.py`
+    event_counts: dict[str, int] = field(default_factory=dict)
+    coverage_marks: dict[str, int] = field(
+        default_factory=dict
+    )  # see `testing/raft_checks/coverage_marks.py`
 
     @property
     def speed(self) -> float:
@@ -50,7 +52,7 @@ class Result:
         return self.simulated_s / self.cpu_s
 
 
-def simulate(scenario: Scenario | int, tell: Callable[[float, str, Any], None] | None = None) -> Result:
+def simulate(scenario: Scenario | int, on_event: Callable[[float, str, Any], None] | None = None) -> Result:
     """Run a scenario, or that of a seed. A broken promise is in the result, not raised.
 
     Args:
@@ -59,25 +61,27 @@ def simulate(scenario: Scenario | int, tell: Callable[[float, str, Any], None] |
     Raises:
         ValueError: the scenario names what does not exist.
     """
-    scenario = generate(scenario) if isinstance(scenario, int) else known(scenario)
+    scenario = generate(scenario) if isinstance(scenario, int) else validate_scenario(scenario)
     with (
-        _undisturbed(),
+        _without_gc_and_logging(),
         tuned(scenario.settings.tuning),
-        with_time_of_hosts(),
-        with_programs(),
-        with_systems(),
+        with_host_clocks(),
+        patch_for_programs(),
+        with_os_patches(),
         with_http() if scenario.settings.has_http else contextlib.nullcontext(),
     ):
-        world = JudgedWorld(scenario, tell)
-        began, cpu_began = time.perf_counter(), time.process_time()
+        world = CheckedWorld(scenario, on_event)
+        started_at, cpu_started_at = time.perf_counter(), time.process_time()
         try:
             violation = _violation_of(world.run)
         finally:
-            took_s, cpu_s = time.perf_counter() - began, time.process_time() - cpu_began
+            elapsed_s, cpu_s = time.perf_counter() - started_at, time.process_time() - cpu_started_at
             world.close()
-        result = _result(world, violation, took_s, cpu_s)
+        result = _result(world, violation, elapsed_s, cpu_s)
         del world
-    return _with_recovery(result, tell) if violation is None and scenario.settings.has_recovery else result
+    return (
+        _with_recovery(result, on_event) if violation is None and scenario.settings.has_recovery else result
+    )
 
 
 def _violation_of(run: Callable[[], None]) -> Violation | None:
@@ -88,26 +92,26 @@ def _violation_of(run: Callable[[], None]) -> Violation | None:
     return None
 
 
-def _with_recovery(result: Result, tell: Callable[[float, str, Any], None] | None) -> Result:
+def _with_recovery(result: Result, on_event: Callable[[float, str, Any], None] | None) -> Result:
     """Return the result of a run that goes on with the loss of a cluster."""
-    with _undisturbed():
-        world = Recovery(result.seed, tell)
+    with _without_gc_and_logging():
+        world = RecoveryWorld(result.seed, on_event)
         try:
             violation = _violation_of(world.run)
         finally:
-            both = hash((result.hash, world.scheduler.hash))
+            combined_hash = hash((result.hash, world.scheduler.hash))
             world.close()
         del world
-    return replace(result, violation=violation, hash=both)
+    return replace(result, violation=violation, hash=combined_hash)
 
 
-def known(scenario: Scenario) -> Scenario:
+def validate_scenario(scenario: Scenario) -> Scenario:
     """Return a scenario of which everything that it names exists. Raises ValueError."""
     steps = (step for plan in scenario.clients for thread in plan.threads for step in thread)
     unknown = [step.kind for step in steps if step.kind not in CALLS]
     unknown += [fault.kind for fault in scenario.faults if fault.kind not in FAULTS]
     moments = [fault.options["moment"] for fault in scenario.faults if "moment" in fault.options]
-    unknown += [moment for moment in moments if moment not in (*ALL_MOMENTS, *GIVING_UP_MOMENTS)]
+    unknown += [moment for moment in moments if moment not in (*ALL_MOMENTS, *REJOIN_FAILPOINTS)]
     unknown += [
         name for name in scenario.settings.tuning if name not in TUNABLE and name not in REPLICA_LIMITS
     ]
@@ -116,7 +120,7 @@ def known(scenario: Scenario) -> Scenario:
     return scenario
 
 
-def _result(world: JudgedWorld, violation: Violation | None, took_s: float, cpu_s: float) -> Result:
+def _result(world: CheckedWorld, violation: Violation | None, elapsed_s: float, cpu_s: float) -> Result:
     scheduler = world.scheduler
     return Result(
         seed=world.scenario.seed,
@@ -124,19 +128,19 @@ def _result(world: JudgedWorld, violation: Violation | None, took_s: float, cpu_
         hash=scheduler.hash,
         steps=scheduler.steps,
         simulated_s=scheduler.now,
-        real_s=took_s,
+        real_s=elapsed_s,
         cpu_s=cpu_s,
         calls=len(world.records),
         entries=world.oracle.index,
         terms=world.raft_checks.leaders_seen,
-        happened=world.nemesis.happened
-        | {what: count for what, count in world.oracle.cluster.happened().items() if count},
-        corners=dict(world.corners.counts),
+        event_counts=world.nemesis.event_counts
+        | {event: count for event, count in world.oracle.cluster.event_counts().items() if count},
+        coverage_marks=dict(world.coverage_marks.counts),
     )
 
 
 @contextmanager
-def _undisturbed() -> Iterator[None]:
+def _without_gc_and_logging() -> Iterator[None]:
     """Run without garbage collection and without a word.
 
     Destructors must run when the run decides it, not when memory does. Processes that were killed in the

@@ -24,7 +24,7 @@ _SHOWN_KEYS: Final = {
 
 
 class Trace:
-    """Collects lines; `tell` is what a `JudgedWorld` calls.
+    """Collects lines; `tell` is what a `CheckedWorld` calls.
 
     Args:
         show: takes each line at once, e.g. `print`; None only keeps the newest ones.
@@ -32,30 +32,30 @@ class Trace:
 
     def __init__(self, show: Callable[[str], object] | None = None) -> None:
         self._show = show
-        self._kept: deque[tuple[float, str, Any]] = deque(maxlen=KEPT_LINES)
+        self._events: deque[tuple[float, str, Any]] = deque(maxlen=KEPT_LINES)
 
     def __repr__(self) -> str:
-        return f"<Trace kept={len(self._kept)}>"
+        return f"<Trace kept={len(self._events)}>"
 
-    def tell(self, time_s: float, who: str, what: Any) -> None:
+    def record(self, time_s: float, source: str, event: Any) -> None:
         """Take one event."""
         if self._show is not None:
-            self._show(_line(time_s, who, what))
+            self._show(_format_line(time_s, source, event))
         else:
             # Messages are changed by whoever sends them on, so they are read now and formatted later.
-            self._kept.append((time_s, who, dict(what) if isinstance(what, dict) else what))
+            self._events.append((time_s, source, dict(event) if isinstance(event, dict) else event))
 
     def lines(self, count: int = KEPT_LINES) -> list[str]:
         """Return the newest lines."""
-        return [_line(*event) for event in list(self._kept)[-count:]]
+        return [_format_line(*event) for event in list(self._events)[-count:]]
 
 
-def _line(time_s: float, who: str, what: Any) -> str:
-    text = _message(what) if isinstance(what, dict) and "body" in what else f"{what}"
-    return f"{time_s:12.6f}  {who:<9} {text}"
+def _format_line(time_s: float, source: str, event: Any) -> str:
+    text = _format_message(event) if isinstance(event, dict) and "body" in event else f"{event}"
+    return f"{time_s:12.6f}  {source:<9} {text}"
 
 
-def _message(envelope: m.Envelope) -> str:
+def _format_message(envelope: m.Envelope) -> str:
     body = envelope["body"]
     kind = body["type"]
     fields = " ".join(f"{key}={body[key]}" for key in _SHOWN_KEYS.get(kind, ()) if key in body)

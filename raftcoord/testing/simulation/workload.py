@@ -18,9 +18,9 @@ import msgspec
 from raftcoord.testing.simulation.kind import Call, Theme
 from raftcoord.testing.simulation.kinds import CALLS, THEMES
 from raftcoord.testing.simulation.kinds.topic import CATCH_UP_MAX
-from raftcoord.testing.simulation.kinds.variable import MORTAL, VARIABLES
+from raftcoord.testing.simulation.kinds.variable import EXPIRING_VARIABLES, VARIABLES
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Settings, Step
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 THEME_SHARE: Final = 0.35  # of all seeds have a theme that is not basic
 
@@ -51,14 +51,14 @@ def _choices(rng: random.Random) -> list[_Choice]:
     """Choose what is called, and on which names; themes with the same names share the choice of them."""
     salt = rng.getrandbits(32)
 
-    def happens(what: str, share: float) -> bool:
-        return stream(salt, what).random() < share
+    def is_chosen(label: str, share: float) -> bool:
+        return seeded_rng(salt, label).random() < share
 
     chosen: list[tuple[Theme, Call]] = []
     for theme in THEMES:
-        if theme.is_basic or happens(f"theme {theme.name}", THEME_SHARE):
+        if theme.is_basic or is_chosen(f"theme {theme.name}", THEME_SHARE):
             shares = {call: 0.6 if theme.is_basic else 0.4 if call.closes else 0.9 for call in theme.calls}
-            chosen += [(theme, call) for call, share in shares.items() if happens(call.name, share)]
+            chosen += [(theme, call) for call, share in shares.items() if is_chosen(call.name, share)]
     chosen = chosen or [(THEMES[0], call) for call in THEMES[0].calls]
     names: dict[tuple[str, ...], tuple[str, ...]] = {}
     for theme, _ in chosen:
@@ -97,9 +97,9 @@ def _step(rng: random.Random, call: Call, name: str, think_ms: int, size: int) -
     cancel_ms: int | None = None
     if call.waits:
         timeout_ms = rng.choice((0, 20, 100, 300, 1000, 3000))
-        if call.is_cancelled and rng.random() < 0.05:
+        if call.is_cancellable and rng.random() < 0.05:
             timeout_ms, cancel_ms = None, rng.choice((5, 50, 500, 2000))
-    if call.is_cancelled and cancel_ms is None and rng.random() < 0.04:
+    if call.is_cancellable and cancel_ms is None and rng.random() < 0.04:
         cancel_ms = rng.choice((1, 3, 10, 100))
     return Step(
         kind=call.name,
@@ -107,7 +107,7 @@ def _step(rng: random.Random, call: Call, name: str, think_ms: int, size: int) -
         think_ms=think_ms,
         timeout_ms=timeout_ms,
         cancel_ms=cancel_ms,
-        cancel_at_answer=call.is_cancelled and rng.random() < 0.04,
+        cancel_at_answer=call.is_cancellable and rng.random() < 0.04,
         count=rng.choice((1, 2, 3)),
         size=rng.randrange(size) if size else 0,
         hold_ms=rng.choice(call.hold_ms) if call.hold_ms else 0,
@@ -117,7 +117,9 @@ def _step(rng: random.Random, call: Call, name: str, think_ms: int, size: int) -
 def busy_readers(rng: random.Random, heal_ms: int) -> tuple[ClientPlan, ...]:
     """Return clients that change and read one object without a pause, for as long as they can."""
     salt = rng.getrandbits(32)
-    theme = min(THEMES, key=lambda theme: stream(salt, theme.name).expovariate(2 if theme.is_basic else 1))
+    theme = min(
+        THEMES, key=lambda theme: seeded_rng(salt, theme.name).expovariate(2 if theme.is_basic else 1)
+    )
 
     def thread(calls: tuple[str, ...]) -> tuple[Step, ...]:
         choices = [(CALLS[call], theme.names[:1]) for call in calls]
@@ -158,20 +160,20 @@ def holding_client(heal_ms: int, *, ttl_ms: int, hold_ms: int = 800) -> ClientPl
 
 def idle_clients(rng: random.Random, heal_ms: int) -> tuple[ClientPlan, ...]:
     """Return a client that sets variables for some seconds, and perhaps one that waits for their ends."""
-    names = MORTAL
+    names = EXPIRING_VARIABLES
 
-    def lives(name: str) -> tuple[Step, ...]:
-        lives_ms = [rng.randrange(1500, 7000) for _ in range(3)]
+    def set_steps(name: str) -> tuple[Step, ...]:
+        ttls_ms = [rng.randrange(1500, 7000) for _ in range(3)]
         return tuple(
             Step(
                 kind="set_for_a_while", name=name, hold_ms=ms, think_ms=before + rng.choice((-200, 500, 2500))
             )
-            for before, ms in zip([300, *lives_ms], lives_ms, strict=False)
+            for before, ms in zip([300, *ttls_ms], ttls_ms, strict=False)
         )
 
     watches = tuple(Step(kind="watch_mortal", name=names[0], timeout_ms=heal_ms) for _ in range(6))
     return (
-        ClientPlan(ttl_ms=3000, threads=tuple(map(lives, names[: rng.choice((1, 2))]))),
+        ClientPlan(ttl_ms=3000, threads=tuple(map(set_steps, names[: rng.choice((1, 2))]))),
         *(ClientPlan(ttl_ms=3000, threads=(watches,)) for _ in range(rng.choice((0, 1)))),
     )
 
@@ -182,14 +184,14 @@ def largest_request_bytes(step: Step) -> int:
     return 300 + values * (step.size + 50)
 
 
-def patient(clients: tuple[ClientPlan, ...], rng: random.Random) -> tuple[ClientPlan, ...]:
+def with_unbounded_waits(clients: tuple[ClientPlan, ...], rng: random.Random) -> tuple[ClientPlan, ...]:
     """Return these clients with many waits that no time limit ends.
 
     When a call times out, its client asks how it ended, and hears of what was lost on the way.
     """
 
     def waiting(step: Step) -> Step:
-        if not (CALLS[step.kind].is_cancelled and step.timeout_ms) or rng.random() < 0.5:
+        if not (CALLS[step.kind].is_cancellable and step.timeout_ms) or rng.random() < 0.5:
             return step
         return msgspec.structs.replace(step, timeout_ms=None, cancel_ms=None, is_patient=True)
 

@@ -67,8 +67,8 @@ class Stream:
 
     def _put(self, data: bytes, now: float) -> None:
         rules = self._network.rules
-        begin = max(self._last_arrival, now + rules.delay_s(*self.direction))
-        self._last_arrival = begin + rules.transfer_s(*self.direction, len(data))
+        start = max(self._last_arrival, now + rules.delay_s(*self.direction))
+        self._last_arrival = start + rules.transfer_s(*self.direction, len(data))
         self._chunks.append((self._last_arrival, data))
         self.pending_bytes += len(data)
         self._arm()
@@ -89,10 +89,10 @@ class Stream:
             self.pending_bytes -= len(data)
             self._network.scheduler.mix_bytes(data)
             if not (self.is_silent or self._network.breaks_at(self, data)):
-                self.target.arrived(data)
+                self.target.on_data(data)
             self._arm()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """The direction is open again."""
         self._arrive()
 
@@ -126,7 +126,7 @@ class SimTransport(asyncio.Transport):
         self._is_reading = True
         self._is_closing = False
         self._is_lost = False  # `connection_lost` was called, or will be
-        self._is_gone = False  # nothing is known of this connection here any more
+        self._is_detached = False  # nothing is known of this connection here any more
         self._high_bytes = HIGH_WATER_BYTES
         self._is_write_paused = False
         self.host = host
@@ -140,11 +140,11 @@ class SimTransport(asyncio.Transport):
         self.peer = peer
         self.outgoing = Stream(self._network, peer, (self.host, peer.host))
 
-    def begin(self, factory: ProtocolFactory) -> None:
+    def attach_protocol(self, factory: ProtocolFactory) -> None:
         """Hand the connection to a new protocol, in the process's next iteration."""
-        self._soon(lambda: self.begin_now(factory()))
+        self._soon(lambda: self.attach_protocol_now(factory()))
 
-    def begin_now(self, protocol: asyncio.BaseProtocol) -> None:
+    def attach_protocol_now(self, protocol: asyncio.BaseProtocol) -> None:
         """Hand the connection to a protocol at once; only from inside the process."""
         if self._is_closing:
             return  # it broke before anybody looked at it
@@ -163,9 +163,9 @@ class SimTransport(asyncio.Transport):
 
     # What arrives.
 
-    def arrived(self, data: bytes) -> None:
+    def on_data(self, data: bytes) -> None:
         """Take what the stream from the other end brings."""
-        if self._is_gone or not self._process.is_alive:
+        if self._is_detached or not self._process.is_alive:
             if self.host not in self._network.down_hosts:
                 self.reset_peer()
             return
@@ -193,13 +193,13 @@ class SimTransport(asyncio.Transport):
             self._protocol.data_received(data)
             if self.check is not None:
                 self.check(self._protocol)
-        self.peer.look_at_buffer()
+        self.peer.maybe_resume_writing()
 
     # What the protocol asks for.
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """Send bytes; they leave at the process's time."""
-        if self._is_closing or self._is_gone or not self._process.is_alive or not data:
+        if self._is_closing or self._is_detached or not self._process.is_alive or not data:
             return
         self.outgoing.send(bytes(data), self._process.now)
         if not self._is_write_paused and self.get_write_buffer_size() > self._high_bytes:
@@ -211,7 +211,7 @@ class SimTransport(asyncio.Transport):
         unread = sum(map(len, self.peer._received))
         return max(0, self.outgoing.pending_bytes + unread - SOCKET_BUFFER_BYTES)
 
-    def look_at_buffer(self) -> None:
+    def maybe_resume_writing(self) -> None:
         """The other end read something: perhaps writing may go on."""
         if self._is_write_paused and self.get_write_buffer_size() <= self._high_bytes // 4:
             self._is_write_paused = False
@@ -247,19 +247,19 @@ class SimTransport(asyncio.Transport):
         if not self._is_closing:
             self._is_closing = True
             self._end()
-            self._lose(None)
+            self._notify_lost(None)
 
     def abort(self) -> None:
         """Close; what was written still arrives."""
         self.close()
 
     def _end(self) -> None:
-        if self._process.is_alive and not self._is_gone:
-            self._is_gone = True
+        if self._process.is_alive and not self._is_detached:
+            self._is_detached = True
             self.outgoing.send(_END, self._process.now)
             self._network.forget(self)
 
-    def _lose(self, error: Exception | None) -> None:
+    def _notify_lost(self, error: Exception | None) -> None:
         if not self._is_lost:
             self._is_lost = True
             self._received.clear()
@@ -269,14 +269,14 @@ class SimTransport(asyncio.Transport):
 
     def close_by_system(self) -> None:
         """The process ended: the other end sees what was sent, then the end."""
-        if not self._is_gone:
-            self._is_gone = self._is_closing = self._is_lost = True
+        if not self._is_detached:
+            self._is_detached = self._is_closing = self._is_lost = True
             self.outgoing.send(_END, self._network.scheduler.now)
             self._network.forget(self)
 
     def vanish(self, *, lose_sent: bool) -> None:
         """The host lost its power."""
-        self._is_gone = self._is_closing = self._is_lost = True
+        self._is_detached = self._is_closing = self._is_lost = True
         if lose_sent:
             self.outgoing.drop()
 
@@ -289,20 +289,20 @@ class SimTransport(asyncio.Transport):
             network.scheduler.after(0.2, self.reset_peer)
             return
         network.forget(self)
-        network.scheduler.after(network.rules.delay_s(self.host, self.peer.host), self.peer.break_off)
+        network.scheduler.after(network.rules.delay_s(self.host, self.peer.host), self.peer.reset)
 
-    def break_off_soon(self) -> None:
+    def reset_soon(self) -> None:
         """Break off once the process has read what arrived."""
-        self._soon(self.break_off)
+        self._soon(self.reset)
 
-    def break_off(self) -> None:
+    def reset(self) -> None:
         """The connection is broken: nothing more comes or goes."""
-        if self._is_gone or not self._process.is_alive:
+        if self._is_detached or not self._process.is_alive:
             return
-        self._is_gone = self._is_closing = True
+        self._is_detached = self._is_closing = True
         self.outgoing.drop()
         self._network.forget(self)
         if self._protocol is not None:
-            self._lose(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+            self._notify_lost(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
         else:
             self._is_lost = True

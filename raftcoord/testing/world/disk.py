@@ -31,7 +31,7 @@ THREAD_START_S: Final = 50e-6
 _T = TypeVar("_T")
 
 # Moments at which a crash is interesting, by what the disk is asked to do: operation and path.
-MOMENTS: Final[dict[str, tuple[str, str]]] = {
+FAILPOINTS: Final[dict[str, tuple[str, str]]] = {
     "journal_write": ("pwrite", r"/journal/\d+\.log$"),
     "journal_sync": ("sync", r"/journal/\d+\.log$"),
     "segment_create": ("create", r"/journal/.*\.tmp$"),
@@ -51,7 +51,7 @@ MOMENTS: Final[dict[str, tuple[str, str]]] = {
 }
 
 # Those of a replica that gives up its folder. Only directed scenarios wait for them.
-GIVING_UP_MOMENTS: Final[dict[str, tuple[str, str]]] = {
+REJOIN_FAILPOINTS: Final[dict[str, tuple[str, str]]] = {
     "give_up_mark": ("rename", r"/giving_up$"),
     "give_up_journal": ("rename", r"/given_up/journal/"),
     "give_up_identity": ("rename", r"/given_up/identity$"),
@@ -60,7 +60,7 @@ GIVING_UP_MOMENTS: Final[dict[str, tuple[str, str]]] = {
 
 
 @dataclass(slots=True)
-class Armed:
+class ArmedFailpoint:
     """Something that happens at the `nth` operation of a kind on a path that matches, or right after it.
 
     The path of a rename is "source > target".
@@ -72,7 +72,7 @@ class Armed:
     action: Callable[[], None]
     after: bool
 
-    def meets(self, kind: str, path: str) -> bool:
+    def count_and_match(self, kind: str, path: str) -> bool:
         """Count an operation; tell whether it is the one."""
         if kind == self.kind and self.path.search(path):
             self.nth -= 1
@@ -93,19 +93,19 @@ class HostDisk:
         self.process: Process | None = None
         self.operations = 0
         self._rng = rng
-        self._armed: list[Armed] = []
+        self._armed: list[ArmedFailpoint] = []
 
     def __repr__(self) -> str:
         return f"<HostDisk {self.store!r} armed={len(self._armed)}>"
 
-    def arm(self, moment: str, nth: int, action: Callable[[], None], *, after: bool = False) -> None:
+    def arm(self, failpoint: str, nth: int, action: Callable[[], None], *, after: bool = False) -> None:
         """Have `action` called at the nth operation from now that is such a moment; it may raise.
 
         Args:
             after: once the operation took effect, and not before it.
         """
-        kind, path = (MOMENTS | GIVING_UP_MOMENTS)[moment]
-        self._armed.append(Armed(kind, re.compile(path), nth, action, after))
+        kind, path = (FAILPOINTS | REJOIN_FAILPOINTS)[failpoint]
+        self._armed.append(ArmedFailpoint(kind, re.compile(path), nth, action, after))
 
     def put(self, contents: dict[str, bytes]) -> None:
         """Make these the only files, while no process runs."""
@@ -139,15 +139,15 @@ class HostDisk:
         elif self.snapshot_write_s and kind == "pwrite" and "/snapshots/write-" in path:
             took_s = self.snapshot_write_s
         process.clock.elapsed_s += min(took_s * self.slow_factor, STALL_S_MAX)
-        self._spring(kind, path, after=False)
+        self._fire_failpoints(kind, path, after=False)
 
     def _on_done(self, kind: str, path: str) -> None:
         if self.process is not None:
-            self._spring(kind, path, after=True)
+            self._fire_failpoints(kind, path, after=True)
 
-    def _spring(self, kind: str, path: str, *, after: bool) -> None:
+    def _fire_failpoints(self, kind: str, path: str, *, after: bool) -> None:
         for armed in self._armed:
-            if armed.after == after and armed.meets(kind, path):
+            if armed.after == after and armed.count_and_match(kind, path):
                 self._armed.remove(armed)
                 armed.action()
                 break
@@ -175,10 +175,10 @@ class ProcessDisk:
         self._check()
         return self._store.open(path, create=create)
 
-    def open_directly(self, path: str) -> File:
-        """See `Disk.open_directly`."""
+    def open_direct(self, path: str) -> File:
+        """See `Disk.open_direct`."""
         self._check()
-        return self._store.open_directly(path)
+        return self._store.open_direct(path)
 
     def exists(self, path: str) -> bool:
         """See `Disk.exists`."""

@@ -55,7 +55,7 @@ class Inode:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         return bytes(contents[offset:end])
 
-    def cut(self, size_bytes: int) -> None:
+    def truncate(self, size_bytes: int) -> None:
         del self.current[size_bytes:]
         whole_pages = (size_bytes + PAGE_BYTES - 1) // PAGE_BYTES
         for page in [page for page in self.unsynced if page >= whole_pages]:
@@ -97,7 +97,7 @@ class Inode:
 class Change:
     """Names of one folder that change together: path to file, None for a removed name."""
 
-    folder: str
+    directory: str
     names: dict[str, Inode | None]
 
 
@@ -167,7 +167,7 @@ class FaultyFile:
         if more_bytes > 0:
             self._inode.write(bytes(more_bytes), len(self._inode.current))
         else:
-            self._inode.cut(size_bytes)
+            self._inode.truncate(size_bytes)
         self._disk.done("resize", self._inode.path)
         return True
 
@@ -178,7 +178,7 @@ class FaultyFile:
 
 
 class DirectFile(FaultyFile):
-    """See `Disk.open_directly`."""
+    """See `Disk.open_direct`."""
 
     def pread(self, length: int, offset: int) -> bytes:
         self._check()
@@ -190,7 +190,7 @@ class FaultyDisk:
 
     def __init__(self) -> None:
         self.files: dict[str, Inode] = {}
-        self.folders: set[str] = {"/"}
+        self.directories: set[str] = {"/"}
         self.locks: set[tuple[str, int]] = set()
         self.open_files: dict[FaultyFile, None] = {}
         self.not_removed: set[str] = set()  # files of which the disk refused that
@@ -288,29 +288,29 @@ class FaultyDisk:
             if path not in self.files:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
             return FaultyFile(self, path, self.files[path])
-        self._require_folder(path)
+        self._require_directory(path)
         self.operation("create", path)
         self._change(path, {path: Inode(path)})
         file = FaultyFile(self, path, self.files[path])
         self.done("create", path)
         return file
 
-    def open_directly(self, path: str) -> FaultyFile:
+    def open_direct(self, path: str) -> FaultyFile:
         self.open(path).close()
         return DirectFile(self, path, self.files[path])
 
     def exists(self, path: str) -> bool:
-        return path in self.files or path in self.folders
+        return path in self.files or path in self.directories
 
     def list_directory(self, path: str) -> list[str]:
-        self._require_folder(f"{path}/x")
-        names = [p[len(path) + 1 :] for p in (*self.files, *self.folders) if p.startswith(f"{path}/")]
+        self._require_directory(f"{path}/x")
+        names = [p[len(path) + 1 :] for p in (*self.files, *self.directories) if p.startswith(f"{path}/")]
         return sorted(name for name in names if "/" not in name)
 
     def make_directory(self, path: str) -> None:
         self.operation("make_directory", path)
-        while path and path not in self.folders:
-            self.folders.add(path)
+        while path and path not in self.directories:
+            self.directories.add(path)
             path = path.rpartition("/")[0]
 
     def remove(self, path: str) -> None:
@@ -332,16 +332,16 @@ class FaultyDisk:
     def sync_directory(self, path: str) -> None:
         self.operation("sync_directory", path)
         for change in self._changes:
-            if change.folder == path:
+            if change.directory == path:
                 _apply(self._durable, change)
-        self._changes = [change for change in self._changes if change.folder != path]
+        self._changes = [change for change in self._changes if change.directory != path]
         self.done("sync_directory", path)
 
     def place(self, path: str) -> str:
         return path
 
     def lock(self, path: str) -> FaultyFile:
-        self._require_folder(path)
+        self._require_directory(path)
         self.operation("lock", path)
         if (path, self.boot) in self.locks:
             raise BlockingIOError(errno.EWOULDBLOCK, os.strerror(errno.EWOULDBLOCK))
@@ -354,10 +354,10 @@ class FaultyDisk:
         await asyncio.sleep(0)
         return function()
 
-    def _require_folder(self, path: str) -> None:
-        folder = path.rpartition("/")[0]
-        if folder not in self.folders:
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), folder)
+    def _require_directory(self, path: str) -> None:
+        directory = path.rpartition("/")[0]
+        if directory not in self.directories:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), directory)
 
     def _change(self, path: str, names: dict[str, Inode | None]) -> None:
         change = Change(path.rpartition("/")[0], names)

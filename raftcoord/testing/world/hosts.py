@@ -26,7 +26,7 @@ from raftcoord.testing.world.disk import HostDisk, ProcessDisk
 from raftcoord.testing.world.faulty_disk import PowerFailure
 from raftcoord.testing.world.network import HostNetwork, SimNetwork
 from raftcoord.testing.world.process import Process, SimClock
-from raftcoord.testing.world.scheduler import Event, Scheduler, stream
+from raftcoord.testing.world.scheduler import Event, Scheduler, seeded_rng
 from raftcoord.testing.world.violation import Violation
 
 CLIENT_PORT: Final = 7400
@@ -86,7 +86,7 @@ def server_config(name: str, names: Iterable[str], **settings: Any) -> SimServer
     )
 
 
-async def _refused_or_done(work: Coroutine[Any, Any, Any]) -> None:
+async def _ignore_refusal(work: Coroutine[Any, Any, Any]) -> None:
     with contextlib.suppress(NotLeaderError, RequestImpossible):
         await work
 
@@ -121,13 +121,13 @@ class ReplicaHost:
         self.process: Process | None = None
         self.server: ReplicaServer | None = None
         self.incarnation = 0
-        self.is_out = False
+        self.is_retired = False
         self._requests: list[asyncio.Task[Any]] = []  # of operators, who are told when it stops
         self._number, self._seed = number, seed
         self._scheduler, self._network = scheduler, network
-        self._rng = stream(seed, name)
+        self._rng = seeded_rng(seed, name)
         self.clock = SimClock(scheduler, start_s=1000.0 * number, rate=rate)
-        self.disk = HostDisk(stream(seed, name, "disk"), sync_s=sync_s, snapshot_write_s=snapshot_write_s)
+        self.disk = HostDisk(seeded_rng(seed, name, "disk"), sync_s=sync_s, snapshot_write_s=snapshot_write_s)
         self._stopping = False
         self._is_losing_power = False
         self._has_power = True
@@ -175,11 +175,11 @@ class ReplicaHost:
     def start(self) -> None:
         """Start the replica from what is on the disk."""
         self._start_event = None
-        if self.process is not None or self.is_out:
+        if self.process is not None or self.is_retired:
             return
         if not self._has_power:
             self._has_power = True
-            self._network.power_back(self.name)
+            self._network.power_restored(self.name)
         self._stopping = False
         self.on_start()
         self.process = process = Process(
@@ -209,7 +209,7 @@ class ReplicaHost:
         self.server = None
         runtime = Runtime(
             clock=self.clock,
-            rng=SimRng(stream(self._seed, self.name, self.incarnation)),
+            rng=SimRng(seeded_rng(self._seed, self.name, self.incarnation)),
             network=self.new_network(process),
             disk=ProcessDisk(self.disk, process),
         )
@@ -226,7 +226,7 @@ class ReplicaHost:
         for task in self._requests:
             task.cancel()
         await asyncio.gather(*self._requests, return_exceptions=True)
-        left = [*process.at_work(), *self.disk.store.open_files]
+        left = [*process.pending_work(), *self.disk.store.open_files]
         if left:
             self._scheduler.fail(Violation("at rest", f"{self.name} has stopped, and has left {left}"))
         self._exit(process, error)
@@ -241,7 +241,7 @@ class ReplicaHost:
     def request(self, work: Callable[[ReplicaServer], Coroutine[Any, Any, Any]]) -> None:
         """Have the replica do something for an operator, for as long as it runs."""
         if self.server is not None and self.process is not None:
-            self._requests.append(self.process.spawn(_refused_or_done(work(self.server))))
+            self._requests.append(self.process.spawn(_ignore_refusal(work(self.server))))
 
     # Ending.
 
@@ -273,7 +273,7 @@ class ReplicaHost:
         else:
             self.disk.store.kill()
             self._network.process_died(self.name)
-        if not self.is_out:
+        if not self.is_retired:
             self._start_after(self._down_s)
 
     def lose_disk(self, down_s: float) -> None:

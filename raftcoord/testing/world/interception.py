@@ -1,6 +1,6 @@
 """Somebody who stands between two ends of a connection that is to be encrypted: what he may do.
 
-The network asks whoever is there; `SimNetwork.between` is None if nobody is.
+The network asks whoever is there; `SimNetwork.interceptor` is None if nobody is.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import Any, Final, Protocol
 CERTIFICATE: Final = b"his own certificate".ljust(32)  # which both ends see then
 
 
-class Trick(Enum):
+class Attack(Enum):
     PASSES_ON = "passes on"
     PREVENTS = "prevents"
     PRETENDS = "pretends"
 
 
-class Between(Protocol):
+class Interceptor(Protocol):
     """Somebody in between."""
 
-    def draw(self, now: float) -> Trick | None:
+    def draw(self, now: float) -> Attack | None:
         """Return what he does to a connection that begins now."""
 
     def check_decrypted(self, protocol: Any) -> None:

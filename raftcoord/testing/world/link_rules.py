@@ -13,12 +13,12 @@ from typing import Final
 
 Direction = tuple[str, str]  # from host, to host
 
-JITTER_PART: Final = 0.5  # of the latency, on average, on top of it
+JITTER_RATIO: Final = 0.5  # of the latency, on average, on top of it
 RARE_DELAY: Final = (0.002, 0.03)  # how often something takes much longer, and up to how long (seconds)
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class LinkSpeed:
     """What one direction is like: latency in seconds, bandwidth in bytes per second."""
 
     latency_s: float
@@ -32,10 +32,10 @@ class LinkRules:
         pace_of: what a direction is like when nothing is wrong.
     """
 
-    def __init__(self, rng: random.Random, pace_of: Callable[[str, str], Pace]) -> None:
+    def __init__(self, rng: random.Random, speed_of: Callable[[str, str], LinkSpeed]) -> None:
         self._rng = rng
-        self._pace_of = pace_of
-        self._paces: dict[Direction, Pace] = {}
+        self._speed_of = speed_of
+        self._speeds: dict[Direction, LinkSpeed] = {}
         self._blocked: dict[Direction, int] = {}
         self._slow: dict[Direction, float] = {}
         self.on_open: Callable[[Direction], None] = lambda direction: None
@@ -73,22 +73,22 @@ class LinkRules:
             else:
                 self._slow[direction] = factor
 
-    def _pace(self, direction: Direction) -> Pace:
-        pace = self._paces.get(direction)
-        if pace is None:
-            pace = self._paces[direction] = self._pace_of(*direction)
-        return pace
+    def _speed(self, direction: Direction) -> LinkSpeed:
+        speed = self._speeds.get(direction)
+        if speed is None:
+            speed = self._speeds[direction] = self._speed_of(*direction)
+        return speed
 
     def transfer_s(self, source: str, target: str, size_bytes: int) -> float:
         """Return for how long so many bytes keep the direction busy."""
         direction = (source, target)
-        return size_bytes / self._pace(direction).bytes_per_s * self._slow.get(direction, 1.0)
+        return size_bytes / self._speed(direction).bytes_per_s * self._slow.get(direction, 1.0)
 
     def delay_s(self, source: str, target: str) -> float:
         """Draw how long the first byte takes from one host to another, when nothing blocks it."""
         direction = (source, target)
         rng = self._rng
-        delay_s = self._pace(direction).latency_s * (1 + 2 * JITTER_PART * rng.random())
+        delay_s = self._speed(direction).latency_s * (1 + 2 * JITTER_RATIO * rng.random())
         if rng.random() < RARE_DELAY[0]:
             delay_s += rng.random() * RARE_DELAY[1]
         return delay_s * self._slow.get(direction, 1.0)

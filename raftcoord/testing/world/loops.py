@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from raftcoord.runtime.network import ProtocolFactory
 from raftcoord.testing.world.network import HostNetwork, SimNetwork
 from raftcoord.testing.world.process import Process, ProcessLoop
-from raftcoord.testing.world.threads import Turns, pause, process_here
+from raftcoord.testing.world.threads import ThreadGate, current_process, pause
 
 _T = TypeVar("_T")
 _numbers: Final = count()
@@ -48,7 +48,7 @@ class _Selector:
 
     def __init__(self) -> None:
         self._is_woken = False
-        self._waiting: tuple[Turns, object] | None = None
+        self._waiting: tuple[ThreadGate, object] | None = None
 
     def select(self, timeout: float | None) -> list[Any]:
         """Wait until `wake` is called, or for so many seconds."""
@@ -58,15 +58,15 @@ class _Selector:
         self._is_woken = False
         return []
 
-    def _register(self, turns: Turns, end: object) -> None:
-        self._waiting = turns, end
+    def _register(self, gate: ThreadGate, end: object) -> None:
+        self._waiting = gate, end
 
     def wake(self) -> None:
         """Let the loop go on; from any thread."""
         self._is_woken = True
         if self._waiting is not None:
-            (turns, end), self._waiting = self._waiting, None
-            turns.process.loop.call_soon(turns.go_on, end)
+            (gate, end), self._waiting = self._waiting, None
+            gate.process.loop.call_soon(gate.resume, end)
 
     def close(self) -> None:
         """Do nothing."""
@@ -77,7 +77,7 @@ class ThreadLoop(asyncio.BaseEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        process = process_here()
+        process = current_process()
         assert process is not None
         self.sim_process = process
         self._selector = _Selector()
@@ -109,7 +109,7 @@ def _new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asy
     return SimTask(work, loop=loop, **options)
 
 
-class _OnThread:
+class _ThreadProcessView:
     """A process as a connection sees it whose protocol runs on a loop of the program."""
 
     def __init__(self, process: Process, loop: ThreadLoop) -> None:
@@ -148,14 +148,14 @@ class ProgramNetwork(HostNetwork):
         self, network: SimNetwork, process: Process, host: str, servers: list[tuple[str, int]]
     ) -> None:
         super().__init__(network, process, host)
-        self._of_program, self._servers = process, servers
-        self._others: dict[tuple[str, int], tuple[str, int]] = {}
+        self._program_process, self._servers = process, servers
+        self._redirects: dict[tuple[str, int], tuple[str, int]] = {}
 
-    def _here(self) -> HostNetwork:
+    def _current_network(self) -> HostNetwork:
         loop: Any = asyncio.get_running_loop()
         if isinstance(loop, ProcessLoop):
-            return HostNetwork(self._network, self._of_program, self._host)
-        process: Any = _OnThread(self._of_program, loop)
+            return HostNetwork(self._network, self._program_process, self._host)
+        process: Any = _ThreadProcessView(self._program_process, loop)
         return HostNetwork(self._network, process, self._host)
 
     async def connect(
@@ -164,9 +164,11 @@ class ProgramNetwork(HostNetwork):
         """See `Network.connect`."""
         address = host, port
         if address not in self._servers:
-            address = self._others.setdefault(address, self._servers[len(self._others) % len(self._servers)])
-        return await self._here().connect(factory, *address, **options)
+            address = self._redirects.setdefault(
+                address, self._servers[len(self._redirects) % len(self._servers)]
+            )
+        return await self._current_network().connect(factory, *address, **options)
 
     def look_up(self, host: str) -> asyncio.Future[list[str]]:
         """See `Network.look_up`."""
-        return self._here().look_up(host)
+        return self._current_network().look_up(host)

@@ -24,11 +24,11 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from raftcoord.runtime.listener import Bounds
+from raftcoord.runtime.listener import ListenerLimits
 from raftcoord.runtime.network import ProtocolFactory
 from raftcoord.runtime.tls import Certificate, TlsError
 from raftcoord.testing.world.connection import SimTransport
-from raftcoord.testing.world.interception import CERTIFICATE, Between, Trick
+from raftcoord.testing.world.interception import CERTIFICATE, Attack, Interceptor
 from raftcoord.testing.world.link_rules import Direction, LinkRules
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.scheduler import Scheduler
@@ -60,7 +60,7 @@ class SimListener:
         self.is_open = False
 
 
-class Break(NamedTuple):
+class ConnectionBreak(NamedTuple):
     """How the connection of a host breaks.
 
     Attributes:
@@ -74,7 +74,7 @@ class Break(NamedTuple):
     is_read: bool
 
 
-class Nameless:
+class DnsOutage:
     """A host whose name server does not answer, or does not know the other hosts.
 
     Attributes:
@@ -97,10 +97,10 @@ class SimNetwork:
         self._listeners: dict[tuple[str, int], SimListener] = {}
         self._transports: dict[str, dict[SimTransport, None]] = {}  # by host
         self._held: dict[Direction, list[Stream]] = {}
-        self._breaks: dict[str, Break] = {}  # by host
-        self.nameless: dict[str, Nameless] = {}  # by host
+        self._breaks: dict[str, ConnectionBreak] = {}  # by host
+        self.dns_outages: dict[str, DnsOutage] = {}  # by host
         self._ports = 0
-        self.between: Between | None = None
+        self.interceptor: Interceptor | None = None
         rules.on_open = self._release
 
     def __repr__(self) -> str:
@@ -129,29 +129,31 @@ class SimNetwork:
     ) -> tuple[SimTransport, asyncio.BaseProtocol]:
         """Open a connection from a host. Waits for ever when nothing gets through."""
         opened: asyncio.Future[tuple[SimTransport, asyncio.BaseProtocol]] = process.loop.create_future()
-        attempt = _Attempt(self, process, source, factory, (host, port), opened, tls=tls, knows_tls=knows_tls)
+        attempt = _ConnectAttempt(
+            self, process, source, factory, (host, port), opened, tls=tls, knows_tls=knows_tls
+        )
         attempt.send_syn(process.now)
         return await opened
 
     def accept(
-        self, process: Process, source: str, listener: SimListener, *, tls: bool, trick: Trick | None = None
+        self, process: Process, source: str, listener: SimListener, *, tls: bool, attack: Attack | None = None
     ) -> SimTransport:
         """Make both ends of a connection; the accepting process is told, the other end is returned."""
         self._ports += 1
         shown = listener.certificate if tls else b""
-        seen = shown if trick is None else CERTIFICATE
+        seen = shown if attack is None else CERTIFICATE
         near = SimTransport(self, process, source, (listener.host, 0), seen)
         far = SimTransport(self, listener.process, listener.host, (source, 40_000 + self._ports), shown)
         near.join(far)
         far.join(near)
         for transport in (near, far):
             self._transports.setdefault(transport.host, {})[transport] = None
-            if trick is not None and self.between is not None:
-                transport.check = self.between.check_decrypted
-        if trick is Trick.PRETENDS and self.between is not None:
-            far.begin(self.between.pretend)
+            if attack is not None and self.interceptor is not None:
+                transport.check = self.interceptor.check_decrypted
+        if attack is Attack.PRETENDS and self.interceptor is not None:
+            far.attach_protocol(self.interceptor.pretend)
         else:
-            far.begin(listener.factory)
+            far.attach_protocol(listener.factory)
         return near
 
     def listener_at(self, address: tuple[str, int]) -> SimListener | None:
@@ -169,7 +171,7 @@ class SimNetwork:
 
     def _release(self, direction: Direction) -> None:
         for stream in self._held.pop(direction, []):
-            self.scheduler.after(self.rng.random() * RETRANSMIT_S, stream.go_on)
+            self.scheduler.after(self.rng.random() * RETRANSMIT_S, stream.resume)
 
     def peers_of(self, host: str) -> Iterator[str]:
         """Yield the host at the other end of each connection that a process of this one has open."""
@@ -188,7 +190,7 @@ class SimNetwork:
         for transport in list(self._transports.get(host, {})):
             transport.vanish(lose_sent=self.rng.random() < 0.5)
 
-    def power_back(self, host: str) -> None:
+    def power_restored(self, host: str) -> None:
         """A host is up again, and knows nothing of the connections it had."""
         self.down_hosts.pop(host, None)
         for transport in list(self._transports.get(host, {})):
@@ -198,10 +200,10 @@ class SimNetwork:
         """Break all connections between two hosts; both ends learn of it."""
         for transport in list(self._transports.get(one, {})):
             if transport.peer.host == other:
-                transport.break_off()
-                transport.peer.break_off()
+                transport.reset()
+                transport.peer.reset()
 
-    def hush(self, one: str, other: str) -> list[SimTransport]:
+    def blackhole(self, one: str, other: str) -> list[SimTransport]:
         """Let all connections between two hosts lose what they carry from now on; return their ends."""
         near = [each for each in self._transports.get(one, {}) if each.peer.host == other]
         ends = [*near, *(each.peer for each in near)]
@@ -209,31 +211,31 @@ class SimNetwork:
             transport.outgoing.is_silent = True
         return ends
 
-    def break_later(self, host: str, how: Break) -> None:
+    def break_later(self, host: str, connection_break: ConnectionBreak) -> None:
         """Break the connection of a host at one of its next chunks."""
-        self._breaks[host] = how
+        self._breaks[host] = connection_break
 
     def breaks_at(self, stream: Stream, data: bytes) -> bool:
         """Whether the connection of a stream breaks with the chunk that would arrive now."""
         for host in stream.direction if self._breaks else ():
-            how = self._breaks.pop(host, None)
-            if how is None:
+            connection_break = self._breaks.pop(host, None)
+            if connection_break is None:
                 continue
-            if how.chunks > 0:
-                self._breaks[host] = how._replace(chunks=how.chunks - 1)
+            if connection_break.chunks > 0:
+                self._breaks[host] = connection_break._replace(chunks=connection_break.chunks - 1)
                 continue
             end = stream.target if stream.target.host == host else stream.target.peer
-            if how.is_read and end is stream.target:
-                end.arrived(data)
-                end.break_off_soon()
+            if connection_break.is_read and end is stream.target:
+                end.on_data(data)
+                end.reset_soon()
             else:
-                end.break_off()
-            self.scheduler.after(how.late_s, end.peer.break_off)
+                end.reset()
+            self.scheduler.after(connection_break.late_s, end.peer.reset)
             return True
         return False
 
 
-class _Attempt:
+class _ConnectAttempt:
     """One connect call until it is decided."""
 
     def __init__(
@@ -253,47 +255,47 @@ class _Attempt:
         self._factory, self._address, self._opened, self._tls = factory, address, opened, tls
 
     @property
-    def _is_given_up(self) -> bool:
+    def _is_abandoned(self) -> bool:
         return not self._process.is_alive or self._opened.done()
 
     def send_syn(self, now: float) -> None:
         """Send the first packet; again later if it does not get through."""
         target, rules = self._address[0], self._network.rules
         if rules.is_blocked(self._source, target) or target in self._network.down_hosts:
-            self._network.scheduler.at(now + SYN_RETRY_S, self._again)
+            self._network.scheduler.at(now + SYN_RETRY_S, self._retry)
             return
         self._network.scheduler.at(now + rules.delay_s(self._source, target), self._arrive)
 
-    def _again(self) -> None:
-        if not self._is_given_up:
+    def _retry(self) -> None:
+        if not self._is_abandoned:
             self.send_syn(self._network.scheduler.now)
 
     def _arrive(self) -> None:
         network, target = self._network, self._address[0]
-        if self._is_given_up:
+        if self._is_abandoned:
             return
         if target in network.down_hosts:
-            self._again()
+            self._retry()
             return
         listener = network.listener_at(self._address)
         if listener is None:
             refusal = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-            self._answer(partial(self._refuse, refusal))
+            self._respond(partial(self._refuse, refusal))
             return
-        between = network.between
-        trick = between.draw(network.scheduler.now) if self._tls and between is not None else None
-        if self._tls and (trick is Trick.PREVENTS or not listener.knows_tls):
-            self._answer(partial(self._refuse, TlsError("it speaks plain text only")))
+        interceptor = network.interceptor
+        attack = interceptor.draw(network.scheduler.now) if self._tls and interceptor is not None else None
+        if self._tls and (attack is Attack.PREVENTS or not listener.knows_tls):
+            self._respond(partial(self._refuse, TlsError("it speaks plain text only")))
             return
-        transport = network.accept(self._process, self._source, listener, tls=self._tls, trick=trick)
-        if between is not None and not self._tls and self._knows_tls and listener.knows_tls:
-            transport.check = transport.peer.check = between.check_plain
-        self._answer(lambda: self._open(transport))
+        transport = network.accept(self._process, self._source, listener, tls=self._tls, attack=attack)
+        if interceptor is not None and not self._tls and self._knows_tls and listener.knows_tls:
+            transport.check = transport.peer.check = interceptor.check_plain
+        self._respond(lambda: self._open(transport))
 
-    def _answer(self, function: Callable[[], None]) -> None:
+    def _respond(self, function: Callable[[], None]) -> None:
         network, target = self._network, self._address[0]
         if network.rules.is_blocked(target, self._source):
-            network.scheduler.after(SYN_RETRY_S, self._answer, function)
+            network.scheduler.after(SYN_RETRY_S, self._respond, function)
         else:
             delay_s = network.rules.delay_s(target, self._source)
             network.scheduler.after(delay_s, self._in_process, function)
@@ -314,7 +316,7 @@ class _Attempt:
             self._opened.set_exception(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
             return
         protocol = self._factory()
-        transport.begin_now(protocol)
+        transport.attach_protocol_now(protocol)
         self._opened.set_result((transport, protocol))
 
 
@@ -337,7 +339,7 @@ class HostNetwork:
         host: str,
         port: int,
         certificate: Certificate | None = None,
-        bounds: Bounds | None = None,
+        bounds: ListenerLimits | None = None,
     ) -> asyncio.AbstractServer:
         """See `Network.listen`."""
         listener = self._network.listen(self._process, factory, host, port)
@@ -367,21 +369,21 @@ class HostNetwork:
     def look_up(self, host: str) -> asyncio.Future[list[str]]:
         """See `Network.look_up`. The name server of a host may be silent, or know nothing."""
         found: asyncio.Future[list[str]] = self._process.loop.create_future()
-        nameless = self._network.nameless.get(self._host)
-        if nameless is None:
+        dns_outage = self._network.dns_outages.get(self._host)
+        if dns_outage is None:
             found.set_result([host])
-        elif nameless.is_silent:
-            nameless.waiting.append(partial(_answer_lookup, found, [host]))
+        elif dns_outage.is_silent:
+            dns_outage.waiting.append(partial(_resolve_lookup, found, [host]))
         else:
             error = OSError(errno.ENOENT, "the name server does not know the host")
-            self._process.loop.call_later(LOOKUP_S, _answer_lookup, found, error)
+            self._process.loop.call_later(LOOKUP_S, _resolve_lookup, found, error)
         return found
 
 
-def _answer_lookup(found: asyncio.Future[list[str]], answer: list[str] | OSError) -> None:
+def _resolve_lookup(found: asyncio.Future[list[str]], result: list[str] | OSError) -> None:
     if found.done():
         return
-    if isinstance(answer, OSError):
-        found.set_exception(answer)
+    if isinstance(result, OSError):
+        found.set_exception(result)
     else:
-        found.set_result(answer)
+        found.set_result(result)

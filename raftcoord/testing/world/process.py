@@ -26,7 +26,7 @@ from raftcoord.testing.world.scheduler import Scheduler
 from raftcoord.testing.world.violation import Violation
 
 ITERATION_S: Final = (5e-6, 40e-6)  # how long the work of one iteration takes
-ASKED_WITHIN_S: Final = 1.0  # whoever waits for a task learns of its failure within that time
+EXCEPTION_RETRIEVAL_TIMEOUT_S: Final = 1.0  # whoever waits for a task learns of its failure within that time
 
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
@@ -35,13 +35,13 @@ _Ts = TypeVarTuple("_Ts")
 class SimClock:
     """The monotonic clock of one host: it may run faster or slower than the world's, and jump ahead."""
 
-    __slots__ = ("_local", "_rate", "_scheduler", "_since", "elapsed_s", "leaps", "start_s")
+    __slots__ = ("_local", "_rate", "_scheduler", "_since", "elapsed_s", "jumps", "start_s")
 
     def __init__(self, scheduler: Scheduler, *, start_s: float, rate: float) -> None:
         self._scheduler, self.start_s = scheduler, start_s
         self._local, self._since, self._rate = start_s, scheduler.now, rate
         self.elapsed_s = 0.0  # of the iteration that is under way, in the world's time
-        self.leaps = 0  # how often time passed without the processes of the host
+        self.jumps = 0  # how often time passed without the processes of the host
 
     def __repr__(self) -> str:
         return f"<SimClock now={self.now():.6f} rate={self._rate}>"
@@ -56,7 +56,7 @@ class SimClock:
 
     def jump(self, forward_s: float) -> None:
         """Skip some time."""
-        self.leaps += 1
+        self.jumps += 1
         self._local, self._since = self.now() + forward_s, self._scheduler.now + self.elapsed_s
 
 
@@ -115,7 +115,7 @@ class Process:
     def pause(self) -> None:
         """Stop running, as SIGSTOP does."""
         self.is_paused = True
-        self.clock.leaps += 1
+        self.clock.jumps += 1
 
     def resume(self) -> None:
         """Go on."""
@@ -133,25 +133,25 @@ class Process:
         for function in self.on_kill:
             function()
         if not self._running:
-            self._bury()
+            self._run_death_callbacks()
 
     def _is_dead(self) -> bool:
         return not self.is_alive
 
-    def _bury(self) -> None:
+    def _run_death_callbacks(self) -> None:
         for function in self.on_death:
             function()
 
-    def at_work(self) -> list[object]:
+    def pending_work(self) -> list[object]:
         """Return the timers of this process, and the tasks that have not ended, but for the one that asks."""
-        asking = asyncio.current_task(self.loop._as_loop)
-        tasks = [task for task in self.tasks if task is not asking and not task.done()]
+        current = asyncio.current_task(self.loop._as_loop)
+        tasks = [task for task in self.tasks if task is not current and not task.done()]
         return [*tasks, *(handle for _, _, handle in self._timers if not handle.cancelled())]
 
     # Running.
 
     @contextmanager
-    def asked(self) -> Iterator[None]:
+    def as_running_loop(self) -> Iterator[None]:
         """Have code that asks for the running loop find that of this process: the world looks at it."""
         before = events._get_running_loop()
         events._set_running_loop(self.loop._as_loop)
@@ -231,7 +231,7 @@ class Process:
             self._running = False
             took_s, clock.elapsed_s = clock.elapsed_s, 0.0
         if self._is_dead():
-            self._bury()
+            self._run_death_callbacks()
             return
         low_s, high_s = ITERATION_S
         self.busy_until = self.scheduler.now + took_s + low_s + (high_s - low_s) * self._rng.random()
@@ -312,9 +312,9 @@ class ProcessLoop:
     def _forget_task(self, task: asyncio.Task[Any]) -> None:
         self._process.tasks.pop(task, None)
         if not task.cancelled() and task._log_traceback:  # its exception is new
-            self._process.scheduler.after(ASKED_WITHIN_S, self._look_at_failed, task)
+            self._process.scheduler.after(EXCEPTION_RETRIEVAL_TIMEOUT_S, self._report_unretrieved, task)
 
-    def _look_at_failed(self, task: asyncio.Task[Any]) -> None:
+    def _report_unretrieved(self, task: asyncio.Task[Any]) -> None:
         """Report an exception that nobody asked for. asyncio would do so only when the task is freed."""
         if task._log_traceback:
             self.call_exception_handler(

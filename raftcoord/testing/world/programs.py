@@ -33,7 +33,7 @@ from raftcoord.sync import loop_thread
 from raftcoord.sync.calls import Call, CallLoop, Submitted
 from raftcoord.sync.handle import SyncHandle
 from raftcoord.testing.world.process import Process
-from raftcoord.testing.world.threads import Turns, begin_turns, end_turns, process_here
+from raftcoord.testing.world.threads import ThreadGate, current_process, register_gate, unregister_gate
 
 _T = TypeVar("_T")
 
@@ -55,7 +55,7 @@ class ProgramLoop(CallLoop):
     def __init__(self, process: Process, runtime: Runtime, thread: threading.Thread) -> None:
         super().__init__(process.loop._as_loop, thread)
         self.process, self.runtime = process, runtime
-        self.own: dict[Any, Any] = {}
+        self.local_state: dict[Any, Any] = {}
         process.loop.program = self
 
 
@@ -79,20 +79,20 @@ class Program(ProgramLoop):
         self._idle: list[ProgramThread] = []
         process.on_kill.append(self._end)
 
-    def give(self, call: Call[Any] | Submitted[Any]) -> bool:
+    def enqueue(self, call: Call[Any] | Submitted[Any]) -> bool:
         """Start a call soon, and let its thread wait in simulated time."""
         thread = threading.current_thread()
         if isinstance(call, Call) and isinstance(thread, ProgramThread):
             if not self.process.is_alive:
                 raise _Killed
-            call.ended = cast(Any, _End(thread))
+            call.ended = cast(Any, _CallCompletion(thread))
         elif isinstance(call, Submitted):
             task = asyncio.current_task()
             if task is not None and task in self._impatient:
                 call.future.add_done_callback(lambda _: task.cancel())
-        return super().give(call)
+        return super().enqueue(call)
 
-    def call_back(self, function: Callable[[], object]) -> None:
+    def run_callback(self, function: Callable[[], object]) -> None:
         """Call a function of the user soon. Those of the simulation do not block."""
         self.loop.call_soon(function)
 
@@ -116,20 +116,20 @@ class Program(ProgramLoop):
             thread.end()
 
 
-class _End:
+class _CallCompletion:
     """The end of a call, for which a thread waits: takes the place of a lock."""
 
     def __init__(self, thread: ProgramThread) -> None:
         self._thread = thread
-        self._has_come = False
+        self._is_complete = False
 
     def acquire(self) -> None:
-        if not self._has_come:
+        if not self._is_complete:
             self._thread.wait(self)
 
     def release(self) -> None:
-        self._has_come = True
-        self._thread.program.loop.call_soon(self._thread.go_on, self)
+        self._is_complete = True
+        self._thread.program.loop.call_soon(self._thread.resume, self)
 
 
 class _Outcome(Generic[_T]):
@@ -145,12 +145,12 @@ class _Outcome(Generic[_T]):
         return cast(_T, self._value)
 
 
-class ProgramThread(threading.Thread, Turns):
+class ProgramThread(threading.Thread, ThreadGate):
     """One thread of a program: it runs functions, one after the other."""
 
     def __init__(self, program: Program) -> None:
         threading.Thread.__init__(self, name="program", daemon=True)
-        Turns.__init__(self, program.process)
+        ThreadGate.__init__(self, program.process)
         self.program = program
         self.is_busy = False
         self.task: asyncio.Task[Any] | None = None  # which waits for a function
@@ -162,15 +162,15 @@ class ProgramThread(threading.Thread, Turns):
 
     def run(self) -> None:
         """Run one function after the other."""
-        begin_turns(self)
-        self._turn.acquire()
+        register_gate(self)
+        self._thread_may_run.acquire()
         while self._function is not None:
             self._function()
             self._function = None
-            self._rest.release()
-            self._turn.acquire()
-        end_turns()
-        self._rest.release()
+            self._world_may_run.release()
+            self._thread_may_run.acquire()
+        unregister_gate()
+        self._world_may_run.release()
 
     def wait(self, end: object) -> None:
         """Let the simulation go on until the end of a call; raise what the thread was interrupted with."""
@@ -185,7 +185,7 @@ class ProgramThread(threading.Thread, Turns):
         """Call a function on the thread, and return its result. Whoever gives up interrupts the thread."""
         ended = asyncio.get_running_loop().create_future()
         self.is_busy, self.task = True, asyncio.current_task()
-        outcome = self._begin(function, lambda: ended.set_result(None))
+        outcome = self._start_call(function, lambda: ended.set_result(None))
         while not outcome:
             try:
                 await asyncio.wait([ended])
@@ -196,11 +196,11 @@ class ProgramThread(threading.Thread, Turns):
             raise asyncio.CancelledError
         return outcome[0].result()
 
-    def look(self, function: Callable[[], _T]) -> _T:
+    def call_nonblocking(self, function: Callable[[], _T]) -> _T:
         """Call a function on the thread that makes no call."""
-        return self._begin(function, lambda: None)[0].result()
+        return self._start_call(function, lambda: None)[0].result()
 
-    def _begin(self, function: Callable[[], _T], tell: Callable[[], None]) -> list[_Outcome[_T]]:
+    def _start_call(self, function: Callable[[], _T], on_done: Callable[[], None]) -> list[_Outcome[_T]]:
         """Run until the thread waits; return the list in which the outcome will be."""
         outcome: list[_Outcome[_T]] = []
 
@@ -210,23 +210,23 @@ class ProgramThread(threading.Thread, Turns):
             except BaseException as error:
                 outcome.append(_Outcome(error=error))
             if self.program.process.is_alive:
-                tell()
+                on_done()
 
         self._function = self._waits_for = work
-        self.go_on(work)
+        self.resume(work)
         return outcome
 
     def _interrupt_with(self, interrupt: BaseException) -> None:
         if self._function is not None:
             self._interrupt = interrupt
-            self.go_on(self._waits_for)
+            self.resume(self._waits_for)
 
     def end(self) -> None:
         """End the thread, whatever it does."""
         while self._function is not None:
             self._interrupt_with(_Killed())
-        self._turn.release()
-        self._rest.acquire()
+        self._thread_may_run.release()
+        self._world_may_run.acquire()
 
 
 def calling_task() -> asyncio.Task[Any] | None:
@@ -235,7 +235,7 @@ def calling_task() -> asyncio.Task[Any] | None:
     return owner.task if isinstance(owner, ProgramThread) else asyncio.current_task()
 
 
-class _Own:
+class _TaskThread:
     """The thread on which the calls of a task are made, once there is one."""
 
     def __init__(self, program: Program) -> None:
@@ -249,22 +249,26 @@ class _Own:
         return self._thread
 
 
-_own: Final[ContextVar[_Own | None]] = ContextVar("own_thread", default=None)
+_task_thread: Final[ContextVar[_TaskThread | None]] = ContextVar("own_thread", default=None)
 
 
 def use_threads_of(program: Program) -> None:
     """Make the synchronous calls of this task, and of those that it starts, on a thread of their own."""
-    _own.set(_Own(program))
+    _task_thread.set(_TaskThread(program))
 
 
 def call_on_thread(function: Callable[[], _T]) -> Coroutine[Any, Any, _T]:
     """Call a function on the thread of this task, or on another one if it is busy; return an awaitable."""
-    own = _own.get()
-    assert own is not None
-    return own.thread.program.run(function) if own.thread.is_busy else own.thread.call(function)
+    task_thread = _task_thread.get()
+    assert task_thread is not None
+    return (
+        task_thread.thread.program.run(function)
+        if task_thread.thread.is_busy
+        else task_thread.thread.call(function)
+    )
 
 
-class Synchronous:
+class SyncAdapter:
     """A synchronous object that is used like the asyncio one: its calls are made on the thread of the task.
 
     Methods that only the asyncio object has, such as `guard`, are those of that one.
@@ -286,15 +290,15 @@ class Synchronous:
                 return call_on_thread(functools.partial(function, *args, **options))
 
             return call
-        own = _own.get()
-        if isinstance(method, property) and own is not None and not own.thread.is_busy:
-            return own.thread.look(lambda: getattr(self._object, name))
+        task_thread = _task_thread.get()
+        if isinstance(method, property) and task_thread is not None and not task_thread.thread.is_busy:
+            return task_thread.thread.call_nonblocking(lambda: getattr(self._object, name))
         return getattr(self._aio, name)
 
 
-def program_here() -> Any:
+def current_program() -> Any:
     """Return the `ProgramLoop` of the simulated process whose code calls this; None if it has none."""
-    process = process_here()
+    process = current_process()
     return None if process is None else process.loop.program
 
 
@@ -303,31 +307,31 @@ class _Threads(UserDict[str, Any]):
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return what carries out the calls of this thread."""
-        return program_here() or self.data.get(key, default)
+        return current_program() or self.data.get(key, default)
 
 
-class _OfEachProgram:
+class _ProgramLocal:
     """Something global, of which each program has its own."""
 
     def __init__(self, real: Any, make: Callable[[], Any]) -> None:
         self._real, self._make = real, make
 
-    def _here(self) -> Any:
-        program = program_here()
+    def _current(self) -> Any:
+        program = current_program()
         if program is None:
             return self._real
-        if self not in program.own:
-            program.own[self] = self._make()
-        return program.own[self]
+        if self not in program.local_state:
+            program.local_state[self] = self._make()
+        return program.local_state[self]
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._here(), name)
+        return getattr(self._current(), name)
 
     def __iter__(self) -> Iterator[Any]:
-        yield from self._here()
+        yield from self._current()
 
 
-def _registry(real: Any) -> _OfEachProgram:
+def _registry(real: Any) -> _ProgramLocal:
     """Return what knows the clients of each program."""
 
     def make() -> Any:
@@ -335,7 +339,7 @@ def _registry(real: Any) -> _OfEachProgram:
         registry.forget_all()
         return registry
 
-    return _OfEachProgram(real, make)
+    return _ProgramLocal(real, make)
 
 
 class _Clients(list[aio.Client]):
@@ -345,20 +349,20 @@ class _Clients(list[aio.Client]):
 
 
 def _runtime() -> Runtime:
-    program = program_here()
+    program = current_program()
     return Runtime() if program is None else program.runtime
 
 
 @contextmanager
-def with_programs() -> Iterator[None]:
+def patch_for_programs() -> Iterator[None]:
     """Let simulated processes use clients and synchronous objects of their own inside a block."""
     threads = _Threads()
-    threads.data = loop_thread._holder.threads
+    threads.data = loop_thread._process_state.threads
     with (
-        mock.patch.object(loop_thread._holder, "threads", threads),
+        mock.patch.object(loop_thread._process_state, "threads", threads),
         mock.patch.object(aio_client, "Runtime", _runtime),
         mock.patch.object(aio_client, "registry", _registry(aio_client.registry)),
         mock.patch.object(sync_client, "registry", _registry(sync_client.registry)),
-        mock.patch.object(sync_client, "_clients", _OfEachProgram(sync_client._clients, _Clients)),
+        mock.patch.object(sync_client, "_clients", _ProgramLocal(sync_client._clients, _Clients)),
     ):
         yield

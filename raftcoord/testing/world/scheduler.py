@@ -36,7 +36,7 @@ class Event:
         """Let it not happen."""
         self._callback = None
 
-    def happen(self) -> None:
+    def fire(self) -> None:
         """Call what was planned, unless it was cancelled."""
         if self._callback is not None:
             self._callback(*self._arguments)
@@ -59,7 +59,7 @@ class Scheduler:
     def at(self, time_s: float, callback: Callable[..., None], *arguments: Any) -> Event:
         """Plan a call at a time, which may be cancelled; a time in the past is now."""
         event = Event(callback, arguments)
-        self.plan(time_s, event.happen)
+        self.plan(time_s, event.fire)
         return event
 
     def plan(self, time_s: float, callback: Callable[..., None], *arguments: Any) -> None:
@@ -92,7 +92,7 @@ class Scheduler:
         except Violation as violation:
             self.fail(violation)
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Let go of what was planned, and of what failed: clocks, and so this, may outlive the world."""
         self._heap.clear()
         self.failure = None
@@ -117,6 +117,6 @@ class Scheduler:
         self.now = max(self.now, until_s)
 
 
-def stream(seed: int, *names: object) -> random.Random:
+def seeded_rng(seed: int, *names: object) -> random.Random:
     """Return randomness that depends on nothing but the seed and the names."""
     return random.Random(f"{seed}/{'/'.join(map(str, names))}")

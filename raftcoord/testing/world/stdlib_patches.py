@@ -31,9 +31,9 @@ from typing import Any, Final
 from raftcoord.testing.world import threads
 from raftcoord.testing.world.loops import ThreadLoop
 from raftcoord.testing.world.process import ProcessLoop
-from raftcoord.testing.world.threads import process_here
+from raftcoord.testing.world.threads import current_process
 
-BEGAN_S: Final = 1_767_268_800  # the time of day when a world begins: noon on 1 January 2026, UTC
+START_TIME_S: Final = 1_767_268_800  # the time of day when a world begins: noon on 1 January 2026, UTC
 _NODE: Final = 0x0200_0000_0001  # the address of the network card, for `uuid1`
 
 
@@ -43,19 +43,19 @@ class NotSimulated(RuntimeError):
 
 def time_of_day() -> float:
     """Return what the wall clock of this simulated process shows, in seconds since 1970."""
-    process = process_here()
+    process = current_process()
     assert process is not None
-    return BEGAN_S + process.loop.time_of_day()
+    return START_TIME_S + process.loop.time_of_day()
 
 
 def monotonic() -> float:
     """Return what the monotonic clock of this simulated process shows."""
-    process = process_here()
+    process = current_process()
     assert process is not None
     return process.clock.now()
 
 
-def _replace(module: Any, name: str, own: Callable[..., Any]) -> None:
+def _replace(module: Any, name: str, replacement: Callable[..., Any]) -> None:
     """Let simulated processes call another function."""
     real = getattr(module, name, None)
     if real is None:
@@ -63,7 +63,7 @@ def _replace(module: Any, name: str, own: Callable[..., Any]) -> None:
 
     @functools.wraps(real)
     def function(*arguments: Any, **options: Any) -> Any:
-        return (real if process_here() is None else own)(*arguments, **options)
+        return (real if current_process() is None else replacement)(*arguments, **options)
 
     setattr(module, name, function)
     _replaced[real] = function
@@ -129,12 +129,14 @@ def _install_dates() -> None:
     def now(cls: Any, tz: datetime.tzinfo | None = None) -> Any:
         """Return the time of day of this process."""
         return (
-            real_now.__get__(None, cls)(tz) if process_here() is None else cls.fromtimestamp(time.time(), tz)
+            real_now.__get__(None, cls)(tz)
+            if current_process() is None
+            else cls.fromtimestamp(time.time(), tz)
         )
 
     def utcnow(cls: Any) -> Any:
         """Return the same in UTC, without a time zone."""
-        if process_here() is None:
+        if current_process() is None:
             return real_utcnow.__get__(None, cls)()
         return cls.fromtimestamp(time.time(), datetime.UTC).replace(tzinfo=None)
 
@@ -143,14 +145,14 @@ def _install_dates() -> None:
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(real))
 
 
-class Chance:
+class SeededEntropy:
     """The random numbers of a run, for all that asks the system for some. `begin` is called for each seed."""
 
     def __init__(self) -> None:
         self._rng = random.Random(0)
         self._seed = random.Random.seed
 
-    def begin(self, seed: int) -> None:
+    def reseed(self, seed: int) -> None:
         """Let a seed decide all that comes."""
         self._seed(self._rng, f"{seed}/system")
         random.seed(f"{seed}/random")
@@ -160,20 +162,20 @@ class Chance:
         return self._rng.randbytes(count)
 
 
-chance: Final = Chance()
+entropy: Final = SeededEntropy()
 
 
-def _install_chance() -> None:
+def _install_entropy() -> None:
     """Let the seed decide: also for what is imported before there is one, such as the state of `random`."""
     seed = random.Random.seed
 
     def seeded(generator: random.Random, a: Any = None, version: int = 2) -> None:
-        seed(generator, chance.random_bytes(32) if a is None else a, version)
+        seed(generator, entropy.random_bytes(32) if a is None else a, version)
 
     setattr(random.Random, "seed", seeded)  # noqa: B010
     for module, name in ((os, "urandom"), (os, "getrandom"), (random, "_urandom")):
         if hasattr(module, name):
-            setattr(module, name, chance.random_bytes)
+            setattr(module, name, entropy.random_bytes)
     random.seed(0)
     for name in ("_generate_time_safe", "_UuidCreate"):  # which ask the system
         if hasattr(uuid, name):
@@ -192,13 +194,13 @@ def _install_threads() -> None:
         (threading.Thread, "join", threads.join),
         (threading.Thread, "is_alive", threads.is_alive),
     )
-    for place, name, own in replaced:
-        setattr(place, name, own)
+    for target, name, replacement in replaced:
+        setattr(target, name, replacement)
     _replace(threading, "main_thread", lambda: _main_thread())
 
 
 def _main_thread() -> Any:
-    process = process_here()
+    process = current_process()
     assert process is not None
     return process.loop.program.main_thread
 
@@ -231,7 +233,7 @@ _REFUSED: Final = {
 def _refuse(event: str, _arguments: object) -> None:
     refused = _REFUSED.get(event)
     if refused is not None:
-        process = process_here()
+        process = current_process()
         if process is not None:
             what, instead = refused
             raise NotSimulated(f"{process.name} {what}, which is not simulated: {instead}")
@@ -245,7 +247,7 @@ def _signal(number: int, handler: Any) -> Any:
 def install() -> None:
     """Replace what simulated processes must not share with this machine."""
     _install_time()
-    _install_chance()
+    _install_entropy()
     _install_dates()
     _install_threads()
     _install_loops()
@@ -254,4 +256,4 @@ def install() -> None:
     sys.addaudithook(_refuse)
 
 
-__all__ = ["BEGAN_S", "NotSimulated", "ProcessLoop", "chance", "install"]
+__all__ = ["START_TIME_S", "NotSimulated", "ProcessLoop", "entropy", "install"]

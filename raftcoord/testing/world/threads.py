@@ -23,91 +23,91 @@ from typing import Any, Final
 from raftcoord.testing.world.process import Process, ProcessLoop
 
 
-class Turns:
+class ThreadGate:
     """Gives a real thread its turns."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
         self._waits_for: object = self  # until it is given its first work
-        self._turn, self._rest = allocate_lock(), allocate_lock()
-        self._turn.acquire()
-        self._rest.acquire()
+        self._thread_may_run, self._world_may_run = allocate_lock(), allocate_lock()
+        self._thread_may_run.acquire()
+        self._world_may_run.acquire()
 
     def wait(self, end: object) -> None:
         """On the thread: let the world go on until this end has come."""
         self._waits_for = end
-        self._rest.release()
-        self._turn.acquire()
+        self._world_may_run.release()
+        self._thread_may_run.acquire()
 
-    def go_on(self, end: object) -> None:
+    def resume(self, end: object) -> None:
         """In the world: run the thread until it waits again, if it still waits for this."""
         if self._waits_for is end:
             self._waits_for = None
-            self._turn.release()
-            self._rest.acquire()
+            self._thread_may_run.release()
+            self._world_may_run.acquire()
 
 
-_turns: Final[dict[int, Turns]] = {}  # by thread
+_gates: Final[dict[int, ThreadGate]] = {}  # by thread
 
 
-def turns_here() -> Turns | None:
+def current_gate() -> ThreadGate | None:
     """Return the turns of the simulated thread that calls this; None if it is none."""
-    return _turns.get(get_ident())
+    return _gates.get(get_ident())
 
 
-def begin_turns(turns: Turns) -> None:
+def register_gate(gate: ThreadGate) -> None:
     """Make this thread a simulated one."""
-    _turns[get_ident()] = turns
+    _gates[get_ident()] = gate
 
 
-def end_turns() -> None:
+def unregister_gate() -> None:
     """Make this thread a real one again: its number will be used by others."""
-    _turns.pop(get_ident(), None)
+    _gates.pop(get_ident(), None)
 
 
-def process_here() -> Process | None:
+def current_process() -> Process | None:
     """Return the simulated process whose code calls this; None if it is none."""
-    turns = _turns.get(get_ident())
-    if turns is not None:
-        return turns.process
+    gate = _gates.get(get_ident())
+    if gate is not None:
+        return gate.process
     running = events._get_running_loop()
     return running._process if isinstance(running, ProcessLoop) else None
 
 
-class SimThread(Turns):
+class SimThread(ThreadGate):
     """Runs one function, for whoever starts a thread."""
 
     def __init__(self, process: Process, function: Callable[[], object]) -> None:
         super().__init__(process)
         self._function = function
         self.is_done = False
-        self._joining: list[tuple[Turns, object]] = []
+        self._joining: list[tuple[ThreadGate, object]] = []
 
     def start(self) -> None:
         """Start soon."""
         start_new_thread(self._run, ())
-        self.process.loop.call_soon(self.go_on, self)
+        self.process.loop.call_soon(self.resume, self)
 
     def _run(self) -> None:
-        self._turn.acquire()
-        begin_turns(self)
+        self._thread_may_run.acquire()
+        register_gate(self)
         try:
             self._function()
         finally:
             self.is_done = True
-            for turns, end in self._joining:
-                turns.process.loop.call_soon(turns.go_on, end)
-            end_turns()
-            self._rest.release()
+            for gate, end in self._joining:
+                gate.process.loop.call_soon(gate.resume, end)
+            unregister_gate()
+            self._world_may_run.release()
 
     def join(self, timeout_s: float | None) -> None:
         """Let the calling thread wait until this one has ended."""
         if not self.is_done:
-            pause(timeout_s, lambda turns, end: self._joining.append((turns, end)))
+            pause(timeout_s, lambda gate, end: self._joining.append((gate, end)))
 
 
 def pause(
-    timeout_s: float | None, register: Callable[[Turns, object], object] = lambda turns, end: None
+    timeout_s: float | None, register: Callable[[ThreadGate, object], object] = lambda gate, end: None
 ) -> None:
     """Let the calling thread wait in simulated time.
 
@@ -115,19 +115,19 @@ def pause(
         timeout_s: for how long at most; None for ever.
         register: is given the turns of the thread, and for what it waits; something may end that earlier.
     """
-    turns = turns_here()
-    if turns is None:
+    gate = current_gate()
+    if gate is None:
         raise RuntimeError(
             "code of an event loop waits for a thread, which would stop the whole loop: use what asyncio has "
             "for that, or `await asyncio.to_thread(...)`"
         )
     end = object()
-    register(turns, end)
+    register(gate, end)
     if timeout_s is None:
-        turns.wait(end)
+        gate.wait(end)
         return
-    timer = turns.process.loop.call_later(max(timeout_s, 0), turns.go_on, end)
-    turns.wait(end)
+    timer = gate.process.loop.call_later(max(timeout_s, 0), gate.resume, end)
+    gate.wait(end)
     timer.cancel()
 
 
@@ -135,22 +135,22 @@ def sleep(seconds: float) -> None:
     """Sleep in simulated time. An event loop stands still meanwhile."""
     if seconds < 0:
         raise ValueError("sleep length must be non-negative")
-    process = process_here()
+    process = current_process()
     assert process is not None
-    if turns_here() is None:
+    if current_gate() is None:
         process.clock.elapsed_s += seconds
     else:
         pause(seconds)
 
 
-class _State:
+class _LockState:
     """A lock as one process sees it."""
 
     __slots__ = ("count", "lock", "owner", "waiting")
 
     def __init__(self) -> None:
         self.lock = allocate_lock()
-        self.waiting: deque[tuple[Turns, object]] = deque()
+        self.waiting: deque[tuple[ThreadGate, object]] = deque()
         self.owner, self.count = 0, 0  # of a re-entrant one
 
     def acquire(self, blocking: bool, timeout: float) -> bool:
@@ -158,7 +158,7 @@ class _State:
             return True
         if not blocking:
             return False
-        process = process_here()
+        process = current_process()
         if process is None:
             return self.lock.acquire(True, timeout)
         deadline = None if timeout < 0 else process.clock.now() + timeout
@@ -166,61 +166,61 @@ class _State:
             left_s = None if deadline is None else deadline - process.clock.now()
             if left_s is not None and left_s <= 0:
                 return False
-            pause(left_s, lambda turns, end: self.waiting.append((turns, end)))
+            pause(left_s, lambda gate, end: self.waiting.append((gate, end)))
         return True
 
     def release(self) -> None:
         self.lock.release()
         while self.waiting:
-            turns, end = self.waiting.popleft()
-            if turns._waits_for is end:  # else it has given up
-                turns.process.loop.call_soon(turns.go_on, end)
+            gate, end = self.waiting.popleft()
+            if gate._waits_for is end:  # else it has given up
+                gate.process.loop.call_soon(gate.resume, end)
                 break
 
 
 class Lock:
     """Takes the place of `threading.Lock`."""
 
-    __slots__ = ("__weakref__", "_is_shared", "_others", "_own")
+    __slots__ = ("__weakref__", "_default_state", "_is_shared", "_process_states")
 
     def __init__(self) -> None:
-        self._own = _State()
-        self._is_shared = process_here() is not None
-        self._others: dict[Process, _State] = {}
+        self._default_state = _LockState()
+        self._is_shared = current_process() is not None
+        self._process_states: dict[Process, _LockState] = {}
 
     def __repr__(self) -> str:
         return f"<{'locked' if self.locked() else 'unlocked'} simulated {type(self).__name__}>"
 
-    def _here(self) -> _State:
+    def _current_state(self) -> _LockState:
         if self._is_shared:
-            return self._own
-        process = process_here()
+            return self._default_state
+        process = current_process()
         if process is None:
-            return self._own
-        state = self._others.get(process)
+            return self._default_state
+        state = self._process_states.get(process)
         if state is None:
-            state = self._others[process] = _State()
+            state = self._process_states[process] = _LockState()
         return state
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if timeout != -1 and (not blocking or timeout < 0):
             raise ValueError("a timeout must be positive, and goes with a blocking call only")
-        return self._here().acquire(blocking, timeout)
+        return self._current_state().acquire(blocking, timeout)
 
     def release(self) -> None:
-        self._here().release()
+        self._current_state().release()
 
     def locked(self) -> bool:
-        return self._here().lock.locked()
+        return self._current_state().lock.locked()
 
     def __enter__(self) -> bool:
-        return self._here().acquire(True, -1)
+        return self._current_state().acquire(True, -1)
 
     def __exit__(self, *error: object) -> None:
-        self._here().release()
+        self._current_state().release()
 
     def _at_fork_reinit(self) -> None:
-        self._own, self._others = _State(), {}
+        self._default_state, self._process_states = _LockState(), {}
 
 
 class RLock(Lock):
@@ -229,7 +229,7 @@ class RLock(Lock):
     __slots__ = ()
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        state, me = self._here(), get_ident()
+        state, me = self._current_state(), get_ident()
         if state.owner == me:
             state.count += 1
             return True
@@ -239,7 +239,7 @@ class RLock(Lock):
         return True
 
     def release(self) -> None:
-        state = self._here()
+        state = self._current_state()
         if state.owner != get_ident():
             raise RuntimeError("cannot release un-acquired lock")
         state.count -= 1
@@ -255,16 +255,16 @@ class RLock(Lock):
     # What `threading.Condition` needs.
 
     def _is_owned(self) -> bool:
-        return self._here().owner == get_ident()
+        return self._current_state().owner == get_ident()
 
     def _release_save(self) -> int:
-        state = self._here()
+        state = self._current_state()
         count, state.owner, state.count = state.count, 0, 0
         state.release()
         return count
 
     def _acquire_restore(self, count: int) -> None:
-        state = self._here()
+        state = self._current_state()
         state.acquire(True, -1)
         state.owner, state.count = get_ident(), count
 
@@ -279,7 +279,7 @@ _KEY: Final = "_simulated"
 
 def start(thread: Any) -> None:
     """See `Thread.start`."""
-    process = process_here()
+    process = current_process()
     if process is None:
         _real.start(thread)
         return
@@ -311,7 +311,7 @@ def join(thread: Any, timeout: float | None = None) -> None:
     simulated: SimThread | None = vars(thread).get(_KEY)
     if simulated is None:
         _real.join(thread, timeout)
-    elif simulated is turns_here():
+    elif simulated is current_gate():
         raise RuntimeError("cannot join current thread")
     else:
         simulated.join(timeout)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Final, Generic, TypeVar
 
 from raftcoord.testing.world.hosts import CLIENT_PORT, ReplicaHost
-from raftcoord.testing.world.link_rules import LinkRules, Pace
+from raftcoord.testing.world.link_rules import LinkRules, LinkSpeed
 from raftcoord.testing.world.network import SimNetwork
-from raftcoord.testing.world.scheduler import Scheduler, stream
+from raftcoord.testing.world.scheduler import Scheduler, seeded_rng
 
 _Host = TypeVar("_Host", bound=ReplicaHost)
 
 ZONES: Final = 3
-NEAR_PART: Final = 0.05  # of the latency, within a zone
+SAME_ZONE_LATENCY_RATIO: Final = 0.05  # of the latency, within a zone
 
 
 def _zone_of(host: str) -> int:
@@ -38,14 +38,17 @@ class World(Generic[_Host]):
         self.seed = seed
         self.scheduler = Scheduler()
         self.replicas: dict[str, _Host] = {}
-        paces = stream(seed, "links")
+        speed_rng = seeded_rng(seed, "links")
 
-        def pace_of(source: str, target: str) -> Pace:
+        def speed_of(source: str, target: str) -> LinkSpeed:
             is_near = has_zones and _zone_of(source) == _zone_of(target)
-            return Pace(latency_s * (NEAR_PART if is_near else 1) * (0.5 + paces.random()), bytes_per_s)
+            return LinkSpeed(
+                latency_s * (SAME_ZONE_LATENCY_RATIO if is_near else 1) * (0.5 + speed_rng.random()),
+                bytes_per_s,
+            )
 
-        rules = LinkRules(stream(seed, "delays"), pace_of)
-        self.network = SimNetwork(self.scheduler, rules, stream(seed, "network"))
+        rules = LinkRules(seeded_rng(seed, "delays"), speed_of)
+        self.network = SimNetwork(self.scheduler, rules, seeded_rng(seed, "network"))
 
     def client_addresses(self) -> list[str]:
         """Return where the replicas listen for clients."""
@@ -57,4 +60,4 @@ class World(Generic[_Host]):
             if host.process is not None:
                 host.process.on_death.clear()
                 host.process.kill()
-        self.scheduler.forget()
+        self.scheduler.clear()

@@ -20,16 +20,16 @@ def restored_counter_goes_on() -> Iterator[None]:
 
     def broken(machine: Any, number: int, **options: Any) -> None:
         machine._by_nonce.clear()
-        machine._endings.end_all()
+        machine._session_cleanup.end_all()
 
-    with patched(Machine, begin_anew=broken):
+    with patched(Machine, reset_for_restore=broken):
         yield
 
 
 @variant
 def restored_offsets_go_on() -> Iterator[None]:
     """In a cluster from a backup, topics go on with the offsets that follow the last message in it."""
-    with patched(Topics, skip_numbers=lambda self, number: None):
+    with patched(Topics, advance_counters=lambda self, number: None):
         yield
 
 
@@ -38,11 +38,11 @@ def restored_sessions_live_on() -> Iterator[None]:
     """A cluster from a backup has the sessions of the old one, with all that they held."""
 
     def broken(machine: Any, number: int, **options: Any) -> None:
-        with patched(Machine, _end=lambda self, sessions: None):
+        with patched(Machine, _end_sessions=lambda self, sessions: None):
             begin_anew(machine, number, **options)
 
-    begin_anew = Machine.begin_anew
-    with patched(Machine, begin_anew=broken):
+    begin_anew = Machine.reset_for_restore
+    with patched(Machine, reset_for_restore=broken):
         yield
 
 
@@ -50,11 +50,11 @@ def restored_sessions_live_on() -> Iterator[None]:
 def backup_of_any_snapshot() -> Iterator[None]:
     """A backup is the newest snapshot that there is, however old."""
 
-    async def broken(engine: Any, leader_log: Any) -> Any:
+    async def broken(engine: Any, proposer: Any) -> Any:
         try:
             return engine.open_snapshot()
         except FatalError:
-            return await begin(engine, leader_log)
+            return await begin(engine, proposer)
 
     begin = backup.open_for_backup
     with patched(backup, open_for_backup=broken):
@@ -65,7 +65,7 @@ def backup_of_any_snapshot() -> Iterator[None]:
 def backup_without_quorum() -> Iterator[None]:
     """A leader that was deposed without knowing it sends a backup without what its successor acknowledged."""
 
-    async def broken(engine: Any, leader_log: Any) -> Any:
+    async def broken(engine: Any, proposer: Any) -> Any:
         if not engine.is_ready_leader:
             raise NotLeaderError
         await engine.snapshot()
@@ -80,8 +80,8 @@ def backup_without_quorum() -> Iterator[None]:
 def backup_of_a_snapshot_under_way() -> Iterator[None]:
     """A backup is the snapshot that was being written when an operator asked for one."""
 
-    async def broken(engine: Any, leader_log: Any) -> Any:
-        await leader_log.apply(ExpireSessions([]))
+    async def broken(engine: Any, proposer: Any) -> Any:
+        await proposer.apply(ExpireSessions([]))
         await engine.snapshot()
         return engine.open_snapshot()
 

@@ -23,7 +23,7 @@ from raftcoord.protocol.errors import CallTimeout
 @variant
 def repeated_under_new_sequence() -> Iterator[None]:
     """On a new connection a request is repeated as if it were another one."""
-    repeatable = SessionState.repeatable
+    repeatable = SessionState.calls_to_resend
 
     def broken(state: Any) -> Any:
         for call in repeatable(state):
@@ -32,14 +32,14 @@ def repeated_under_new_sequence() -> Iterator[None]:
                 state.assign(call)
         return repeatable(state)
 
-    with patched(SessionState, repeatable=broken):
+    with patched(SessionState, calls_to_resend=broken):
         yield
 
 
 @variant
 def not_repeated_on_new_connection() -> Iterator[None]:
     """What was sent and not answered is not repeated on a new connection."""
-    with patched(SessionState, repeatable=lambda state: []):
+    with patched(SessionState, calls_to_resend=lambda state: []):
         yield
 
 
@@ -50,21 +50,21 @@ def registered_waits_not_repeated() -> Iterator[None]:
     def broken(state: Any) -> Any:
         return [call for call in state.blocking.values() if call.state is calls.State.SENT]
 
-    with patched(SessionState, repeatable=broken):
+    with patched(SessionState, calls_to_resend=broken):
         yield
 
 
 @variant
 def quiet_client_confirms_nothing() -> Iterator[None]:
     """An item that came just before the connection broke is confirmed only with the next call."""
-    with patched(Dispatcher, attach=lambda self, connection: self.outbox.attach(connection)):
+    with patched(Dispatcher, attach=lambda self, connection: self.send_queue.attach(connection)):
         yield
 
 
 @variant
 def waits_end_with_their_session() -> Iterator[None]:
     """If a session ends, the calls that wait for a lock in it fail."""
-    with patched(Dispatcher, is_made_again=lambda self, operation, ended: False):
+    with patched(Dispatcher, should_retry=lambda self, operation, ended: False):
         yield
 
 
@@ -133,7 +133,7 @@ def lock_of_cancelled_acquire_kept() -> Iterator[None]:
 @variant
 def taken_items_returned() -> Iterator[None]:
     """Items go back to the queue although their caller has them."""
-    take = Dispatcher._take
+    take = Dispatcher._accept_grant
 
     def broken(self: Any, call: Any) -> None:
         if isinstance(call.operation, Get | Claim):
@@ -141,7 +141,7 @@ def taken_items_returned() -> Iterator[None]:
         else:
             take(self, call)
 
-    with patched(Dispatcher, _take=broken):
+    with patched(Dispatcher, _accept_grant=broken):
         yield
 
 
@@ -201,22 +201,22 @@ def second_refusal_ignored() -> Iterator[None]:
 
     def broken(outbox: Any, call: Any, connection: Any) -> None:
         if connection is outbox.connection:
-            outbox.repeats.append(call)
+            outbox.retries.append(call)
             outbox.pump()
 
-    with patched(SendQueue, _repeat=broken):
+    with patched(SendQueue, _retry=broken):
         yield
 
 
 @variant
 def late_grant_without_its_payload() -> Iterator[None]:
     """If the answer to a cancellation says that the call was granted, the client drops what it got."""
-    take = Dispatcher._on_target_answer
+    take = Dispatcher._on_target_response
 
     def broken(exchange: Any, call: Any, target: Any, code: int, payload: Any) -> None:
         take(exchange, call, target, code, [payload[0], None] if isinstance(payload, list) else payload)
 
-    with patched(Dispatcher, _on_target_answer=broken):
+    with patched(Dispatcher, _on_target_response=broken):
         yield
 
 
@@ -227,7 +227,7 @@ def heard_once_is_never_silent() -> Iterator[None]:
 
     def broken(heartbeat: Any) -> None:
         tick(heartbeat)
-        heartbeat._connection.heard = True
+        heartbeat._connection.has_received = True
 
     with patched(Heartbeat, _tick=broken):
         yield

@@ -7,9 +7,9 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.machine import Applied, MachineError
-from raftcoord.machine.cluster import Cluster
+from raftcoord.machine.cluster import ClusterOperations
 from raftcoord.machine.machine import Machine
-from raftcoord.machine.snapshot import SnapshotEnded
+from raftcoord.machine.snapshot import SnapshotSuperseded
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import Release
 from raftcoord.server.admin import upgrade
@@ -69,18 +69,18 @@ def journal_format_changed_at_once() -> Iterator[None]:
 @variant
 def compared_a_little_later() -> Iterator[None]:
     """A replica compares its state as it is when it begins to read it, and not as it was at the entry."""
-    make = Cluster.__init__
+    make = ClusterOperations.__init__
 
     def broken(self: Any, context: Any, release: Release, *, run: Any, freeze: Any) -> None:
         def late() -> Generator[bytes]:
             yield b""
-            if not context.copies.is_at_rest:
-                raise SnapshotEnded
+            if not context.cow.is_at_rest:
+                raise SnapshotSuperseded
             yield from freeze()
 
         make(self, context, release, run=run, freeze=late)
 
-    with patched(Cluster, __init__=broken):
+    with patched(ClusterOperations, __init__=broken):
         yield
 
 
@@ -91,7 +91,7 @@ def state_drifts() -> Iterator[None]:
 
     def broken(machine: Any, now_ms: int, commands: Any) -> Applied:
         applied = apply(machine, now_ms, commands)
-        if machine.run % 3 == 0:
+        if machine.run_id % 3 == 0:
             [variables] = [kind.table for kind in machine._kinds if kind.tag == "variables"]
             for variable in variables.values():
                 variable.value = variable.value and b"\x07"

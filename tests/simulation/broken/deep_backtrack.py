@@ -22,7 +22,7 @@ def cautious_leader() -> Iterator[None]:
     send_to = Replication._send_to
 
     def ask_first(self: Any, peer: str) -> bool:
-        return self._progress[peer].answered > 0 and send_to(self, peer)
+        return self._progress[peer].acked_number > 0 and send_to(self, peer)
 
     with patched(Replication, _send_to=ask_first), leader_that_sends_again():
         yield

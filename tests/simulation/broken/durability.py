@@ -12,7 +12,7 @@ from raftcoord.raft.engine import RaftEngine
 from raftcoord.raft.interface import Role, TurnEvents
 from raftcoord.raft.pysyncobj_adapter import RaftCore
 from raftcoord.storage.journal import batch_format, files, journal
-from raftcoord.storage.journal.memory_log import meta_record
+from raftcoord.storage.journal.memory_log import hard_state_record
 from raftcoord.storage.journal.segment import Segment, StoredSegment, create_segment
 
 
@@ -23,7 +23,7 @@ def acknowledge_before_fsync() -> Iterator[None]:
 
     def broken(engine: Any) -> TurnEvents:
         if engine._running:
-            engine._release()
+            engine._flush_outbox()
         return begin_turn(engine)
 
     with patched(RaftEngine, begin_turn=broken):
@@ -167,9 +167,9 @@ def vote_not_stored() -> Iterator[None]:
     """The journal stores the term without the vote."""
 
     def broken(term: int, vote: str | None) -> bytes:
-        return meta_record(term, None)
+        return hard_state_record(term, None)
 
-    with patched(journal, meta_record=broken):
+    with patched(journal, hard_state_record=broken):
         yield
 
 

@@ -15,14 +15,14 @@ from raftcoord.raft.pysyncobj_adapter import RaftCore
 @variant
 def vote_twice() -> Iterator[None]:
     """A replica votes for everybody who asks in a term."""
-    vote = RaftCore.vote
+    vote = RaftCore.handle_vote_request
 
     def broken(core: Any, candidate: str, request: Any) -> Any:
         if request["term"] == core.term:
             core._SyncObj__votedForNodeId = None
         return vote(core, candidate, request)
 
-    with patched(RaftCore, vote=broken):
+    with patched(RaftCore, handle_vote_request=broken):
         yield
 
 
@@ -48,7 +48,7 @@ def elections_without_agreement() -> Iterator[None]:
     may_campaign = Elections.may_campaign
 
     def broken(self: Any) -> bool:
-        return may_campaign(self) or bool(self.takes_part and self._asked_term == self._core.term + 1)
+        return may_campaign(self) or bool(self.is_active and self._pre_vote_term == self._core.term + 1)
 
     with patched(Elections, may_campaign=broken):
         yield

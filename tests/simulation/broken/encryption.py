@@ -8,7 +8,7 @@ from typing import Any
 from broken.registry import patched, variant
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol import authentication
-from raftcoord.protocol.authentication import ClientSide
+from raftcoord.protocol.authentication import ClientAuthExchange
 
 
 @variant
@@ -17,29 +17,29 @@ def clients_believe_anybody() -> Iterator[None]:
 
     def broken(self: Any, message: Any) -> bytes:
         parts = (self.credential.name.encode(), self.nonce, message[3]["nonce"], self.certificate)
-        return authentication.proof(self.credential.key, authentication._CLIENT, parts)
+        return authentication.compute_proof(self.credential.key, authentication._CLIENT_LABEL, parts)
 
-    with patched(ClientSide, answer=broken):
+    with patched(ClientAuthExchange, respond=broken):
         yield
 
 
 @variant
 def strangers_are_told_all() -> Iterator[None]:
     """A replica says who it is, and where others are, before anybody has proved the secret."""
-    with patched(Handshake, is_guarded=property(lambda self: False)):
+    with patched(Handshake, requires_preauth=property(lambda self: False)):
         yield
 
 
 @variant
 def proofs_without_certificate() -> Iterator[None]:
     """The proofs of clients and replicas do not cover the certificate that the client saw."""
-    prove = authentication.proof
+    prove = authentication.compute_proof
 
     def broken(key: bytes, label: bytes, parts: Any) -> bytes:
         parts = tuple(parts)
         return prove(key, label, parts[:-1] if len(parts) == 4 else parts)
 
-    with patched(authentication, proof=broken):
+    with patched(authentication, compute_proof=broken):
         yield
 
 

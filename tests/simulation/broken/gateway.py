@@ -7,7 +7,7 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.raft.engine import RaftEngine
-from raftcoord.raft.read_index import FollowerRounds, LeaderRounds, Rounds
+from raftcoord.raft.read_index import FollowerReadRounds, LeaderReadRounds, ReadRounds
 from raftcoord.raft.replication import Replication
 from raftcoord.server.api.control import Control
 from raftcoord.server.api.handshake import HelloHandler
@@ -40,7 +40,7 @@ def older_connection_ends_the_newer_one() -> Iterator[None]:
         entry = clock.entries.get(connection.session)
         if entry is not None:
             entry.connection = None
-            entry.renewed_at = max(entry.renewed_at, connection.heard_at)
+            entry.renewed_at = max(entry.renewed_at, connection.last_received_at)
 
     with patched(SessionExpirer, detach=broken):
         yield
@@ -64,8 +64,8 @@ def reads_without_quorum_round() -> Iterator[None]:
     """A replica that takes itself for the leader answers reads without asking anybody."""
 
     def broken(engine: Any, token: object) -> bool:
-        engine._happened.reads.append(token)
-        engine._tick_wanted = True
+        engine._events.reads.append(token)
+        engine._tick_requested = True
         return bool(engine.is_ready_leader)
 
     with patched(RaftEngine, read_barrier=broken):
@@ -75,12 +75,12 @@ def reads_without_quorum_round() -> Iterator[None]:
 @variant
 def reads_join_round_under_way() -> Iterator[None]:
     """A read is confirmed by a round that began before it arrived."""
-    begin = Rounds._begin
+    begin = ReadRounds._open_round
 
     def broken(self: Any, number: int, index: int | None) -> None:
-        begin(self, self.under_way[-1].number if self.under_way else number, index)
+        begin(self, self.in_flight[-1].number if self.in_flight else number, index)
 
-    with patched(LeaderRounds, _begin=broken):
+    with patched(LeaderReadRounds, _open_round=broken):
         yield
 
 
@@ -89,18 +89,18 @@ def reads_join_question_under_way() -> Iterator[None]:
     """At a follower, the answer to a question confirms the reads of later ones, too."""
 
     def broken(self: Any, peer: str, envelope: Any, body: Any) -> None:
-        if self.under_way and self.under_way[0].number <= body["number"]:
-            for each in self.under_way:
+        if self.in_flight and self.in_flight[0].number <= body["number"]:
+            for each in self.in_flight:
                 each.index = each.index or body["index"]
 
-    with patched(FollowerRounds, on_answer=broken):
+    with patched(FollowerReadRounds, on_read_index_response=broken):
         yield
 
 
 @variant
 def read_index_without_quorum_round() -> Iterator[None]:
     """A leader tells a voter its commit index without asking anybody, also if there are five voters."""
-    with patched(Replication, is_majority_with=lambda self, peer: peer in self._voters):
+    with patched(Replication, forms_quorum_with=lambda self, peer: peer in self._voters):
         yield
 
 
@@ -111,32 +111,32 @@ def question_of_a_learner_counts() -> Iterator[None]:
     def broken(self: Any, peer: str) -> bool:
         return peer in self._peers and len(self._voters) <= 2
 
-    with patched(Replication, is_majority_with=broken):
+    with patched(Replication, forms_quorum_with=broken):
         yield
 
 
 @variant
 def follower_reads_before_it_has_applied() -> Iterator[None]:
     """A follower answers reads as soon as it knows up to where it must apply the log."""
-    with patched(FollowerRounds, _is_confirmed=lambda self, oldest: bool(oldest.index)):
+    with patched(FollowerReadRounds, _is_confirmed=lambda self, oldest: bool(oldest.index)):
         yield
 
 
 @variant
 def stale_answers_counted() -> Iterator[None]:
     """A follower that once answered this leader confirms all its reads from then on."""
-    note, forget = Replication._note_answer, Replication.forget
+    note, forget = Replication._record_response, Replication.reset_progress
 
     def broken_note(self: Any, progress: Any, number: int) -> None:
         note(self, progress, number)
-        progress.answered = 2**60
+        progress.acked_number = 2**60
 
     def broken_forget(self: Any, peer: str) -> None:
-        answered = self._progress[peer].answered
+        answered = self._progress[peer].acked_number
         forget(self, peer)
-        self._progress[peer].answered = answered
+        self._progress[peer].acked_number = answered
 
-    with patched(Replication, _note_answer=broken_note, forget=broken_forget):
+    with patched(Replication, _record_response=broken_note, reset_progress=broken_forget):
         yield
 
 
@@ -147,7 +147,7 @@ def stale_answers_counted() -> Iterator[None]:
 def keep_alive_without_barrier() -> Iterator[None]:
     """A keep-alive is answered at once, also by a leader that was deposed and does not know it."""
 
-    with patched(Control, _keep_alive=Control._answer_keep_alive):
+    with patched(Control, _handle_keep_alive=Control._finish_keep_alive):
         yield
 
 
@@ -170,7 +170,7 @@ def ttl_not_restarted_by_new_leader() -> Iterator[None]:
     def broken(self: Any) -> None:
         self.demote()
         for view in self._machine.sessions():
-            self.opened(view)
+            self.on_opened(view)
             entry = self.entries[view.id]
             entry.renewed_at -= 0.9 * entry.ttl_ms / 1000
             self._deadlines.add(entry)
@@ -185,10 +185,10 @@ def keep_alives_do_not_renew() -> Iterator[None]:
     data_received = Connection.data_received
 
     def broken(connection: Any, data: bytes) -> None:
-        has_session, heard_at = connection.session != 0, connection.heard_at
+        has_session, heard_at = connection.session != 0, connection.last_received_at
         data_received(connection, data)
         if has_session:
-            connection.heard_at = heard_at
+            connection.last_received_at = heard_at
 
     with patched(Connection, data_received=broken):
         yield
@@ -206,12 +206,12 @@ def read_from_at_the_bound() -> Iterator[None]:
     """A replica goes on reading from a client that has as many unanswered requests as it may have."""
 
     def broken(self: Any, sequence: int) -> bool:
-        if len(self.unanswered) >= self._shared.limits.in_flight_max:
+        if len(self.in_flight) >= self._shared.limits.in_flight_max:
             return False
-        self.unanswered.add(sequence)
+        self.in_flight.add(sequence)
         return True
 
-    with patched(Connection, accept=broken):
+    with patched(Connection, admit_request=broken):
         yield
 
 
@@ -220,12 +220,12 @@ def older_answers_confirm_reads() -> Iterator[None]:
     """A follower takes the late answer to a question that it gave up for that to the next one."""
 
     def broken(reads: Any, peer: str, envelope: Any, body: Any) -> None:
-        for each in reads.under_way:
+        for each in reads.in_flight:
             if each.index is None:
                 each.index = body["index"]
                 return
 
-    with patched(FollowerRounds, on_answer=broken):
+    with patched(FollowerReadRounds, on_read_index_response=broken):
         yield
 
 
@@ -245,13 +245,13 @@ def time_since_the_machine_started() -> Iterator[None]:
 @variant
 def unread_bytes_add_up() -> Iterator[None]:
     """What a client has read late still counts as unread."""
-    look = Connection._look_at_unread
+    look = Connection._account_unread
 
     def broken(connection: Any) -> None:
         look(connection)
         connection._unread_bytes = 0
 
-    with patched(Connection, _look_at_unread=broken):
+    with patched(Connection, _account_unread=broken):
         yield
 
 

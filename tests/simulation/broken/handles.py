@@ -32,32 +32,32 @@ def subscription_skips_one_after_a_session() -> Iterator[None]:
 @variant
 def deletions_not_told() -> Iterator[None]:
     """Who watches a folder learns of no variable that it is gone."""
-    learn = Watch._learn
+    learn = Watch._apply_change
 
     def broken(self: Any, packed: bytes, blob: bytes | None, number: int) -> Any:
         return None if blob is None else learn(self, packed, blob, number)
 
-    with patched(Watch, _learn=broken):
+    with patched(Watch, _apply_change=broken):
         yield
 
 
 @variant
 def missed_messages_not_told() -> Iterator[None]:
     """A subscription does not say how many messages were dropped before it came to read them."""
-    with patched(Sub, _tell_missed=lambda self, count: None):
+    with patched(Sub, _report_missed=lambda self, count: None):
         yield
 
 
 @variant
 def answer_from_an_earlier_place_taken() -> Iterator[None]:
     """A subscription takes what a follower answered to a read from where it stood before."""
-    follow = Sub._follow
+    follow = Sub._read_from_follower
 
     async def broken(self: Any, offset: int, deadline: Deadline) -> Any:
-        following = self._following.here
+        following = self._follower_read.value
         return await follow(self, offset if following is None else following.offset, deadline)
 
-    with patched(Sub, _follow=broken):
+    with patched(Sub, _read_from_follower=broken):
         yield
 
 

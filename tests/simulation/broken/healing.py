@@ -40,7 +40,7 @@ def given_up_state_stays() -> Iterator[None]:
 @variant
 def promise_forgotten_after_damage() -> Iterator[None]:
     """A replica whose disk was damaged votes and campaigns as if it had never had more than it can read."""
-    with patched(VoteFloor, last=(0, 0)):
+    with patched(VoteFloor, last_entry=(0, 0)):
         yield
 
 
@@ -49,10 +49,10 @@ def second_vote_after_damage() -> Iterator[None]:
     """A replica that has lost its vote to a damage votes again in the same term."""
 
     def broken(promise: Any, journal: Any) -> None:
-        if promise.reached is not None and promise.is_moving:
-            promise._store(is_moving=False)
+        if promise.durable_mark is not None and promise.is_repairing:
+            promise._store(is_repairing=False)
 
-    with patched(VoteFloor, resume=broken):
+    with patched(VoteFloor, finish_repair=broken):
         yield
 
 
@@ -66,7 +66,7 @@ def torn_write_taken_for_damage() -> Iterator[None]:
 @variant
 def synced_mark_ignored() -> Iterator[None]:
     """A replica does not notice that its journal ends before what was synced."""
-    with patched(recovery._Walk, refuse_lost_end=lambda walk, synced: None):
+    with patched(recovery._WalReplay, check_tail_not_lost=lambda walk, synced: None):
         yield
 
 
@@ -75,7 +75,7 @@ def promise_not_stored() -> Iterator[None]:
     """What a damaged replica had promised is forgotten with its next restart."""
 
     def broken(promise: Any, *, is_moving: bool) -> None:
-        promise.is_moving = is_moving
+        promise.is_repairing = is_moving
 
     with patched(VoteFloor, _store=broken):
         yield
@@ -84,7 +84,7 @@ def promise_not_stored() -> Iterator[None]:
 @variant
 def damaged_replica_campaigns() -> Iterator[None]:
     """A damaged replica wants to lead, and asks for votes with the log that it has left."""
-    with patched(Elections, _may_win=property(lambda elections: elections.is_voter)):
+    with patched(Elections, _is_promotable=property(lambda elections: elections.is_voter)):
         yield
 
 
@@ -93,33 +93,33 @@ def old_identity_moves_first() -> Iterator[None]:
     """A replica that gives up its folder moves the identity before the rest."""
 
     def broken(disk: Any, path: str) -> Any:
-        target = f"{path}/{rejoin.GIVEN_UP}"
+        target = f"{path}/{rejoin.ARCHIVE_DIRECTORY}"
         if disk.exists(f"{path}/giving_up") and not disk.exists(f"{target}/identity"):
             disk.rename(f"{path}/identity", f"{target}/identity")
             disk.sync_directory(path)
-        return rejoin.move_given_up(disk, path)
+        return rejoin.archive_for_rejoin(disk, path)
 
-    with patched(data_directory, move_given_up=broken):
+    with patched(data_directory, archive_for_rejoin=broken):
         yield
 
 
 @variant
 def refused_snapshot_sent_again() -> Iterator[None]:
     """A leader does not care that its snapshot was refused, and sends it again and again."""
-    with patched(Replication, take_refused=lambda replication: 0):
+    with patched(Replication, take_refused_snapshot_index=lambda replication: 0):
         yield
 
 
 @variant
 def second_damage_lowers_the_promise() -> Iterator[None]:
     """A replica that is damaged again before it has caught up promises only what it has had since."""
-    make = VoteFloor.make
+    make = VoteFloor.raise_to
 
     def broken(promise: Any, reached: Any) -> None:
-        promise.reached = None
+        promise.durable_mark = None
         make(promise, reached)
 
-    with patched(VoteFloor, make=broken):
+    with patched(VoteFloor, raise_to=broken):
         yield
 
 
@@ -137,7 +137,7 @@ def lost_entries_demanded() -> Iterator[None]:
 
     def broken(self: Any, *arguments: Any, **options: Any) -> None:
         make(self, *arguments, **options)
-        self.handlers[m.DAMAGED] = lambda peer, envelope, body: None
+        self.handlers[m.LOG_REPAIRED] = lambda peer, envelope, body: None
 
     with patched(Replication, __init__=broken):
         yield

@@ -42,7 +42,7 @@ def reads_of_the_deposed_stay_counted() -> Iterator[None]:
     """A leader that is deposed goes on counting the reads that waited: one day it refuses all."""
 
     def broken(self: Any) -> None:
-        self.collected = []
+        self.queued = []
 
     with patched(ReadBarrier, demote=broken):
         yield
@@ -51,12 +51,12 @@ def reads_of_the_deposed_stay_counted() -> Iterator[None]:
 @variant
 def one_snapshot_for_each_start() -> Iterator[None]:
     """A replica writes one snapshot after it has started, and its log is never compacted again."""
-    begin = Compaction.begin
+    begin = Compaction.start_snapshot
 
     def broken(self: Any) -> Any:
         return begin(self) if self._task is None else self._task
 
-    with patched(Compaction, begin=broken):
+    with patched(Compaction, start_snapshot=broken):
         yield
 
 
@@ -90,7 +90,7 @@ def half_received_snapshots_stay() -> Iterator[None]:
 @variant
 def cut_off_snapshots_stay_open() -> Iterator[None]:
     """A follower that receives another snapshot forgets the file of the one that was cut off."""
-    with patched(Follower, drop_receiver=lambda self: setattr(self, "_receiver", None)):
+    with patched(Follower, abort_snapshot_receive=lambda self: setattr(self, "_receiver", None)):
         yield
 
 
@@ -104,14 +104,14 @@ def half_written_snapshots_stay() -> Iterator[None]:
 @variant
 def names_of_ended_sessions_stay() -> Iterator[None]:
     """A replica remembers the nonces of sessions that have ended."""
-    end = Machine._end
+    end = Machine._end_sessions
 
     def broken(self: Any, sessions: Any) -> None:
         nonces = dict(self._by_nonce)
         end(self, sessions)
         self._by_nonce.update(nonces)
 
-    with patched(Machine, _end=broken):
+    with patched(Machine, _end_sessions=broken):
         yield
 
 
@@ -151,7 +151,7 @@ def confirmations_go_with_cancelled_calls() -> Iterator[None]:
     """What a call was to confirm is forgotten if the call is cancelled, and never reached the log."""
 
     def broken(self: Any, call: Any) -> None:
-        call.listed = {}
+        call.piggybacked = {}
         cancel(self, call)
 
     cancel = SessionState.cancel

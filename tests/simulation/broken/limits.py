@@ -17,7 +17,7 @@ def waiting_calls_take_nothing() -> Iterator[None]:
     take = RateLimit.take
 
     def broken(limit: Any, cost: int, from_us: int) -> int:
-        return limit.free_us if limit.waiters else take(limit, cost, from_us)
+        return limit.full_at_us if limit.waiters else take(limit, cost, from_us)
 
     with patched(RateLimit, take=broken):
         yield
@@ -47,10 +47,10 @@ def released_programs_push_back_the_line() -> Iterator[None]:
         limit = limits.table.get(operation.name)
         place = None if limit is None else limit.waiters.pop((session.id, sequence), None)
         if place is not None:
-            limit.wanted -= operation.cost
+            limit.queued_permits -= operation.cost
             limits.context.grow(limit, -place.size_bytes)
             limit.take(operation.cost, 0)
-            limits._settle(limit)
+            limits._reschedule_or_drop(limit)
         return result
 
     with patched(RateLimits, _reserve=broken):

@@ -40,8 +40,8 @@ def waits_not_repeated_on_new_connection() -> Iterator[None]:
     def broken(state: Any) -> Any:
         return [call for call in repeatable(state) if call.sequence not in state.registered]
 
-    repeatable = SessionState.repeatable
-    with patched(SessionState, repeatable=broken):
+    repeatable = SessionState.calls_to_resend
+    with patched(SessionState, calls_to_resend=broken):
         yield
 
 
@@ -51,14 +51,14 @@ def waits_not_repeated_on_new_connection() -> Iterator[None]:
 @variant
 def new_messages_not_told() -> Iterator[None]:
     """A subscriber that waits hears of new messages only when it asks again."""
-    with patched(Subscribers, changed=lambda self, names: None):
+    with patched(Subscribers, on_changed=lambda self, names: None):
         yield
 
 
 @variant
 def expired_with_next_command() -> Iterator[None]:
     """While no commands arrive, nothing expires."""
-    with patched(ObjectExpirer, _on_timer=lambda self: self._wait(1000)):
+    with patched(ObjectExpirer, _on_timer=lambda self: self._arm_timer(1000)):
         yield
 
 
@@ -71,19 +71,19 @@ def answers_shared_between_topics() -> Iterator[None]:
         for name in names:
             for wait in list(self._by_name.get(name, ())):
                 question = astuple(wait.operation)[1:]
-                answer = answers.setdefault(question, self._machine.follow(wait.operation))
+                answer = answers.setdefault(question, self._machine.follower_query(wait.operation))
                 if answer is not None and answer is not BEHIND:
                     self._remove(wait)
-                    self._answer(wait.connection, wait.identifier, wait.operation, answer)
+                    self._respond(wait.connection, wait.request_id, wait.operation, answer)
 
-    with patched(Subscribers, changed=broken):
+    with patched(Subscribers, on_changed=broken):
         yield
 
 
 @variant
 def silent_connections_kept() -> Iterator[None]:
     """A replica keeps a connection on which it hears nothing any more."""
-    with patched(transport, SILENCE_S=1e6):
+    with patched(transport, IDLE_TIMEOUT_S=1e6):
         yield
 
 
@@ -104,5 +104,7 @@ def losses_told_again() -> Iterator[None]:
 @variant
 def idle_log_has_no_time() -> Iterator[None]:
     """While nothing expires, the log does not learn how late it is."""
-    with patched(ObjectExpirer, _left_ms=lambda clock, deadline_ms: deadline_ms - clock._batcher.now_ms()):
+    with patched(
+        ObjectExpirer, _remaining_ms=lambda clock, deadline_ms: deadline_ms - clock._batcher.now_ms()
+    ):
         yield

@@ -50,7 +50,7 @@ def multilock_ignores_readers() -> Iterator[None]:
 
     def broken(self: Any, session: Any, sequence: int, operation: Acquire) -> Result:
         locks = [self.table[name] for name in operation.names if name in self.table]
-        are_read = all(lock.is_free_for(True) and not lock.line for lock in locks)
+        are_read = all(lock.is_free_for(True) and not lock.wait_queue for lock in locks)
         if len(operation.names) > 1 and are_read:
             return OK, self._grant(session, operation.names[: operation.count], False)
         return acquire(self, session, sequence, operation)
@@ -119,7 +119,7 @@ def released_lock_not_offered() -> Iterator[None]:
     free, offer = Locks._free, Locks._offer
 
     def offer_to_nobody(self: Any, name: bytes, lock: Lock) -> None:
-        if not lock.line:
+        if not lock.wait_queue:
             offer(self, name, lock)
 
     def broken(self: Any, fence: int) -> None:
@@ -157,8 +157,8 @@ def youngest_waiter_gets_lock() -> Iterator[None]:
     offer = Locks._offer
 
     def broken(self: Any, name: bytes, lock: Lock) -> None:
-        if lock.line and lock.offered_to is None:
-            lock.line.move_to_end(next(reversed(lock.line)), last=False)
+        if lock.wait_queue and lock.offered_to is None:
+            lock.wait_queue.move_to_end(next(reversed(lock.wait_queue)), last=False)
         offer(self, name, lock)
 
     with patched(Locks, _offer=broken):

@@ -14,7 +14,7 @@ from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.machine.outcome import CANCELLED, OK, Applied, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.session_cleanup import SessionCleanup
-from raftcoord.objects.queue.items import unplaced
+from raftcoord.objects.queue.items import without_position
 from raftcoord.objects.queue.operations import Get
 from raftcoord.objects.queue.state import Queues
 from raftcoord.objects.variable.operations import Delete
@@ -34,7 +34,7 @@ def no_dedupe() -> Iterator[None]:
     def broken(machine: Any, command: Command[Any]) -> Result:
         session = machine._context.sessions.get(command.session)
         if session is not None:
-            session.answers.pop(command.sequence, None)
+            session.results.pop(command.sequence, None)
         return apply_command(machine, command)
 
     with patched(Machine, _apply_command=broken):
@@ -65,7 +65,9 @@ def expiry_by_local_clock() -> Iterator[None]:
         heard_ms.update({command.session: local_ms for command in commands})
         applied = apply(machine, now_ms, commands)
         sessions = machine._context.sessions.values()
-        machine._end([s for s in sessions if local_ms - heard_ms.setdefault(s.id, local_ms) > s.ttl_ms])
+        machine._end_sessions(
+            [s for s in sessions if local_ms - heard_ms.setdefault(s.id, local_ms) > s.ttl_ms]
+        )
         return applied
 
     with patched(Machine, apply=broken):
@@ -103,7 +105,7 @@ def cancel_forgets_grant() -> Iterator[None]:
     cancel = Context.cancel
 
     def broken(context: Context, session: Any, sequence: int, target: int) -> Result:
-        if target in session.answers:
+        if target in session.results:
             return OK, list(CANCELLED)
         return cancel(context, session, sequence, target)
 
@@ -128,7 +130,7 @@ def cancelled_wait_stays_in_line() -> Iterator[None]:
 @variant
 def waits_of_the_dead_served() -> Iterator[None]:
     """The waits of a session stay in line when it ends."""
-    end = Machine._end
+    end = Machine._end_sessions
 
     def broken(machine: Any, sessions: list[Any]) -> None:
         waits = [dict(session.waits) for session in sessions]
@@ -138,7 +140,7 @@ def waits_of_the_dead_served() -> Iterator[None]:
         for session, left in zip(sessions, waits, strict=True):
             session.waits.update(left)
 
-    with patched(Machine, _end=broken):
+    with patched(Machine, _end_sessions=broken):
         yield
 
 
@@ -147,7 +149,7 @@ def later_parts_stay_held() -> Iterator[None]:
     """Only the first part of what an ended session had ends with it."""
 
     def broken(endings: Any) -> None:
-        endings._room = endings._room_for_waits = endings_module.RELEASED_PER_BATCH_MAX
+        endings._hold_budget = endings._wait_budget = endings_module.RELEASED_PER_BATCH_MAX
 
     with patched(SessionCleanup, begin_batch=broken):
         yield
@@ -156,20 +158,20 @@ def later_parts_stay_held() -> Iterator[None]:
 @variant
 def older_endings_take_the_room() -> Iterator[None]:
     """What is left of sessions that ended before leaves no room in its batch for those that end now."""
-    begin, go_on = SessionCleanup.begin_batch, SessionCleanup._go_on
+    begin, go_on = SessionCleanup.begin_batch, SessionCleanup._cancel_waits
     left: list[tuple[int, int]] = []
 
     def noting(endings: Any, sessions: Any) -> None:
         go_on(endings, sessions)
-        left.append((endings._room, endings._room_for_waits))
+        left.append((endings._hold_budget, endings._wait_budget))
 
     def broken(endings: Any) -> None:
         left.clear()
         begin(endings)
         if left:
-            endings._room, endings._room_for_waits = left[0]
+            endings._hold_budget, endings._wait_budget = left[0]
 
-    with patched(SessionCleanup, begin_batch=broken, _go_on=noting):
+    with patched(SessionCleanup, begin_batch=broken, _cancel_waits=noting):
         yield
 
 
@@ -189,10 +191,10 @@ def items_return_to_tail() -> Iterator[None]:
     release = Queues.release
 
     def append(self: Any, queue: Any, items: Any, *place: Any) -> None:
-        self.append(queue, list(map(unplaced, items)))
+        self.append(queue, list(map(without_position, items)))
 
     def broken(self: Any, sessions: Any, holds: Any) -> Any:
-        with patched(Queues, put_back=append):
+        with patched(Queues, requeue=append):
             return release(self, sessions, holds)
 
     with patched(Queues, release=broken):
@@ -222,7 +224,7 @@ def watchers_not_told_of_deletion() -> Iterator[None]:
     delete = Variables._delete
 
     def broken(self: Any, session: Any, sequence: int, operation: Delete) -> Result:
-        with patched(Variables, _is_news=staticmethod(lambda variable, waiter: False)):
+        with patched(Variables, _can_serve=staticmethod(lambda variable, waiter: False)):
             return delete(self, session, sequence, operation)
 
     with patched(Variables, _delete=broken):
@@ -232,8 +234,8 @@ def watchers_not_told_of_deletion() -> Iterator[None]:
 @variant
 def line_one_longer_than_its_bound() -> Iterator[None]:
     """An object lets one wait more stand in line than there may be."""
-    may_join = Context.may_join
-    with patched(Context, may_join=lambda self, line: may_join(self, range(len(line) - 1))):
+    may_join = Context.can_enqueue
+    with patched(Context, can_enqueue=lambda self, line: may_join(self, range(len(line) - 1))):
         yield
 
 

@@ -30,7 +30,7 @@ from raftcoord.storage.snapshot.store import SnapshotStore
 @variant
 def learners_counted_for_commits() -> Iterator[None]:
     """A leader counts the copies of learners as if they were those of voters."""
-    commit = Replication.commit
+    commit = Replication.advance_commit_index
 
     def broken(self: Any) -> None:
         journal = self._journal
@@ -39,28 +39,28 @@ def learners_counted_for_commits() -> Iterator[None]:
             journal.commit_index = journal.last_index
         commit(self)
 
-    with patched(Replication, commit=broken):
+    with patched(Replication, advance_commit_index=broken):
         yield
 
 
 @variant
 def older_clusters_stay() -> Iterator[None]:
     """A restored cluster tells those of the older one nothing if they come back."""
-    with patched(Handshake, sends_away=lambda self, profile: False):
+    with patched(Handshake, should_evict=lambda self, profile: False):
         yield
 
 
 @variant
 def learners_counted_for_votes() -> Iterator[None]:
     """A candidate asks learners as well, and counts their votes."""
-    follow = Configuration.follow_members
+    follow = Configuration.apply_configuration
 
     def broken(self: Any) -> None:
         follow(self)
         if self._elections.is_voter:
-            self._elections.set_voters([member.id for member in self._in_force.latest.members])
+            self._elections.set_voters([member.id for member in self._membership_log.latest.members])
 
-    with patched(Configuration, follow_members=broken):
+    with patched(Configuration, apply_configuration=broken):
         yield
 
 
@@ -69,10 +69,10 @@ def learners_counted_for_reads() -> Iterator[None]:
     """The answers of learners confirm a leader's reads."""
 
     def broken(self: Any, number: int) -> bool:
-        count = 1 + sum(progress.answered >= number for progress in self._progress.values())
+        count = 1 + sum(progress.acked_number >= number for progress in self._progress.values())
         return bool(2 * count > len(self._voters) + 1)
 
-    with patched(Replication, quorum_answered=broken):
+    with patched(Replication, quorum_acked=broken):
         yield
 
 
@@ -96,7 +96,7 @@ def unknown_candidates_ignored() -> Iterator[None]:
     receive = RaftEngine._receive
 
     def broken(engine: Any, peer: str, envelope: Any) -> None:
-        if engine._recovered.in_force.latest.find(peer) is not None:
+        if engine._recovered.membership_log.latest.find(peer) is not None:
             receive(engine, peer, envelope)
 
     with patched(RaftEngine, _receive=broken):
@@ -106,38 +106,38 @@ def unknown_candidates_ignored() -> Iterator[None]:
 @variant
 def change_before_own_entry() -> Iterator[None]:
     """A leader changes the members before it has committed an entry of its own term."""
-    proceed = Leadership.proceed
+    proceed = Leadership.replicate
 
     def broken(leadership: Any) -> bool:
-        changes = leadership.changes
+        changes = leadership.member_changes
         if not leadership.ready_term and leadership.transfer is None:
-            kept, changes._in_force.index = changes._in_force.index, 0
-            has_changed = changes.proceed()
-            changes._in_force.index = kept
+            kept, changes._membership_log.index = changes._membership_log.index, 0
+            has_changed = changes.propose_next_change()
+            changes._membership_log.index = kept
             if has_changed:
-                leadership._participation.follow_log()
+                leadership._configuration.on_log_changed()
         return proceed(leadership)
 
-    with patched(Leadership, proceed=broken):
+    with patched(Leadership, replicate=broken):
         yield
 
 
 @variant
 def changes_count_from_their_commit() -> Iterator[None]:
     """A replica goes by the newest members that are committed, and not by the newest in its log."""
-    follow, tick = Configuration.follow_members, RaftEngine._tick
+    follow, tick = Configuration.apply_configuration, RaftEngine._tick
 
     def broken(self: Any) -> None:
-        in_force, newest = self._in_force, self._in_force.newest
+        in_force, newest = self._membership_log, self._membership_log.newest
         in_force.newest = in_force.at(max(self._journal.commit_index, in_force._base_index))
         follow(self)
         in_force.newest = newest
 
     def broken_tick(engine: Any) -> None:
         tick(engine)
-        engine._participation.follow_members()
+        engine._configuration.apply_configuration()
 
-    with patched(Configuration, follow_members=broken), patched(RaftEngine, _tick=broken_tick):
+    with patched(Configuration, apply_configuration=broken), patched(RaftEngine, _tick=broken_tick):
         yield
 
 
@@ -147,9 +147,11 @@ def cut_off_changes_stay() -> Iterator[None]:
     refresh = MembershipLog.refresh
 
     def broken(self: Any) -> bool:
-        entries = self._journal.members_entries
-        is_cut = self._seen is not None and (not entries or entries[-1][0] < self._seen[0])
-        return False if is_cut and self._seen[0] > self._base_index else refresh(self)
+        entries = self._journal.membership_entries
+        is_cut = self._last_seen_entry is not None and (
+            not entries or entries[-1][0] < self._last_seen_entry[0]
+        )
+        return False if is_cut and self._last_seen_entry[0] > self._base_index else refresh(self)
 
     with patched(MembershipLog, refresh=broken):
         yield
@@ -158,14 +160,14 @@ def cut_off_changes_stay() -> Iterator[None]:
 @variant
 def members_of_the_leader_not_stored() -> Iterator[None]:
     """A replica that learned the members from a leader's snapshot leaves them out of its own."""
-    install = MembershipLog.snapshot_installed
+    install = MembershipLog.on_snapshot_installed
 
     def broken(self: Any, index: int, stored: bytes) -> None:
-        was_founding = self._is_founding
+        was_founding = self._is_initial
         install(self, index, stored)
-        self._is_founding = was_founding
+        self._is_initial = was_founding
 
-    with patched(MembershipLog, snapshot_installed=broken):
+    with patched(MembershipLog, on_snapshot_installed=broken):
         yield
 
 
@@ -184,17 +186,17 @@ def snapshots_without_members() -> Iterator[None]:
 @variant
 def replaced_by_one_entry() -> Iterator[None]:
     """The old member goes and the new one comes with the same entry."""
-    promote = membership._promote
+    promote = membership._promote_joiner
 
     def broken(now: Membership, sight: Any) -> Membership | None:
         following = promote(now, sight)
         for member in () if following is None else following.members:
             old = following.find(member.replaces) if following is not None else None
             if following is not None and old is not None and member.standing == "voter":
-                return membership.without(following, old)
+                return membership.without_member(following, old)
         return following
 
-    with patched(membership, _promote=broken):
+    with patched(membership, _promote_joiner=broken):
         yield
 
 
@@ -203,20 +205,22 @@ def lost_folder_keeps_its_vote() -> Iterator[None]:
     """A replica that has lost its folder goes on as the member that it was, and counts for majorities."""
 
     def learn(bootstrap: Any, name: str, identity: str, recorded: Any) -> None:
-        own = {bootstrap._folder.name: bootstrap._folder.identity}
+        own = {bootstrap._directory.name: bootstrap._directory.identity}
         learned(bootstrap, name, identity, {**recorded, **own} if recorded else recorded)
 
-    learned = Bootstrap.learn
-    believed = dict.fromkeys(("_conflict", "_objection_to_founder", "identity_known_to"), lambda *_: None)
-    with patched(Bootstrap, learn=learn), patched(Admission, **believed):
+    learned = Bootstrap.learn_identity
+    believed = dict.fromkeys(
+        ("_identity_conflict", "_initial_member_rejection", "identity_known_to"), lambda *_: None
+    )
+    with patched(Bootstrap, learn_identity=learn), patched(Admission, **believed):
         yield
 
 
 @variant
 def removal_told_early() -> Iterator[None]:
     """A replica is told that it is removed as soon as that is in the log."""
-    tell = Configuration.tell_removed
-    follow = Configuration.follow_members
+    tell = Configuration.notify_removed
+    follow = Configuration.apply_configuration
 
     def broken(self: Any) -> None:
         journal = self._journal
@@ -228,7 +232,7 @@ def removal_told_early() -> Iterator[None]:
         follow(self)
         broken(self)
 
-    with patched(Configuration, tell_removed=broken, follow_members=followed):
+    with patched(Configuration, notify_removed=broken, apply_configuration=followed):
         yield
 
 
@@ -257,13 +261,13 @@ def starts_not_synced() -> Iterator[None]:
 @variant
 def starts_passed_on_and_not_stored() -> Iterator[None]:
     """A member that learns of a start from another one says that it has stored it, and has not."""
-    stores = BootIdRelay._stores
+    stores = BootIdRelay._store_boot_id
 
     def broken(witnesses: Any, subject: str, identity: str, starts: list[str]) -> bool:
-        with patched(BootHistory, meet=lambda *_: None):
+        with patched(BootHistory, record_peer_boot=lambda *_: None):
             return stores(witnesses, subject, identity, starts)
 
-    with patched(BootIdRelay, _stores=broken):
+    with patched(BootIdRelay, _store_boot_id=broken):
         yield
 
 
@@ -293,7 +297,7 @@ class _Reader:
     """What `BootHistory._read` needs of itself."""
 
     def __init__(self, disk: Any, folder: Any) -> None:
-        self._disk, self._folder, self.file_path = disk, folder, f"{folder.path}/starts"
+        self._disk, self._directory, self.file_path = disk, folder, f"{folder.path}/starts"
 
     _unusable = BootHistory._unusable
 
@@ -308,7 +312,7 @@ def second_cluster_stays() -> Iterator[None]:
 @variant
 def second_cluster_founded_at_once() -> Iterator[None]:
     """A replica that founds a cluster alone gives the members of an older one no time to object."""
-    with patched(Bootstrap, objections_s=0.0):
+    with patched(Bootstrap, objection_remaining_s=0.0):
         yield
 
 
@@ -323,7 +327,7 @@ def second_cluster_returns() -> Iterator[None]:
 @variant
 def newer_twins_take_over() -> Iterator[None]:
     """A second process of a replica takes its connections over while the first one answers."""
-    with patched(PeerTransport, _twin_of=lambda transport, profile: None):
+    with patched(PeerTransport, _duplicate_process_reason=lambda transport, profile: None):
         yield
 
 
@@ -332,8 +336,8 @@ def witnesses_believe_older_folders() -> Iterator[None]:
     """A member that is told of a start of another one stores it, whatever it remembers of that one."""
 
     def broken(witnesses: Any, subject: str, identity: str, starts: list[str]) -> bool:
-        witnesses._lives.meet(subject, identity, starts[-1])
+        witnesses._boot_history.record_peer_boot(subject, identity, starts[-1])
         return True
 
-    with patched(BootIdRelay, _stores=broken):
+    with patched(BootIdRelay, _store_boot_id=broken):
         yield

@@ -13,9 +13,9 @@ import msgspec
 from broken.registry import patched, variant
 from raftcoord.machine.context import Context
 from raftcoord.machine.deadlines import Deadlines
-from raftcoord.machine.object_kind import View
+from raftcoord.machine.object_kind import ObjectView
 from raftcoord.machine.outcome import OK, Result
-from raftcoord.machine.sorted_list import Run
+from raftcoord.machine.sorted_list import SortedList
 from raftcoord.objects.barrier.state import Barriers
 from raftcoord.objects.event.operations import Set
 from raftcoord.objects.event.state import Events
@@ -25,7 +25,7 @@ from raftcoord.objects.semaphore.operations import Acquire
 from raftcoord.objects.semaphore.state import Semaphores
 from raftcoord.objects.store import state as store_state
 from raftcoord.objects.topic.state import Topics
-from raftcoord.objects.variable.state import Recent, Variables
+from raftcoord.objects.variable.state import RecentChanges, Variables
 from raftcoord.protocol.values import pack_value
 
 # Events.
@@ -148,8 +148,8 @@ def ttl_by_local_clock() -> Iterator[None]:
 @variant
 def expired_by_local_clock() -> Iterator[None]:
     """What is due is expired a little early, by the clock of the replica that applies."""
-    take_due = Deadlines.take_due
-    with patched(Deadlines, take_due=lambda self, now_ms: take_due(self, now_ms + _local_ms() % 50)):
+    take_due = Deadlines.pop_due
+    with patched(Deadlines, pop_due=lambda self, now_ms: take_due(self, now_ms + _local_ms() % 50)):
         yield
 
 
@@ -159,10 +159,10 @@ def ttl_outlives_its_value() -> Iterator[None]:
 
     def broken(self: Any, variable: Any) -> None:
         if variable.owner:
-            self.context.let_go(variable.owner, variable.revision)
+            self.context.remove_hold(variable.owner, variable.revision)
             variable.owner = 0
 
-    with patched(Variables, _make_plain=broken):
+    with patched(Variables, _clear_ttl_and_owner=broken):
         yield
 
 
@@ -227,8 +227,8 @@ def deleted_names_listed() -> Iterator[None]:
     """A deleted variable for which somebody waits is listed as if it had a value."""
     view = Variables.view
 
-    def broken(self: Any, name: bytes) -> View | None:
-        return view(self, name) or View(0, value=pack_value("old"))
+    def broken(self: Any, name: bytes) -> ObjectView | None:
+        return view(self, name) or ObjectView(0, value=pack_value("old"))
 
     with patched(Variables, view=broken):
         yield
@@ -240,7 +240,7 @@ def deleted_names_listed() -> Iterator[None]:
 @variant
 def transaction_half_applied() -> Iterator[None]:
     """A transaction makes its changes one by one, up to the first that is refused."""
-    with patched(store_state.Store, _refusal=lambda self, session, changes: None):
+    with patched(store_state.Store, _precheck_changes=lambda self, session, changes: None):
         yield
 
 
@@ -258,7 +258,7 @@ def older_deadlines_forgotten() -> Iterator[None]:
 
     def broken(self: Any, kind: Any, name: bytes, deadline_ms: int, number: int) -> None:
         set_deadline(self, kind, name, deadline_ms, number)
-        self._older = []
+        self._old_heap = []
 
     with patched(Deadlines, set=broken):
         yield
@@ -291,20 +291,20 @@ def changes_behind_a_page_skipped() -> Iterator[None]:
 @variant
 def emptied_blocks_keep_their_first_name() -> Iterator[None]:
     """When all names of one part of a table are gone, the table takes others for them."""
-    discard = Run.discard
+    discard = SortedList.discard
 
     def broken(names: Any, name: bytes) -> None:
-        firsts = list(names._firsts)
+        firsts = list(names._first_values)
         discard(names, name)
-        if len(names._firsts) < len(firsts):
-            names._firsts = firsts
+        if len(names._first_values) < len(firsts):
+            names._first_values = firsts
 
-    with patched(Run, discard=broken):
+    with patched(SortedList, discard=broken):
         yield
 
 
 @variant
 def changes_before_a_snapshot_known() -> Iterator[None]:
     """A replica that has restored its state takes the changes since then for all that there were."""
-    with patched(Recent, begin=lambda recent, number: None):
+    with patched(RecentChanges, reset=lambda recent, number: None):
         yield

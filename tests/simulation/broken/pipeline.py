@@ -30,7 +30,7 @@ def own_copy_of_later_batches_counted() -> Iterator[None]:
 @variant
 def results_go_to_the_newest_batch() -> Iterator[None]:
     """Of two batches in flight with as many commands, the later one gets the results of the earlier one."""
-    answer = Batcher.answer
+    answer = Batcher.deliver_results
 
     def broken(batcher: Any, batch: Any, results: Any) -> None:
         for _, later in batcher._engine._applier.proposed.values():
@@ -38,7 +38,7 @@ def results_go_to_the_newest_batch() -> Iterator[None]:
                 batch.submitted, later.submitted = later.submitted, batch.submitted
         answer(batcher, batch, results)
 
-    with patched(Batcher, answer=broken):
+    with patched(Batcher, deliver_results=broken):
         yield
 
 
@@ -73,12 +73,12 @@ def lost_batches_keep_their_room() -> Iterator[None]:
 @variant
 def bytes_of_one_batch_freed() -> Iterator[None]:
     """The bytes of a batch stay counted if it ends while another one is in flight."""
-    answer = Batcher.answer
+    answer = Batcher.deliver_results
 
     def broken(batcher: Any, batch: Any, results: Any) -> None:
         answer(batcher, batch, results)
         if batcher._in_flight:
             batcher.pending_bytes += batch.size_bytes
 
-    with patched(Batcher, answer=broken):
+    with patched(Batcher, deliver_results=broken):
         yield

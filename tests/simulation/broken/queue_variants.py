@@ -8,10 +8,18 @@ from typing import Any
 from broken.registry import patched, variant
 from raftcoord.objects.queue import items, queue
 from raftcoord.objects.queue.groups import Groups
-from raftcoord.objects.queue.items import Claim, Item, Placed, Tracked, item_of, unplaced, value_of
-from raftcoord.objects.queue.line import Line
+from raftcoord.objects.queue.items import (
+    Claim,
+    Item,
+    PositionedItem,
+    TrackedItem,
+    item_of,
+    value_of,
+    without_position,
+)
+from raftcoord.objects.queue.line import ReadyItems
 from raftcoord.objects.queue.operations import Options
-from raftcoord.objects.queue.queue import OnceKeys, Queue
+from raftcoord.objects.queue.queue import DedupKeys, Queue
 from raftcoord.objects.queue.state import Queues
 
 # Claims.
@@ -37,7 +45,9 @@ def claims_return_in_opposite_order() -> Iterator[None]:
 
     def broken(self: Any, holds: Any) -> Any:
         changed, back = end_claims(self, holds)
-        return changed, [(-number, one, list(map(unplaced, items)), None) for number, one, items, _ in back]
+        return changed, [
+            (-number, one, list(map(without_position, items)), None) for number, one, items, _ in back
+        ]
 
     with patched(Queues, _end_claims=broken):
         yield
@@ -54,8 +64,8 @@ def cancelled_claim_counts_as_delivery() -> Iterator[None]:
 @variant
 def dead_letter_one_delivery_early() -> Iterator[None]:
     """An item becomes a dead letter after one delivery less than it may have."""
-    is_last = Options.is_last
-    with patched(Options, is_last=lambda options, deliveries: is_last(options, deliveries + 1)):
+    is_last = Options.is_last_delivery
+    with patched(Options, is_last_delivery=lambda options, deliveries: is_last(options, deliveries + 1)):
         yield
 
 
@@ -78,8 +88,8 @@ def retries_go_to_the_tail() -> Iterator[None]:
     """An item whose delivery failed goes behind the others when it returns."""
     delay = Queues.delay
 
-    def broken(self: Any, one: Queue, items: Any, delay_ms: int, *, returns: bool) -> None:
-        delay(self, one, items, delay_ms, returns=False)
+    def broken(self: Any, one: Queue, items: Any, delay_ms: int, *, is_redelivery: bool) -> None:
+        delay(self, one, items, delay_ms, is_redelivery=False)
 
     with patched(Queues, delay=broken):
         yield
@@ -153,11 +163,11 @@ def options_not_in_snapshots() -> Iterator[None]:
 @variant
 def last_option_wins() -> Iterator[None]:
     """An operation that names another value changes the option for all, instead of being refused."""
-    completed = Options.completed
+    completed = Options.with_defaults
     with patched(
         Options,
-        difference=lambda options, named: None,
-        completed=lambda options, named: completed(named, options),
+        first_conflict=lambda options, named: None,
+        with_defaults=lambda options, named: completed(named, options),
     ):
         yield
 
@@ -169,11 +179,11 @@ def last_option_wins() -> Iterator[None]:
 def labels_not_in_snapshots() -> Iterator[None]:
     """After a restore, items have neither priorities nor headers."""
 
-    def broken(parts: Any) -> Tracked:
+    def broken(parts: Any) -> TrackedItem:
         value, deliveries, key, *_ = parts
-        return Tracked(value, deliveries, key)
+        return TrackedItem(value, deliveries, key)
 
-    with patched(items, _decoded=broken):
+    with patched(items, _decode_parts=broken):
         yield
 
 
@@ -187,14 +197,14 @@ def items_return_without_priority() -> Iterator[None]:
 @variant
 def taken_keys_not_in_snapshots() -> Iterator[None]:
     """After a restore, nobody knows which keys are taken."""
-    with patched(OnceKeys, fields=lambda keys: []):
+    with patched(DedupKeys, fields=lambda keys: []):
         yield
 
 
 @variant
 def done_keys_free_at_once() -> Iterator[None]:
     """A key is forgotten as soon as its item is done."""
-    with patched(OnceKeys, finish=lambda keys, key, until_ms: keys.give_up(key)):
+    with patched(DedupKeys, finish=lambda keys, key, until_ms: keys.discard(key)):
         yield
 
 
@@ -204,7 +214,7 @@ def done_keys_free_at_once() -> Iterator[None]:
 @variant
 def groups_ignore_priorities() -> Iterator[None]:
     """A claim of several queues takes from the one that is named first, whatever the others have."""
-    with patched(Line, priority=0):
+    with patched(ReadyItems, priority=0):
         yield
 
 
@@ -228,21 +238,24 @@ def places_in_other_lines_not_restored() -> Iterator[None]:
         for getters, key in self._to_restore:
             del getters[key]
 
-    with patched(Groups, restored=broken):
+    with patched(Groups, on_restored=broken):
         yield
 
 
 @variant
 def last_to_return_is_first() -> Iterator[None]:
     """An item that is put back stands before those that came first, and were put back before it."""
-    put_back = Queues.put_back
+    put_back = Queues.requeue
 
     def broken(self: Any, one: Queue, items: Any, number: int, position: int | None = None) -> None:
-        one.lent += 1
-        first = [item._replace(position=-one.lent) if isinstance(item, Placed) else item for item in items]
+        one.last_number += 1
+        first = [
+            item._replace(position=-one.last_number) if isinstance(item, PositionedItem) else item
+            for item in items
+        ]
         put_back(self, one, first, number, position)
 
-    with patched(Queues, put_back=broken):
+    with patched(Queues, requeue=broken):
         yield
 
 
@@ -253,7 +266,7 @@ def claimed_items_lose_their_ttl() -> Iterator[None]:
 
     def broken(claim: Claim, deliveries: int) -> Item:
         back = item(claim, deliveries)
-        return back._replace(expires_ms=0) if isinstance(back, Placed) else back
+        return back._replace(expires_ms=0) if isinstance(back, PositionedItem) else back
 
     with patched(Claim, item=broken):
         yield
@@ -266,7 +279,7 @@ def puts_count_as_use() -> Iterator[None]:
 
     def broken(self: Any, session: Any, sequence: int, operation: Any, *items: Any) -> Any:
         if operation.name in self.table:
-            self.use(operation.name)
+            self.open_and_mark_used(operation.name)
         return put(self, session, sequence, operation, *items)
 
     with patched(Queues, put=broken):

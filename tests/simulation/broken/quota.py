@@ -9,8 +9,8 @@ from broken.registry import patched, variant
 from raftcoord.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import Fullness
-from raftcoord.protocol.requests import Unreadable
+from raftcoord.protocol.fullness import QuotaState
+from raftcoord.protocol.requests import UndecodedRequest
 from raftcoord.raft.compaction import Compaction
 from raftcoord.server import runner
 from raftcoord.server.api.dispatch import Requests
@@ -22,15 +22,15 @@ from raftcoord.storage.space_reserve import Reserves
 @variant
 def store_full_before_the_log() -> Iterator[None]:
     """The leader refuses data while the store is full, also of a repeated command that has taken effect."""
-    log = Requests._log
+    log = Requests._propose
 
     def broken(self: Any, connection: Any, request: Any) -> None:
-        if self._machine.fullness.refuses(request.operation.stores):
-            connection.answer(request.sequence, Code.STORE_FULL, None)
+        if self._machine.quota_state.rejects(request.operation.stores):
+            connection.respond(request.sequence, Code.STORE_FULL, None)
         else:
             log(self, connection, request)
 
-    with patched(Requests, _log=broken):
+    with patched(Requests, _propose=broken):
         yield
 
 
@@ -39,8 +39,8 @@ def full_for_ever() -> Iterator[None]:
     """A store that was full once stays so, whatever is deleted."""
     fullness = Quota._fullness
 
-    def broken(self: Any) -> Fullness:
-        before: Fullness = self._machine.fullness
+    def broken(self: Any) -> QuotaState:
+        before: QuotaState = self._machine.quota_state
         return max(fullness(self), before)
 
     with patched(Quota, _fullness=broken):
@@ -61,20 +61,20 @@ def deleted_objects_stay_counted() -> Iterator[None]:
 @variant
 def full_disk_ends_the_process() -> Iterator[None]:
     """A replica whose disk is full does not wait for room."""
-    with patched(runner, is_out_of_room=lambda error: False):
+    with patched(runner, is_out_of_space=lambda error: False):
         yield
 
 
 @variant
 def reserves_made_once() -> Iterator[None]:
     """A reserve that was given up is not made anew."""
-    needs_work = Reserves.needs_work
+    needs_work = Reserves.needs_resize
 
     def broken(self: Any, snapshot_bytes: int) -> bool:
         is_first = not self.snapshot.size_bytes
         return is_first and needs_work(self, snapshot_bytes)
 
-    with patched(Reserves, needs_work=broken):
+    with patched(Reserves, needs_resize=broken):
         yield
 
 
@@ -85,7 +85,7 @@ def snapshot_in_the_middle_of_a_replay() -> Iterator[None]:
     async def broken(self: Any) -> None:
         return
 
-    with patched(Compaction, _catch_up=broken):
+    with patched(Compaction, _wait_for_apply=broken):
         yield
 
 
@@ -95,9 +95,9 @@ def lost_order_awaited() -> Iterator[None]:
     demote = Quota.demote
 
     def broken(self: Any) -> None:
-        is_under_way = self._is_under_way
+        is_under_way = self._is_in_flight
         demote(self)
-        self._is_under_way = is_under_way
+        self._is_in_flight = is_under_way
 
     with patched(Quota, demote=broken):
         yield
@@ -113,43 +113,43 @@ def failed_snapshot_not_told() -> Iterator[None]:
 @variant
 def no_room_for_ever() -> Iterator[None]:
     """If a snapshot had no room once, whoever asks for one later is told the same, although there is room."""
-    run = Compaction.run
+    run = Compaction.take_snapshot
 
     async def broken(self: Any, *, anew: bool = False) -> None:
-        before = self.problem
-        await run(self, anew=anew)
-        self.problem = self.problem or before
+        before = self.last_error
+        await run(self, overwrite=anew)
+        self.last_error = self.last_error or before
 
-    with patched(Compaction, run=broken):
+    with patched(Compaction, take_snapshot=broken):
         yield
 
 
 @variant
 def refused_snapshot_forgets_its_log() -> Iterator[None]:
     """After a snapshot had no room, only later entries count towards the next one: the log grows on."""
-    run = Compaction.run
+    run = Compaction.take_snapshot
 
     async def broken(self: Any, *, anew: bool = False) -> None:
         tried_at = self._retry_at
-        await run(self, anew=anew)
+        await run(self, overwrite=anew)
         if self._retry_at != tried_at:
-            self.bytes_since = 0
+            self.bytes_since_snapshot = 0
 
-    with patched(Compaction, run=broken):
+    with patched(Compaction, take_snapshot=broken):
         yield
 
 
 @variant
 def replica_that_waits_for_room_is_unhealthy() -> Iterator[None]:
     """Kubernetes is told to start a replica anew that only waits for room on its disk."""
-    with patched(Observation, is_waiting=False):
+    with patched(Observation, is_waiting_for_space=False):
         yield
 
 
 @variant
 def readers_fill_the_store() -> Iterator[None]:
     """What those hold who may only read counts as stored data."""
-    with patched(Machine, filled_bytes=property(lambda self: self.store_bytes)):
+    with patched(Machine, quota_used_bytes=property(lambda self: self.store_bytes)):
         yield
 
 
@@ -159,7 +159,7 @@ def readers_forgotten_in_snapshots() -> Iterator[None]:
     restore = Machine._restore_values
 
     def broken(self: Any, values: Any) -> None:
-        with patched(Machine, _count_readers=lambda self: None):
+        with patched(Machine, _recount_readers=lambda self: None):
             restore(self, values)
 
     with patched(Machine, _restore_values=broken):
@@ -172,7 +172,7 @@ def nonsense_ends_replicas() -> Iterator[None]:
     handle = Requests._handle_other
 
     def broken(self: Any, connection: Any, message: Any) -> None:
-        assert type(message) is not Unreadable
+        assert type(message) is not UndecodedRequest
         handle(self, connection, message)
 
     with patched(Requests, _handle_other=broken):

@@ -7,36 +7,36 @@ from typing import Any
 
 from broken.registry import patched, variant
 from raftcoord.client.core import Core
-from raftcoord.client.stale_reads import Looked
+from raftcoord.client.stale_reads import StaleRead
 from raftcoord.objects.store import names_handle
-from raftcoord.objects.store.names_handle import Names
+from raftcoord.objects.store.names_handle import NameListing
 from raftcoord.objects.store.watch_handle import Watch
 
 
 @variant
 def unknown_age_is_new() -> Iterator[None]:
     """If a replica cannot say how old its state is, whoever looks there takes it for the present one."""
-    look = names_handle.look
+    look = names_handle.stale_read
 
-    async def broken(*arguments: Any) -> Looked:
+    async def broken(*arguments: Any) -> StaleRead:
         looked = await look(*arguments)
         return looked._replace(age_s=looked.age_s or 0.0)
 
-    with patched(names_handle, look=broken):
+    with patched(names_handle, stale_read=broken):
         yield
 
 
 @variant
 def changes_behind_the_last_page_only() -> Iterator[None]:
     """A watch asks for changes since the last page of its list: it misses those of earlier pages."""
-    next_page = Names.next_page
+    next_page = NameListing.next_page
 
     async def broken(names: Any) -> Any:
         page = await next_page(names)
         names.number = names.last_number
         return page
 
-    with patched(Names, next_page=broken):
+    with patched(NameListing, next_page=broken):
         yield
 
 
@@ -46,8 +46,8 @@ def list_of_an_impatient_caller_is_lost() -> Iterator[None]:
     next_changes = Watch._next_changes
 
     async def broken(watch: Any) -> Any:
-        if watch._seen is not None:
-            watch._comparison.here = None
+        if watch._last_number is not None:
+            watch._pending_resync.value = None
         return await next_changes(watch)
 
     with patched(Watch, _next_changes=broken):
@@ -57,5 +57,5 @@ def list_of_an_impatient_caller_is_lost() -> Iterator[None]:
 @variant
 def cancelled_client_stays_away() -> Iterator[None]:
     """After a program has cancelled all tasks of its loop, its client does not connect any more."""
-    with patched(Core, _link_ended=lambda core, link: None):
+    with patched(Core, _on_connection_task_done=lambda core, link: None):
         yield

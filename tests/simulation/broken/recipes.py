@@ -62,7 +62,7 @@ def times_of_schedules_end_with_an_election() -> Iterator[None]:
     serve = Variables.serve
 
     def broken(variables: Any, name: bytes) -> None:
-        with patched(Variables, note_schedule=lambda *_, **__: None):
+        with patched(Variables, set_schedule_marker=lambda *_, **__: None):
             serve(variables, name)
 
     with patched(Variables, serve=broken):
@@ -84,26 +84,26 @@ def services_outlive_their_programs() -> Iterator[None]:
 @variant
 def services_looked_up_once() -> Iterator[None]:
     """Who keeps the object of a service never hears of a change."""
-    newest = service_handle.Service._newest
+    newest = service_handle.Service._refresh
 
     async def broken(service: Any, deadline: Any) -> Any:
-        return service._copy or await newest(service, deadline)
+        return service._cache or await newest(service, deadline)
 
-    with patched(service_handle.Service, _newest=broken):
+    with patched(service_handle.Service, _refresh=broken):
         yield
 
 
 @variant
 def first_change_of_a_service_hides_the_next() -> Iterator[None]:
     """What changed while a service was read is taken for known."""
-    newest = service_handle.Service._newest
+    newest = service_handle.Service._refresh
 
     async def broken(service: Any, deadline: Any) -> Any:
         copy = await newest(service, deadline)
-        service._copy = copy._replace(number=copy.number + 1)
+        service._cache = copy._replace(number=copy.number + 1)
         return copy
 
-    with patched(service_handle.Service, _newest=broken):
+    with patched(service_handle.Service, _refresh=broken):
         yield
 
 

@@ -10,7 +10,7 @@ from broken.registry import patched, variant
 from raftcoord.raft import applier, follower, replication
 from raftcoord.raft.applier import Applier
 from raftcoord.raft.engine import RaftEngine
-from raftcoord.raft.follower import Follower, take_append
+from raftcoord.raft.follower import Follower, append_entries
 from raftcoord.raft.leadership import Leadership
 from raftcoord.raft.replication import Replication
 
@@ -25,9 +25,9 @@ def truncate_on_match() -> Iterator[None]:
             journal.truncate(previous + 1 - first)
             for entry in body["entries"]:
                 journal.add(*entry)
-        return take_append(journal, leader, body)
+        return append_entries(journal, leader, body)
 
-    with cautious_leader(), patched(follower, take_append=broken):
+    with cautious_leader(), patched(follower, append_entries=broken):
         yield
 
 
@@ -38,9 +38,9 @@ def previous_entry_not_compared() -> Iterator[None]:
     def broken(journal: Any, leader: str, body: Any) -> Any:
         if journal.first_index <= body["prevLogIdx"] <= journal.last_index:
             body = {**body, "prevLogTerm": journal.term_at(body["prevLogIdx"])}
-        return take_append(journal, leader, body)
+        return append_entries(journal, leader, body)
 
-    with patched(follower, take_append=broken):
+    with patched(follower, append_entries=broken):
         yield
 
 
@@ -49,10 +49,10 @@ def success_beyond_verified() -> Iterator[None]:
     """A follower answers that its whole log matches, of which only a part was compared."""
 
     def broken(journal: Any, leader: str, body: Any) -> Any:
-        reply = take_append(journal, leader, body)
+        reply = append_entries(journal, leader, body)
         return {**reply, "next_node_idx": journal.last_index + 1} if reply["success"] else reply
 
-    with cautious_leader(), patched(follower, take_append=broken):
+    with cautious_leader(), patched(follower, append_entries=broken):
         yield
 
 
@@ -61,12 +61,12 @@ def commit_past_match() -> Iterator[None]:
     """A follower commits as far as the leader did, also where its own log was not compared."""
 
     def broken(journal: Any, leader: str, body: Any) -> Any:
-        reply = take_append(journal, leader, body)
+        reply = append_entries(journal, leader, body)
         if reply["success"]:
             journal.commit_index = max(journal.commit_index, min(body["commit_index"], journal.last_index))
         return reply
 
-    with cautious_leader(), patched(follower, take_append=broken):
+    with cautious_leader(), patched(follower, append_entries=broken):
         yield
 
 
@@ -107,14 +107,14 @@ def commit_earlier_term_by_counting() -> Iterator[None]:
         matches = _matches(self)
         self._journal.commit_index = max(self._journal.commit_index, matches[len(matches) // 2])
 
-    with patched(Replication, commit=broken), patched(replication, APPEND_BYTES=1):
+    with patched(Replication, advance_commit_index=broken), patched(replication, APPEND_BYTES=1):
         yield
 
 
 @variant
 def commit_by_half() -> Iterator[None]:
     """A leader commits what one replica less than a majority holds."""
-    commit = Replication.commit
+    commit = Replication.advance_commit_index
 
     def broken(self: Any) -> None:
         journal, matches = self._journal, _matches(self)
@@ -124,7 +124,7 @@ def commit_by_half() -> Iterator[None]:
                 journal.commit_index = index
         commit(self)
 
-    with patched(Replication, commit=broken):
+    with patched(Replication, advance_commit_index=broken):
         yield
 
 

@@ -30,7 +30,7 @@ def turns_of_older_leaders_count() -> Iterator[None]:
         schedule = schedules.table.get(turn.name)
         if schedule is not None:
             turn = msgspec.structs.replace(turn, seen_ms=schedule.last_ms)
-        with patched(Variables, schedule_done_ms=lambda *_: 0):
+        with patched(Variables, schedule_marker_ms=lambda *_: 0):
             return take_turn(schedules, turn, now_ms)
 
     with patched(Schedules, _take_turn=broken):
@@ -40,5 +40,5 @@ def turns_of_older_leaders_count() -> Iterator[None]:
 @variant
 def released_programs_not_told() -> Iterator[None]:
     """The cluster does not tell programs of release 0.2.0 until when it has put the items."""
-    with patched(Variables, note_schedule=lambda *_, **__: None):
+    with patched(Variables, set_schedule_marker=lambda *_, **__: None):
         yield

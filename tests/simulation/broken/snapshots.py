@@ -27,12 +27,12 @@ from raftcoord.storage.snapshot.transfer import SnapshotMeta, SnapshotReceiver
 @variant
 def snapshot_named_before_synced() -> Iterator[None]:
     """A snapshot gets its name before its contents are synced."""
-    make = store._Output.__init__
+    make = store._SnapshotWriter.__init__
 
     def broken(self: Any, file: Any, header: Any) -> None:
         make(self, Unsynced(file), header)
 
-    with patched(store._Output, __init__=broken):
+    with patched(store._SnapshotWriter, __init__=broken):
         yield
 
 
@@ -50,7 +50,7 @@ def snapshot_name_not_synced() -> Iterator[None]:
 @variant
 def log_compacted_before_snapshot() -> Iterator[None]:
     """The log is cut, and its files removed, before the snapshot that covers it is durable."""
-    run = Compaction.run
+    run = Compaction.take_snapshot
 
     async def broken(self: Any) -> None:
         index = self._journal.applied_index
@@ -59,14 +59,14 @@ def log_compacted_before_snapshot() -> Iterator[None]:
             await self._disk.run(self._journal.collect_garbage)
         await run(self)
 
-    with patched(Compaction, run=broken):
+    with patched(Compaction, take_snapshot=broken):
         yield
 
 
 @variant
 def journal_not_aligned() -> Iterator[None]:
     """A restarted replica goes on with its log as it is, also where the snapshot replaced it."""
-    with patched(Journal, _align=lambda self, snapshot: None):
+    with patched(Journal, _align_to_snapshot=lambda self, snapshot: None):
         yield
 
 
@@ -85,17 +85,17 @@ def older_snapshot_installed() -> Iterator[None]:
         if self._core.role is not Role.LEADER:
             self._state_machine.restore(self._store.read())
             self._journal.reset_to(meta.index, meta.term)
-            self._installed(meta)
+            self._on_installed(meta)
 
     def next_index(self: Any, index: int, term: int) -> int:
         return 0 if index < self._journal.commit_index else int(needless(self, index, term))
 
-    needless = Follower._next_index_when_needless
-    installer = patched(Follower, _install=install, _next_index_when_needless=next_index)
+    needless = Follower._next_index_if_redundant
+    installer = patched(Follower, _install=install, _next_index_if_redundant=next_index)
     with (
         leader_that_sends_again(),
         installer,
-        patched(SnapshotStore, _reaches_as_far=lambda self, meta: True),
+        patched(SnapshotStore, _is_newest=lambda self, meta: True),
     ):
         yield
 
@@ -126,7 +126,7 @@ def chunk_commits_unverified() -> Iterator[None]:
             return index + 1
         return 0
 
-    with patched(Follower, _next_index_when_needless=broken):
+    with patched(Follower, _next_index_if_redundant=broken):
         yield
 
 

@@ -42,5 +42,5 @@ def block_ends_without_a_release() -> Iterator[None]:
     def broken(block: Any, kept: Any, *arguments: Any) -> None:
         kept.clear()
 
-    with patched(ends_block, _leave=broken):
+    with patched(ends_block, _exit=broken):
         yield

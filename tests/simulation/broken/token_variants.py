@@ -8,7 +8,7 @@ from typing import Any
 from broken.registry import patched, variant
 from raftcoord.machine.deadlines import Deadlines
 from raftcoord.machine.tokens import Tokens
-from raftcoord.protocol.tokens import NO_BEARER
+from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.server.api.handshake import HelloHandler
 from raftcoord.server.proposals.batcher import Batcher
 
@@ -18,16 +18,16 @@ def removed_token_keeps_sessions() -> Iterator[None]:
     """A token is removed, and its sessions go on with their locks."""
 
     def broken(tokens: Any, bearer: str) -> None:
-        tokens._context.applied.disproved.append(bearer)
+        tokens._context.applied.invalidated_principals.append(bearer)
 
-    with patched(Tokens, _disprove=broken):
+    with patched(Tokens, _invalidate=broken):
         yield
 
 
 @variant
 def tokens_not_in_snapshots() -> Iterator[None]:
     """A replica that installs a snapshot, or restarts with one, knows no tokens any more."""
-    with patched(Tokens, stored=lambda tokens: []):
+    with patched(Tokens, snapshot_objects=lambda tokens: []):
         yield
 
 
@@ -38,7 +38,7 @@ def sessions_of_nobody() -> Iterator[None]:
 
     def broken(begin: Any) -> Any:
         def begin_for_nobody(hello: Any, connection: Any, options: Any) -> bool:
-            connection.bearer = NO_BEARER
+            connection.principal = ANONYMOUS
             return bool(begin(hello, connection, options))
 
         return begin_for_nobody
@@ -71,7 +71,7 @@ def bytes_of_tokens_add_up() -> Iterator[None]:
 
     def broken(self: Any, *arguments: Any, **options: Any) -> None:
         make(self, *arguments, **options)
-        self._bytes_of_tokens = Kept()
+        self._bytes_by_token = Kept()
 
     with patched(Batcher, __init__=broken):
         yield

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
-from raftcoord.objects.queue.line import Line
+from raftcoord.objects.queue.line import ReadyItems
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.objects.queue.state import Queues
 from raftcoord.objects.store.transaction_handle import Transaction
@@ -16,7 +16,7 @@ from raftcoord.protocol.operation import SEQUENCE_MAX
 @variant
 def places_move_when_items_are_taken() -> Iterator[None]:
     """A list of items goes on so many items after the head, though some of those were taken meanwhile."""
-    with patched(Line, head=lambda *_: 0):
+    with patched(ReadyItems, head=lambda *_: 0):
         yield
 
 
@@ -36,8 +36,8 @@ def reads_of_different_moments() -> Iterator[None]:
 @variant
 def changes_foreseen_alone() -> Iterator[None]:
     """A transaction checks each of its puts as if the others were not made before."""
-    foresee = Queues._foresee_puts
-    with patched(Queues, _foresee_puts=lambda self, queue, puts: foresee(self, queue, puts[-1:])):
+    precheck = Queues._precheck_puts
+    with patched(Queues, _precheck_puts=lambda self, queue, puts: precheck(self, queue, puts[-1:])):
         yield
 
 
@@ -47,9 +47,9 @@ def waits_served_amid_a_transaction() -> Iterator[None]:
     serve = Queues._serve_and_drop
 
     def broken(self: Any, one: Queue) -> None:
-        put_off, self.context.put_off = self.context.put_off, None
+        put_off, self.context.deferred_wakeups = self.context.deferred_wakeups, None
         serve(self, one)
-        self.context.put_off = put_off
+        self.context.deferred_wakeups = put_off
 
     with patched(Queues, _serve_and_drop=broken):
         yield

@@ -14,7 +14,7 @@ from autojump_loop import LoopClock, until
 from server_harness import make_config, serving_three
 
 from raftcoord import Admin, NotConnected
-from raftcoord.admin.clusters import clusters_in, leader_in
+from raftcoord.admin.clusters import find_leader, group_by_cluster
 from raftcoord.backup.restore import restore
 from raftcoord.cli.app import run as run_command
 from raftcoord.peers import split_brain_guard
@@ -39,7 +39,7 @@ async def original_and_copy(folder: Path) -> AsyncIterator[tuple[list[ReplicaSer
         await asyncio.to_thread(restore, str(folder / "store.backup"), config.data_dir, "r1")
         copy = ReplicaServer(config, Runtime(clock=LoopClock()))
         # It would refuse to begin if the backup knows where the others are, and it reached them.
-        with mock.patch.object(split_brain_guard, "_ask", mock.AsyncMock(return_value=None)):
+        with mock.patch.object(split_brain_guard, "_probe", mock.AsyncMock(return_value=None)):
             await copy.start()
         try:
             await until(lambda: copy.gateway.is_serving and any(one.gateway.is_serving for one in servers))
@@ -103,11 +103,11 @@ async def test_replicas_that_tell_no_founders_are_told_apart_as_well(tmp_path: P
             {**everyone, **{one.config.listen: silent[one.config.listen] for one in servers[:1]}},
             {**everyone, copy.config.listen: silent[copy.config.listen]},
         ):
-            found = [set(cluster.statuses) for cluster in clusters_in(statuses)]
+            found = [set(cluster.statuses) for cluster in group_by_cluster(statuses)]
             assert sorted(found, key=len) == [{copy.config.listen}, {one.config.listen for one in servers}]
         followers = [one for one in servers if not one.gateway.is_serving]
         alone = {one.config.listen: silent[one.config.listen] for one in (copy, *followers)}
-        assert len(clusters_in(alone)) == 2  # the copy leads, and does not know this one
+        assert len(group_by_cluster(alone)) == 2  # the copy leads, and does not know this one
 
 
 def without_founders(status: Status) -> Status:
@@ -119,21 +119,21 @@ async def test_one_cluster_is_one_whoever_is_connected_and_whatever_release_runs
         statuses = {one.config.listen: one.status() for one in servers}
         for address in statuses:
             statuses[address] = without_founders(statuses[address])
-            assert len(clusters_in(statuses)) == 1
+            assert len(group_by_cluster(statuses)) == 1
         [leader] = [one for one in servers if one.gateway.is_serving]
         [lost, other] = [one for one in servers if one is not leader]
         await lost.stop(graceful=False)
         await until(lambda: not all(peer["connected"] for peer in other.status()["peers"]))
         statuses |= {one.config.listen: without_founders(one.status()) for one in (leader, other)}
-        assert len(clusters_in(statuses)) == 1  # this one has answered before
+        assert len(group_by_cluster(statuses)) == 1  # this one has answered before
 
 
 async def test_who_has_no_cluster_yet_is_in_none(tmp_path: Path) -> None:
     async with serving_three(tmp_path) as servers:
         newcomer = {**servers[0].status(), "formed": False, "founders": {}}
         statuses = {"a:1": newcomer, "b:1": servers[1].status()}
-        assert [list(cluster.statuses) for cluster in clusters_in(statuses)] == [["b:1"]]
-        assert clusters_in({"a:1": newcomer}) == []
+        assert [list(cluster.statuses) for cluster in group_by_cluster(statuses)] == [["b:1"]]
+        assert group_by_cluster({"a:1": newcomer}) == []
 
 
 async def test_the_error_is_one_that_programs_know(tmp_path: Path) -> None:
@@ -158,5 +158,5 @@ async def test_who_needs_a_token_is_known_only_if_every_replica_says_so(tmp_path
 
 def test_who_leads_in_the_newest_term_is_the_leader() -> None:
     deposed, newest = ({"role": "leader", "ready": True, "term": term} for term in (3, 4))
-    assert leader_in({"h1:1": deposed, "h2:1": newest}) == "h2:1"
-    assert leader_in({"h1:1": deposed, "h2:1": {**newest, "role": "follower"}}) is None
+    assert find_leader({"h1:1": deposed, "h2:1": newest}) == "h2:1"
+    assert find_leader({"h1:1": deposed, "h2:1": {**newest, "role": "follower"}}) is None

@@ -14,16 +14,16 @@ from backup_helpers import EMPTY, TAKEN_AT_MS, write_backup
 from machine_harness import Client, Harness, by_leader, entry, restored, snapshot
 
 from raftcoord.backup import recover, restore
-from raftcoord.backup.backup_file import BackupError, BackupWriter, opened_backup
+from raftcoord.backup.backup_file import BackupError, BackupWriter, open_backup
 from raftcoord.backup.lineage import Rotation, check_replacement
-from raftcoord.backup.recover import compared
+from raftcoord.backup.recover import compare_data_directories
 from raftcoord.machine import Machine
-from raftcoord.members.membership import Former, Membership
+from raftcoord.members.membership import Membership, RemovedMember
 from raftcoord.objects.schedule.operations import LAST, Definition, Keep, Run
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.authorization import AddToken, OpenTokenSession
 from raftcoord.protocol.cluster import RaiseVersion
-from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.tokens import SEAL_BYTES
 from raftcoord.protocol.values import pack_name
 from raftcoord.runtime.disk import RealFile
@@ -36,7 +36,7 @@ def some_machine(number: int = 0) -> Machine:
     """Return a machine with ten variables, a session, and a counter of at least `number`."""
     harness = Harness()
     if number:
-        harness.machine.begin_anew(number)
+        harness.machine.reset_for_restore(number)
     client = harness.open()
     for name in range(10):
         client.send(Set(b"%d" % name, b"\x01" * 500))
@@ -46,7 +46,7 @@ def some_machine(number: int = 0) -> Machine:
 def test_what_was_written_is_read(tmp_path: Path) -> None:
     path, machine = tmp_path / "store.backup", some_machine()
     info = write_backup(path, machine)
-    with opened_backup(str(path)) as backup:
+    with open_backup(str(path)) as backup:
         assert backup.info == info
         assert snapshot(restored(b"".join(backup.slices()))) == snapshot(machine)
         assert backup.examine().counts["variables"] == 10
@@ -62,7 +62,7 @@ def test_damage_of_any_kind_is_refused_before_anything_is_written(tmp_path: Path
              for at in [*range(0, 300, 7), *(rng.randrange(len(data)) for _ in range(100))]]  # fmt: skip
     for damaged in [*cuts, *flips, data + b"\0", data + data]:
         path.write_bytes(damaged)
-        with pytest.raises(BackupError), opened_backup(str(path)) as backup:
+        with pytest.raises(BackupError), open_backup(str(path)) as backup:
             backup.examine()
         with pytest.raises(BackupError):
             restore.restore(str(path), str(new), "r1")
@@ -140,7 +140,7 @@ def test_a_clock_behind_the_backup_is_refused(tmp_path: Path) -> None:
         restore.restore(str(path), new, "r1", now_ms=TAKEN_AT_MS + 4000)
     assert not Path(new).exists()
     _, made = restore.restore(str(path), new, "r1", now_ms=TAKEN_AT_MS + 6000)
-    assert (made.ended, made.counts["sessions"], made.counts["variables"]) == (1, 0, 10)
+    assert (made.ended_sessions, made.counts["sessions"], made.counts["variables"]) == (1, 0, 10)
 
 
 @pytest.mark.parametrize("without_tokens", [False, True])
@@ -149,27 +149,33 @@ def test_a_new_cluster_has_the_old_tokens_unless_it_is_to_have_none(
 ) -> None:
     path, machine = tmp_path / "store.backup", some_machine()
     machine.apply_entry(entry(0, by_leader(RaiseVersion(2, "2"))))
-    machine.apply_entry(entry(0, by_leader(AddToken("worker", Rights(), [bytes(SEAL_BYTES)]))))
+    machine.apply_entry(entry(0, by_leader(AddToken("worker", Permissions(), [bytes(SEAL_BYTES)]))))
     write_backup(path, machine)
     left = [] if without_tokens else [b"worker"]
     made: list[Machine] = []
 
     def begin(machine: Machine, *arguments: Any, **options: Any) -> restore.NewCluster:
         made.append(machine)
-        return restore.begin_cluster(machine, *arguments, **options)
+        return restore.bootstrap_from_state(machine, *arguments, **options)
 
     restore.restore(str(path), str(tmp_path / "old"), "r1")
-    with mock.patch.object(recover, "begin_cluster", begin), compared([str(tmp_path / "old")]) as comparison:
-        recover.recover(comparison.furthest, str(tmp_path / "a"), "r1", without_tokens=without_tokens)
+    with (
+        mock.patch.object(recover, "bootstrap_from_state", begin),
+        compare_data_directories([str(tmp_path / "old")]) as comparison,
+    ):
+        recover.recover(comparison.most_up_to_date, str(tmp_path / "a"), "r1", without_tokens=without_tokens)
     restore.restore(str(path), str(tmp_path / "b"), "r1", without_tokens=without_tokens)
-    with compared([str(tmp_path / "b")]) as comparison, mock.patch.object(recover, "begin_cluster", begin):
-        recover.recover(comparison.furthest, str(tmp_path / "c"), "r1")
+    with (
+        compare_data_directories([str(tmp_path / "b")]) as comparison,
+        mock.patch.object(recover, "bootstrap_from_state", begin),
+    ):
+        recover.recover(comparison.most_up_to_date, str(tmp_path / "c"), "r1")
     assert [list(each.tokens.table) for each in made] == [left, left]
 
 
 def test_a_new_cluster_says_which_schedules_go_on(tmp_path: Path) -> None:
     path, harness = tmp_path / "store.backup", Harness()
-    token = AddToken("worker", Rights(writes=("*",)), [bytes(SEAL_BYTES)])
+    token = AddToken("worker", Permissions(writes=("*",)), [bytes(SEAL_BYTES)])
     harness.apply(by_leader(RaiseVersion(3, "3")), by_leader(token))
     session = OpenTokenSession(b"w" * 16, 10_000, "", "worker")
     worker = Client(harness, harness.apply(by_leader(session)).results[0][1])
@@ -188,10 +194,10 @@ def test_a_new_cluster_says_which_schedules_go_on(tmp_path: Path) -> None:
     assert begun("all") == (5, 8, 0)
     assert begun("no tokens", without_tokens=True) == (5, 7, 1)
     assert begun("none", without_schedules=True) == (0, 0, 0)
-    with compared([str(tmp_path / "all")]) as comparison:
-        made = recover.recover(comparison.furthest, str(tmp_path / "a"), "r1")
+    with compare_data_directories([str(tmp_path / "all")]) as comparison:
+        made = recover.recover(comparison.most_up_to_date, str(tmp_path / "a"), "r1")
         assert made.schedules == ("s0", "s1", "s2", "s3", "s4")
-        made = recover.recover(comparison.furthest, str(tmp_path / "b"), "r1", without_schedules=True)
+        made = recover.recover(comparison.most_up_to_date, str(tmp_path / "b"), "r1", without_schedules=True)
         assert (made.schedules, made.counts["schedules"]) == ((), 1)
 
 
@@ -232,7 +238,7 @@ def test_the_newest_backup_stays_also_if_the_clock_was_ahead_before(tmp_path: Pa
     assert {*tmp_path.iterdir()} == {*own, *ahead} - {*surplus}
 
 
-REMOVED_I = Membership(removed=(Former("r1", "i"),)).encode()
+REMOVED_I = Membership(removed=(RemovedMember("r1", "i"),)).encode()
 
 
 @pytest.mark.parametrize(
@@ -269,10 +275,10 @@ def test_only_a_backup_that_continues_an_older_one_takes_its_place(
     write_backup(newer, EMPTY, **after)
     if text is None:
         check_replacement(str(older), str(newer))
-        assert rotation.objection(newer) is None
+        assert rotation.lineage_error(newer) is None
         assert rotation.remove_oldest(newer) == [older]
     else:
-        assert str(rotation.objection(newer)).startswith(f"{text} {older} of ")
+        assert str(rotation.lineage_error(newer)).startswith(f"{text} {older} of ")
         assert rotation.remove_oldest(newer) == []
         with pytest.raises(
             BackupError, match="was not replaced, because the new backup does not continue it: it"
@@ -288,7 +294,7 @@ def test_what_another_cluster_left_is_kept_for_good(tmp_path: Path) -> None:
     paths[1].write_bytes(b"damaged")
     for number, path in enumerate(paths[4:]):
         write_backup(path, EMPTY, founders={"r1": "k"}, index=70 + number)
-        assert (rotation.objection(path) is None) == (number > 0)
+        assert (rotation.lineage_error(path) is None) == (number > 0)
         rotation.remove_oldest(path)
     assert sorted(tmp_path.iterdir()) == [*paths[:4], *paths[6:]]
 
@@ -298,5 +304,5 @@ def test_the_numbers_of_a_restore_are_those_of_the_wall_clock(tmp_path: Path) ->
     write_backup(path, some_machine(), taken_at_ms=restore.wall_clock_ms())
     before = restore.wall_clock_ms()
     machine = some_machine()
-    restore.begin_cluster(machine, (70, 3), str(tmp_path / "new"), "r1", before)
+    restore.bootstrap_from_state(machine, (70, 3), str(tmp_path / "new"), "r1", before)
     assert machine._context.number == before * restore.NUMBERS_PER_MS

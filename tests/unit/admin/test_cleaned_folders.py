@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.local.cluster_folder import ClusterFolder
-from raftcoord.local.shared_cluster import name_cluster
+from raftcoord.local.cluster_folder import ClusterDirectory
+from raftcoord.local.shared_cluster import register_cluster
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal.journal import Journal
 
@@ -35,7 +35,7 @@ def is_cleaned(folder: Path) -> bool:
 
 @pytest.mark.parametrize("kept", [False, True])
 def test_the_folder_of_a_cluster_is_not_cleaned_while_its_owner_uses_it(kept: bool, temporary: Path) -> None:
-    folder = ClusterFolder(temporary / "data" if kept else None)
+    folder = ClusterDirectory(temporary / "data" if kept else None)
     folder.claim()
     folder.create()
     assert folder.path.parent == temporary
@@ -45,7 +45,7 @@ def test_the_folder_of_a_cluster_is_not_cleaned_while_its_owner_uses_it(kept: bo
 
 
 def test_the_folder_that_names_the_clusters_of_a_user_is_not_cleaned_either(temporary: Path) -> None:
-    assert name_cluster("up", "127.0.0.1:7400")
+    assert register_cluster("up", "127.0.0.1:7400")
     (folder,) = temporary.iterdir()
     assert not is_cleaned(folder)
 

@@ -22,8 +22,8 @@ from raftcoord import Admin
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.admin.summary import summarize_all
 from raftcoord.cli.app import run as run_command
-from raftcoord.console.commands import ANYWHERE
-from raftcoord.console.health import problems_of
+from raftcoord.console.commands import DEFAULT_FORMATTER
+from raftcoord.console.health import find_problems
 from raftcoord.runtime import Runtime
 from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.replica import ReplicaServer
@@ -47,7 +47,7 @@ async def running(configs: Sequence[ServerConfig]) -> AsyncIterator[list[Replica
 
 def told(answers: dict[str, Any]) -> list[str]:
     """Return the texts of all problems that people are shown."""
-    return [str(problem) for problem in problems_of(summarize_all(answers), ANYWHERE)]
+    return [str(problem) for problem in find_problems(summarize_all(answers), DEFAULT_FORMATTER)]
 
 
 def settings_of(server: ReplicaServer, folder: Path) -> str:

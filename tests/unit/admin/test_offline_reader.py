@@ -15,10 +15,10 @@ from collections.abc import Iterator
 import pytest
 from hypothesis_profiles import examples
 
-from raftcoord.backup.offline_reader import OfflineReplica, SurvivorError, surviving_folder
-from raftcoord.backup.restore import found_cluster
-from raftcoord.members.membership import founding
-from raftcoord.members.membership_log import members_command
+from raftcoord.backup.offline_reader import OfflineReadError, OfflineReplica, open_offline_replica
+from raftcoord.backup.restore import create_data_directory
+from raftcoord.members.membership import initial_membership
+from raftcoord.members.membership_log import encode_membership_entry
 from raftcoord.runtime import Runtime
 from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.journal.journal import Journal
@@ -94,8 +94,8 @@ def reached(survivor: OfflineReplica) -> int:
 def read(disk: FaultyDisk) -> tuple[int, tuple[str, ...]]:
     """Return how far a folder goes, and its flaws."""
     before, operations = disk.contents(), len(disk.operations)
-    with surviving_folder(disk, PATH) as survivor:
-        result = reached(survivor), survivor.flaws
+    with open_offline_replica(disk, PATH) as survivor:
+        result = reached(survivor), survivor.defects
     assert disk.contents() == before
     assert {kind for kind, _ in disk.operations[operations:]} <= {"lock"}
     return result
@@ -178,7 +178,7 @@ def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
     """Those of the newest entry about them, else of the snapshot, else those with whom the cluster began."""
 
     def voters(disk: FaultyDisk) -> list[str]:
-        with surviving_folder(disk, PATH) as survivor:
+        with open_offline_replica(disk, PATH) as survivor:
             return survivor.voters
 
     new = FaultyDisk()
@@ -199,8 +199,8 @@ def test_the_members_are_told_as_far_as_the_folder_knows_them() -> None:
 
     for names in ("abc", "bcd"):
         replica.last += 1
-        now = founding({name: f"identity of {name}" for name in names})
-        replica.journal.add(members_command(now), replica.last, 1)
+        now = initial_membership({name: f"identity of {name}" for name in names})
+        replica.journal.add(encode_membership_entry(now), replica.last, 1)
         replica.add(2)
         assert voters(copied(replica.disk.contents())) == list(names)
     asyncio.run(replica.store.write(replica.last, 1, iter([b"state"]), now.encode()))
@@ -219,7 +219,9 @@ def test_entries_that_a_snapshot_replaced_are_not_used() -> None:
 def test_a_folder_that_a_new_cluster_began_with_is_read() -> None:
     disk = FaultyDisk()
     state = iter([b"up to 7"])
-    asyncio.run(found_cluster(runtime=Runtime(disk=disk), path=PATH, name="a", index=7, term=3, slices=state))
+    asyncio.run(
+        create_data_directory(runtime=Runtime(disk=disk), path=PATH, name="a", index=7, term=3, slices=state)
+    )
     assert read(disk) == (7, ())
 
 
@@ -228,13 +230,16 @@ def test_a_folder_in_use_and_what_is_no_data_folder_are_refused() -> None:
         (Replica().disk, f"{PATH}/", "data folder /data is in use: stop its replica first"),
         (FaultyDisk(), "/x", "/x is not the data folder of a replica: it has no folder 'journal'"),
     ):
-        with pytest.raises(SurvivorError, match=reason), surviving_folder(disk, path):
+        with pytest.raises(OfflineReadError, match=reason), open_offline_replica(disk, path):
             pass
 
 
 def test_a_replica_does_not_start_while_its_folder_is_read() -> None:
     replica = Replica()
     replica.disk.kill()
-    with surviving_folder(replica.disk, PATH), pytest.raises(Exception, match="is in use by another process"):
+    with (
+        open_offline_replica(replica.disk, PATH),
+        pytest.raises(Exception, match="is in use by another process"),
+    ):
         DataDirectory.open(disk=replica.disk, rng=Runtime().rng, path=PATH, name="a")
     DataDirectory.open(disk=replica.disk, rng=Runtime().rng, path=PATH, name="a")

@@ -14,10 +14,10 @@ import pytest
 from machine_harness import by_leader, entry, snapshot
 
 from raftcoord.backup.backup_file import BackupError
-from raftcoord.backup.recover import compared, recover
+from raftcoord.backup.recover import compare_data_directories, recover
 from raftcoord.machine import Machine
 from raftcoord.members.membership import Member, Membership
-from raftcoord.members.membership_log import members_command
+from raftcoord.members.membership_log import encode_membership_entry
 from raftcoord.objects.kinds import KINDS
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.runtime import ReadOnlyDisk, Runtime
@@ -25,7 +25,7 @@ from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import COMMAND
-from raftcoord.storage.rejoin import give_up
+from raftcoord.storage.rejoin import mark_for_rejoin
 
 NOW_MS = 1_790_000_000_000
 
@@ -57,29 +57,29 @@ def make_cluster(folder: Path, logs: dict[str, list[int]]) -> dict[str, str]:
 
 def refusal(*folders: str) -> str:
     """Return why these folders are not compared."""
-    with pytest.raises(BackupError) as refused, compared(folders):
+    with pytest.raises(BackupError) as refused, compare_data_directories(folders):
         pass
     return str(refused.value)
 
 
 def test_the_newest_term_goes_furthest_not_the_longest_log(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [1, 1, 1, 1, 1], "r2": [1, 1, 2], "r3": [1]})
-    with compared([paths["r1"], paths["r2"]]) as comparison:
-        assert (comparison.furthest.id, comparison.furthest.last) == ("r2", (2, 3))
+    with compare_data_directories([paths["r1"], paths["r2"]]) as comparison:
+        assert (comparison.most_up_to_date.id, comparison.most_up_to_date.last) == ("r2", (2, 3))
         assert comparison.verdict == (
             "Every acknowledged write is there: the folders of 2 of 3 members were compared, and they are "
             "whole. This holds for folders as their replicas left them, not for earlier copies."
         )
-        made = recover(comparison.furthest, str(tmp_path / "new"), "r9", now_ms=NOW_MS)
-        assert (made.ended, made.counts["sessions"]) == (3, 0)
-    with compared([str(tmp_path / "new")]) as comparison:
-        assert (comparison.voters, comparison.furthest.last) == (["r9"], (2, 3))
-        assert comparison.has_all
+        made = recover(comparison.most_up_to_date, str(tmp_path / "new"), "r9", now_ms=NOW_MS)
+        assert (made.ended_sessions, made.counts["sessions"]) == (3, 0)
+    with compare_data_directories([str(tmp_path / "new")]) as comparison:
+        assert (comparison.voters, comparison.most_up_to_date.last) == (["r9"], (2, 3))
+        assert comparison.has_all_acknowledged_writes
 
 
 def test_it_says_what_may_be_missing(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [1, 1, 1], "r2": [1, 1, 2], "r3": [1]})
-    with compared([paths["r1"]]) as comparison:
+    with compare_data_directories([paths["r1"]]) as comparison:
         assert comparison.verdict == (
             "Writes may be missing: the folders of 1 of 3 members were compared. Those behind entry 3 are "
             "lost, if there were any. If you have the folder of r2 or r3, add it."
@@ -89,9 +89,9 @@ def test_it_says_what_may_be_missing(tmp_path: Path) -> None:
     data[4096 + 40] ^= 1  # in the only batch: it looks like one that was never finished
     log.write_bytes(data)
     Path(paths["r3"], "identity").write_text("nonsense")
-    with compared([paths["r1"], paths["r3"]]) as comparison:  # r3 is whole but for its name
-        assert comparison.furthest.path == paths["r3"]
-        assert not comparison.has_all
+    with compare_data_directories([paths["r1"], paths["r3"]]) as comparison:  # r3 is whole but for its name
+        assert comparison.most_up_to_date.path == paths["r3"]
+        assert not comparison.has_all_acknowledged_writes
 
 
 def test_a_damaged_folder_does_not_count_even_if_another_one_goes_furthest(tmp_path: Path) -> None:
@@ -105,8 +105,8 @@ def test_a_damaged_folder_does_not_count_even_if_another_one_goes_furthest(tmp_p
     data = bytearray(log.read_bytes())
     data[4096 + 40] ^= 1
     log.write_bytes(data)
-    with compared([paths["r1"], paths["r2"]]) as comparison:
-        assert comparison.furthest.path == paths["r2"]
+    with compare_data_directories([paths["r1"], paths["r2"]]) as comparison:
+        assert comparison.most_up_to_date.path == paths["r2"]
         assert comparison.verdict.startswith("Writes may be missing: the folders of 2 of 3 members")
 
 
@@ -115,12 +115,12 @@ def test_the_folder_of_a_replica_that_was_replaced_does_not_count(tmp_path: Path
     journal = open_journal(f"{paths['r1']}/journal")
     ids = {"r1": "r1", "r2": "r2", "r3~0a1b2c3d": "r3"}
     members = tuple(Member(id=identifier, name=name, identity=name) for identifier, name in ids.items())
-    journal.add(members_command(Membership(members=members)), 3, 1)
+    journal.add(encode_membership_entry(Membership(members=members)), 3, 1)
     journal.sync()
     journal.close()
-    with compared([paths["r1"], paths["r3"]]) as comparison:
+    with compare_data_directories([paths["r1"], paths["r3"]]) as comparison:
         assert comparison.absent == ["r2", "r3~0a1b2c3d"]
-        assert not comparison.has_all
+        assert not comparison.has_all_acknowledged_writes
         assert comparison.verdict.endswith("If you have the folder of r2 or r3, add it.")
 
 
@@ -138,13 +138,13 @@ def test_of_a_replica_that_has_given_up_its_folder_that_one_counts(tmp_path: Pat
     """Until it has got its place back: only then it has all data again."""
     paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1], "r3": [1]})
     runtime, old = Runtime(), paths["r1"]
-    give_up(runtime.disk, old, ["h:1"])
+    mark_for_rejoin(runtime.disk, old, ["h:1"])
     again = DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=old, name="r1")
     open_journal(again.journal_directory).close()
     again.close()
-    with compared([*paths.values()]) as comparison:
-        assert comparison.furthest.path == f"{old}/given_up"
-        assert comparison.has_all
+    with compare_data_directories([*paths.values()]) as comparison:
+        assert comparison.most_up_to_date.path == f"{old}/given_up"
+        assert comparison.has_all_acknowledged_writes
     again = DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=old, name="r1")
     again.record_members({"r1": "1" * 32})
     again.close()
@@ -155,16 +155,16 @@ def test_of_a_replica_that_has_given_up_its_folder_that_one_counts(tmp_path: Pat
 def test_empty_folders_and_entries_of_other_releases_are_refused(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [], "r2": [1]})
     assert "there is no data in" in refusal(paths["r1"])
-    with compared([paths["r2"]]) as comparison:
-        entries = comparison.furthest.entries
+    with compare_data_directories([paths["r2"]]) as comparison:
+        entries = comparison.most_up_to_date.entries
         unknown = (COMMAND + msgspec.msgpack.encode((0, [[0, 0, 0, [999_999]]])), 2, 1)
-        newer = type(comparison.furthest)(
-            path=comparison.furthest.path,
-            owner=comparison.furthest.owner,
+        newer = type(comparison.most_up_to_date)(
+            path=comparison.most_up_to_date.path,
+            owner=comparison.most_up_to_date.owner,
             term=1,
-            snapshots=comparison.furthest.snapshots,
+            snapshots=comparison.most_up_to_date.snapshots,
             entries=(*entries, unknown),
-            flaws=(),
+            defects=(),
         )
         with pytest.raises(BackupError, match="use the release that the old replicas ran"):
             recover(newer, str(tmp_path / "new"), "r1")
@@ -201,8 +201,8 @@ def test_on_nfs_the_lock_is_opened_for_writing(tmp_path: Path, monkeypatch: pyte
 
     monkeypatch.setattr(fcntl, "flock", flock_of_nfs)
     runtime = Runtime()
-    with compared([path]) as comparison:
-        assert comparison.furthest.last == (1, 1)
+    with compare_data_directories([path]) as comparison:
+        assert comparison.most_up_to_date.last == (1, 1)
         with pytest.raises(FatalError, match="in use by another process"):
             DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=path, name="r1")
     with contextlib.closing(DataDirectory.open(disk=runtime.disk, rng=runtime.rng, path=path, name="r1")):
@@ -226,8 +226,8 @@ def test_a_folder_that_cannot_be_locked_is_refused_with_a_way_out(
 def test_a_state_that_differed_is_the_last_resort(tmp_path: Path) -> None:
     paths = make_cluster(tmp_path, {"r1": [1, 1], "r2": [1, 1], "r3": [1, 1, 1]})
     Path(paths["r3"], "differs").touch()
-    with compared(list(paths.values())) as comparison:
-        assert (comparison.furthest.last, comparison.has_all) == ((1, 2), True)
-    with compared([paths["r3"]]) as comparison:
-        assert "differed" in comparison.furthest.flaws[0]
-        assert not comparison.has_all
+    with compare_data_directories(list(paths.values())) as comparison:
+        assert (comparison.most_up_to_date.last, comparison.has_all_acknowledged_writes) == ((1, 2), True)
+    with compare_data_directories([paths["r3"]]) as comparison:
+        assert "differed" in comparison.most_up_to_date.defects[0]
+        assert not comparison.has_all_acknowledged_writes

@@ -11,7 +11,7 @@ from fake_replica import Answers, Peer, Request, answer, nothing, ok, refusal, s
 
 import raftcoord
 from raftcoord.cli.exits import CommandError, Exit
-from raftcoord.cli.guarded_command import Acquire, Grant, grant_of, run_while_held
+from raftcoord.cli.guarded_command import Acquire, Grant, make_grant, run_while_held
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.semaphore import operations as semaphores
 from raftcoord.protocol.errors import Code, LockLost
@@ -24,7 +24,7 @@ def test_a_command_whose_lock_cannot_be_released_now_keeps_its_status() -> None:
     with raftcoord.Client(peer.address, set_as_default=False, timeout="20ms") as client:
         lock = raftcoord.Lock("n", client)
         assert lock.acquire()
-        grant_of(lock).give_back(0)
+        make_grant(lock).release(0)
         assert len(peer.of(locks.Release)) == 1
     call(peer.__aexit__(None, None, None))
 
@@ -36,14 +36,14 @@ def test_a_command_whose_semaphore_was_closed_has_lost_its_lease() -> None:
         semaphore = raftcoord.Semaphore(1, "n", client)
         assert semaphore.acquire()
         with pytest.raises(CommandError, match="was closed, and its leases are invalid") as lost:
-            grant_of(semaphore).give_back(0)
+            make_grant(semaphore).release(0)
         assert lost.value.code is Exit.LOCK_LOST
     call(peer.__aexit__(None, None, None))
 
 
 def ask(client: raftcoord.Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
     lock = raftcoord.Lock("n", client, on_lost=on_lost)
-    return grant_of(lock) if lock.acquire(timeout=timeout) else None
+    return make_grant(lock) if lock.acquire(timeout=timeout) else None
 
 
 def run_at(peer: Peer, acquire: Acquire, *command: str) -> int:
@@ -55,7 +55,7 @@ def run_at(peer: Peer, acquire: Acquire, *command: str) -> int:
             acquire,
             command,
             what="lock 'n'",
-            variables="RAFTCOORD_LOCK",
+            env_prefix="RAFTCOORD_LOCK",
             timeout=20.0,
             ttl=10.0,
             kill_after=1.0,

@@ -11,17 +11,17 @@ from server_harness import serving_three
 
 from raftcoord.admin.admin import Comparison
 from raftcoord.admin.observer import ObserveError, RequestRefused
-from raftcoord.admin.summary import summarize, upgrade_of
+from raftcoord.admin.summary import summarize, upgrade_hint
 from raftcoord.cli.exits import CommandError
-from raftcoord.cli.maintenance_commands import verdict_on
+from raftcoord.cli.maintenance_commands import format_verdict
 from raftcoord.cli.status_command import _print_summary
 from raftcoord.protocol.errors import Code
 
 
 def test_equal_replicas_are_named() -> None:
-    assert verdict_on(Comparison(True, ("r1",), (), ())) == "r1 has the same state."
+    assert format_verdict(Comparison(True, ("r1",), (), ())) == "r1 has the same state."
     assert (
-        verdict_on(Comparison(True, ("r1", "r2"), (), ("r3",)))
+        format_verdict(Comparison(True, ("r1", "r2"), (), ("r3",)))
         == "r1 and r2 have the same state. Not compared: r3; repeat the command later."
     )
 
@@ -43,7 +43,7 @@ def test_equal_replicas_are_named() -> None:
 )
 def test_whatever_needs_an_operator_is_an_error(found: Comparison, text: str) -> None:
     with pytest.raises(CommandError, match=text):
-        verdict_on(found)
+        format_verdict(found)
 
 
 def status(name: str, knows: int, version: int = 1) -> dict[str, Any]:
@@ -64,7 +64,7 @@ def status(name: str, knows: int, version: int = 1) -> dict[str, Any]:
 def test_status_says_what_holds_the_version_back(
     answers: list[dict[str, Any] | ObserveError], text: str | None
 ) -> None:
-    assert upgrade_of({str(number): answer for number, answer in enumerate(answers)}) == text
+    assert upgrade_hint({str(number): answer for number, answer in enumerate(answers)}) == text
 
 
 @pytest.mark.parametrize(

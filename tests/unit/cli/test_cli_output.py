@@ -26,12 +26,12 @@ from raftcoord import NotConnected
 from raftcoord.cli import backup_commands, cluster_commands
 from raftcoord.cli.app import run
 from raftcoord.cli.queue_get import _Printer
-from raftcoord.cli.tables import console_for_tables
+from raftcoord.cli.tables import table_console
 from raftcoord.cli.values import print_value
 from raftcoord.local.replica_process import ProcessState
 from raftcoord.objects.queue import operations as queues
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.values import NEWER, pack_value
+from raftcoord.protocol.values import VERSION_MARKER, pack_value
 
 
 class Stopped(Exception):
@@ -75,10 +75,10 @@ def take_backups(
             raise Stopped
 
     monkeypatch.setattr(backup_commands, "wall_clock_ms", lambda: next(hours))
-    monkeypatch.setattr(backup_commands, "_take_one", take_one)
+    monkeypatch.setattr(backup_commands, "_take_backup", take_one)
     monkeypatch.setattr(backup_commands, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=sleep))
     with pytest.raises(Stopped):
-        backup_commands._repeat(SimpleNamespace(), str(folder / "store.backup"), 3600.0, 2)  # type: ignore[arg-type]
+        backup_commands._take_periodically(SimpleNamespace(), str(folder / "store.backup"), 3600.0, 2)  # type: ignore[arg-type]
     return slept
 
 
@@ -130,7 +130,7 @@ def test_a_cluster_outlives_its_reader(unwritable: TextIO, monkeypatch: pytest.M
 
     monkeypatch.setattr(sys, "stdout", unwritable)
     monkeypatch.setattr(cluster_commands, "_WATCH_INTERVAL_S", 0)
-    cluster_commands._watch(Cluster())  # type: ignore[arg-type]
+    cluster_commands._supervise(Cluster())  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_tables_show_addresses_whole_also_in_a_narrow_terminal(
 ) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("COLUMNS", "40")
-    console = console_for_tables()
+    console = table_console()
     table = Table("replica", "address", "role", box=None)
     table.add_row("r1", address, "follower")
     console.print(table)
@@ -163,7 +163,7 @@ def test_a_terminal_without_a_character_gets_its_json_escape(monkeypatch: pytest
 
 @pytest.mark.parametrize("count", [("--all",), ("--count", "3")])
 def test_unreadable_items_are_printed(capfd: pytest.CaptureFixture[str], count: tuple[str, ...]) -> None:
-    of_a_newer_release = bytes((NEWER, 9)) + b"\xd4\x63\x00"
+    of_a_newer_release = bytes((VERSION_MARKER, 9)) + b"\xd4\x63\x00"
     items = [pack_value("a"), of_a_newer_release, pack_value("b")]
 
     def take(request: Any) -> list[Any]:
@@ -188,7 +188,7 @@ def test_ctrl_c_takes_back_only_what_was_not_read(is_read: bool, monkeypatch: py
     reading, writing = os.pipe()
     kept = []
     loan: Any = SimpleNamespace(
-        blobs=SimpleNamespace(result=lambda: [b"\x07"]), keep=lambda: kept.append(True)
+        blobs=SimpleNamespace(result=lambda: [b"\x07"]), ack=lambda: kept.append(True)
     )
     client: Any = SimpleNamespace(run=lambda settled: settled.close())
 
@@ -202,7 +202,7 @@ def test_ctrl_c_takes_back_only_what_was_not_read(is_read: bool, monkeypatch: py
         monkeypatch.setattr(sys, "stdout", output)
         monkeypatch.setattr("raftcoord.cli.queue_get.print_value", print_and_interrupt)
         with pytest.raises(KeyboardInterrupt):
-            _Printer(client, raw=False).hand_over([loan])
+            _Printer(client, raw=False).print_loans([loan])
     assert kept == [True] * is_read
 
 
@@ -233,4 +233,4 @@ def test_a_replica_that_ends_now_and_then_is_always_started_again(monkeypatch: p
     clock = mock.Mock(monotonic=lambda: 3600.0 * next(hours))
     monkeypatch.setattr(cluster_commands, "time", clock)
     with pytest.raises(Stopped):
-        cluster_commands._watch(cluster)
+        cluster_commands._supervise(cluster)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftcoord.cli import pipe_reader
-from raftcoord.cli.pipe_reader import Reader
+from raftcoord.cli.pipe_reader import PipeReader
 
 
 class Pipe:
@@ -18,7 +18,7 @@ class Pipe:
         self._end, own_end = os.pipe()
         self._stdout = os.fdopen(own_end, "w")
         with contextlib.redirect_stdout(self._stdout):
-            self.reader = Reader()
+            self.reader = PipeReader()
 
     def print_line(self) -> None:
         print("item", file=self._stdout, flush=True)
@@ -46,7 +46,7 @@ def test_who_has_read_before_may_take_any_time_for_the_next_line(
     pipe.print_line()
     pipe.read_line()
     pipe.reader.wait_until_read()
-    monkeypatch.setattr(pipe_reader, "_LATE_S", 0)
+    monkeypatch.setattr(pipe_reader, "_LAZY_READER_S", 0)
     pipe.print_line()
     program = threading.Timer(0.1, pipe.read_line)
     program.start()
@@ -58,7 +58,7 @@ def test_who_has_read_before_may_take_any_time_for_the_next_line(
 def test_who_reads_nothing_may_wait_for_the_end_of_this_process(
     pipe: Pipe, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipe_reader, "_LATE_S", 0)
+    monkeypatch.setattr(pipe_reader, "_LAZY_READER_S", 0)
     pipe.print_line()
     pipe.reader.wait_until_read()
     assert pipe.has_unread()

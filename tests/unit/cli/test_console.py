@@ -18,21 +18,21 @@ from server_harness import serving
 from raftcoord import Admin, ClientInfo, ObjectInfo, aio
 from raftcoord.admin.admin import LastRefusal
 from raftcoord.console.api import NAMES_MAX, Api
-from raftcoord.console.commands import ANYWHERE, Commands
-from raftcoord.console.health import problems_of
-from raftcoord.console.overview import in_order
+from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
+from raftcoord.console.health import find_problems
+from raftcoord.console.overview import sort_by_contention
 from raftcoord.console.texts import json_text, name_text
-from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, scope_of
-from raftcoord.objects.store.names_handle import Area
-from raftcoord.protocol.permissions import Rights
-from raftcoord.protocol.sanitize import visible
+from raftcoord.console.viewer import ROWS_MAX, Listing, Scope, Viewer, permitted_scope
+from raftcoord.objects.store.names_handle import NameScope
+from raftcoord.protocol.permissions import Permissions
+from raftcoord.protocol.sanitize import escape_controls
 
 HOSTILE = ["\x1b[2J", "\x9b31m", "a\nb", "\x7f", "rtl\u202egpj.exe", "\u2066x", "\ud800", "\u2028"]
 
 
 @pytest.mark.parametrize("text", HOSTILE)
 def test_a_terminal_obeys_no_text_of_users(text: str) -> None:
-    for shown in (visible(text), name_text(text), json_text({text: [text]})):
+    for shown in (escape_controls(text), name_text(text), json_text({text: [text]})):
         assert shown.isprintable()
     assert json.loads(json_text({text: [text]})) == {text: [text]}
     assert json.loads(name_text(text)) == text
@@ -40,33 +40,39 @@ def test_a_terminal_obeys_no_text_of_users(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["workers/1", "é 日本\u3000語 👩‍💻", "<b>[bold]x[/]</b>"])
 def test_other_text_is_shown_as_it_is(text: str) -> None:
-    assert visible(text) == name_text(text) == text
+    assert escape_controls(text) == name_text(text) == text
     assert name_text(("shop", 1)) == '["shop", 1]'
 
 
 @pytest.mark.parametrize(
     ("grants", "namespace", "begin", "areas", "names"),
     [
-        (["*"], None, "", [Area(None)], []),
-        (["*"], None, "a/b", [Area(None, "a/b"), Area("a", "b")], []),
-        (["*"], "shop", "b", [Area("shop", "b")], []),
+        (["*"], None, "", [NameScope(None)], []),
+        (["*"], None, "a/b", [NameScope(None, "a/b"), NameScope("a", "b")], []),
+        (["*"], "shop", "b", [NameScope("shop", "b")], []),
         ([], None, "", [], []),
-        (["jobs/"], None, "", [Area(None, "jobs/"), Area("jobs")], []),
-        (["jobs/"], None, "jo", [Area(None, "jobs/"), Area("jobs")], []),
-        (["jobs/"], None, "jobs/x", [Area(None, "jobs/x"), Area("jobs", "x")], []),
+        (["jobs/"], None, "", [NameScope(None, "jobs/"), NameScope("jobs")], []),
+        (["jobs/"], None, "jo", [NameScope(None, "jobs/"), NameScope("jobs")], []),
+        (["jobs/"], None, "jobs/x", [NameScope(None, "jobs/x"), NameScope("jobs", "x")], []),
         (["jobs/"], None, "other", [], []),
-        (["jobs/", "jobs/a/"], None, "", [Area(None, "jobs/"), Area("jobs")], []),
-        (["jobs/", "jobs/a", "limit", "x"], None, "", [Area(None, "jobs/"), Area("jobs")], ["limit", "x"]),
-        (["shop/"], "shop", "", [Area("shop")], []),
-        (["shop/a/", "shop/b"], "shop", "", [Area("shop", "a/")], ["b"]),
+        (["jobs/", "jobs/a/"], None, "", [NameScope(None, "jobs/"), NameScope("jobs")], []),
+        (
+            ["jobs/", "jobs/a", "limit", "x"],
+            None,
+            "",
+            [NameScope(None, "jobs/"), NameScope("jobs")],
+            ["limit", "x"],
+        ),
+        (["shop/"], "shop", "", [NameScope("shop")], []),
+        (["shop/a/", "shop/b"], "shop", "", [NameScope("shop", "a/")], ["b"]),
         (["jobs/"], "shop", "", [], []),
     ],
 )
 def test_a_token_decides_where_to_look(
-    grants: list[str], namespace: str | None, begin: str, areas: list[Area], names: list[str]
+    grants: list[str], namespace: str | None, begin: str, areas: list[NameScope], names: list[str]
 ) -> None:
-    assert scope_of(Rights(reads=tuple(grants)), namespace, begin) == Scope(areas, names)
-    assert scope_of(Rights(writes=tuple(grants)), namespace, begin) == Scope(areas, names)
+    assert permitted_scope(Permissions(reads=tuple(grants)), namespace, begin) == Scope(areas, names)
+    assert permitted_scope(Permissions(writes=tuple(grants)), namespace, begin) == Scope(areas, names)
 
 
 def replica(**changes: Any) -> dict[str, Any]:
@@ -157,19 +163,19 @@ WELL: dict[str, Any] = {
     ],
 )
 def test_each_fault_names_what_helps(changes: dict[str, Any], text: str, command: str) -> None:
-    assert problems_of(WELL, ANYWHERE) == []
-    found = problems_of({**WELL, **changes}, ANYWHERE)
+    assert find_problems(WELL, DEFAULT_FORMATTER) == []
+    found = find_problems({**WELL, **changes}, DEFAULT_FORMATTER)
     assert text in found[0].text
     assert command in found[0].command
 
 
 def test_of_a_replica_that_does_not_run_it_is_known_how_to_replace_it() -> None:
     seen = {**WELL, "replicas": [SILENT, replica()]}
-    assert [each.command for each in problems_of(seen, ANYWHERE) if "of no use" in each.text] == [
+    assert [each.command for each in find_problems(seen, DEFAULT_FORMATTER) if "of no use" in each.text] == [
         "raftcoord member replace r1 --peer p:1"
     ]
-    without_leader = problems_of(
-        {**seen, "leader": None}, ANYWHERE
+    without_leader = find_problems(
+        {**seen, "leader": None}, DEFAULT_FORMATTER
     )  # then nobody could carry the command out
     assert not [each for each in without_leader if "member replace" in each.command]
 
@@ -178,7 +184,7 @@ def test_of_a_replica_that_does_not_run_it_is_known_how_to_replace_it() -> None:
 def test_nobody_is_told_to_start_or_replace_a_replica_that_runs(changes: dict[str, Any]) -> None:
     silent = {**SILENT, "runs": True, **changes, "error": "h:1: no answer within 1 s"}
     for leader in ("r2", None):
-        found = problems_of({**WELL, "leader": leader, "replicas": [silent, replica()]}, ANYWHERE)
+        found = find_problems({**WELL, "leader": leader, "replicas": [silent, replica()]}, DEFAULT_FORMATTER)
         assert any("no answer within 1 s" in problem.text for problem in found)
         assert not [
             problem for problem in found if "systemctl" in problem.command or "replace" in problem.command
@@ -194,14 +200,14 @@ def test_nobody_is_told_to_start_a_service_of_a_cluster_that_a_program_runs() ->
         {"replicas": [broken]},
         {"replicas": [ended, ended], "leader": None, "reachable": 0},
     ):
-        found = problems_of({**WELL, **changes}, ANYWHERE)
+        found = find_problems({**WELL, **changes}, DEFAULT_FORMATTER)
         assert found
         assert {problem.command for problem in found} <= {"", "raftcoord status"}, found
 
 
 def test_a_command_names_a_cluster_that_another_shell_would_not_find() -> None:
-    assert Commands()("status") == "raftcoord status"
-    assert Commands("127.0.0.1:1,127.0.0.1:2")("status") == (
+    assert CommandFormatter()("status") == "raftcoord status"
+    assert CommandFormatter("127.0.0.1:1,127.0.0.1:2")("status") == (
         "raftcoord --address 127.0.0.1:1,127.0.0.1:2 status"
     )
 
@@ -211,9 +217,9 @@ def test_a_command_names_a_cluster_that_another_shell_would_not_find() -> None:
 )
 def test_a_shell_takes_names_of_others_as_single_words(word: str) -> None:
     words = ["token", "grant", "guest", "--read", word]
-    assert shlex.split(Commands(word)(*words))[-5:] == words
+    assert shlex.split(CommandFormatter(word)(*words))[-5:] == words
     said = subprocess.run(
-        ["bash", "-c", f"raftcoord() {{ printf '%s\\0' \"$@\"; }}; {Commands()(*words)}"],
+        ["bash", "-c", f"raftcoord() {{ printf '%s\\0' \"$@\"; }}; {CommandFormatter()(*words)}"],
         capture_output=True,
         check=True,
     )
@@ -222,7 +228,7 @@ def test_a_shell_takes_names_of_others_as_single_words(word: str) -> None:
 
 @pytest.mark.parametrize("text", HOSTILE)
 def test_what_a_terminal_would_obey_is_in_no_command(text: str) -> None:
-    assert Commands()("token", "grant", "guest", "--read", text) == ""
+    assert CommandFormatter()("token", "grant", "guest", "--read", text) == ""
 
 
 class Refused(Admin):
@@ -251,7 +257,7 @@ async def test_only_a_grant_of_a_known_token_is_offered() -> None:
     }
     admin = Refused("h:1")
     admin.refused = list(refusals)
-    seen = await Api(Viewer(aio.Client("h:1", set_as_default=False), admin)).questions["access"]()
+    seen = await Api(Viewer(aio.Client("h:1", set_as_default=False), admin)).read_handlers["access"]()
     assert [row["command"] for row in seen["refusals"]] == list(refusals.values())
 
 
@@ -259,7 +265,10 @@ async def test_only_a_grant_of_a_known_token_is_offered() -> None:
 def test_nobody_gives_places_back_if_most_folders_are_empty(empty: tuple[int, ...], is_lost: bool) -> None:
     others = [replica(name=f"r{number}", formed=number not in empty, standing=None) for number in (1, 2)]
     summary = {**WELL, "leader": None, "replicas": [replica(name="r0", peers=[voter(1), voter(2)]), *others]}
-    assert any("raftcoord recover" in each.command for each in problems_of(summary, ANYWHERE)) == is_lost
+    assert (
+        any("raftcoord recover" in each.command for each in find_problems(summary, DEFAULT_FORMATTER))
+        == is_lost
+    )
 
 
 def test_what_is_waited_for_longest_comes_first() -> None:
@@ -270,7 +279,7 @@ def test_what_is_waited_for_longest_comes_first() -> None:
     queues = [ObjectInfo(str(length), "queue", 1, (), 0, 0, length=length) for length in (3, 9)]
     objects = [*queues, held("new", 9), held("old", 2), held("new, wanted", 8, waiting=1)]
     objects.append(held("old, wanted", 3, waiting=5))
-    found = [info.name for info in in_order(objects)]
+    found = [info.name for info in sort_by_contention(objects)]
     assert found == ["old, wanted", "new, wanted", "old", "new", "9", "3"]
 
 
@@ -292,7 +301,7 @@ async def test_what_is_waited_for_and_dead_letters_are_found_among_many_names(tm
             await aio.Lock("z", client=client).acquire()
             waiting = asyncio.ensure_future(aio.Lock("z", client=other).acquire())
             await until(lambda: server._machine.counts()["waiters"] == 1)
-            seen = await Api(Viewer(client, Admin(address))).questions["overview"]()
+            seen = await Api(Viewer(client, Admin(address))).read_handlers["overview"]()
             assert (seen["is_whole"], seen["held"]["count"]) == (False, ROWS_MAX + 1)
             first = seen["held"]["rows"][0]
             assert (first["name"], [one["name"] for one in first["waiters"]]) == ("z", ["next"])
@@ -312,7 +321,7 @@ async def test_a_client_holds_its_ephemeral_variables(tmp_path: Path) -> None:
         many = [f"z/{number:02}" for number in range(NAMES_MAX)]
         await asyncio.gather(*(aio.Semaphore(2, name, client=client).acquire() for name in many))
         api = Api(Viewer(client, Admin(server.config.listen)))
-        clients, seen = await api.questions["clients"](), await api.questions["overview"]()
+        clients, seen = await api.read_handlers["clients"](), await api.read_handlers["overview"]()
     (worker,) = clients["rows"]
     assert (worker["name"], worker["holds"][:2]) == ("worker", ["workers/1", "l"])
     assert (len(worker["holds"]), worker["holds_count"]) == (NAMES_MAX, NAMES_MAX + 2)
@@ -331,7 +340,7 @@ class SlowVariables(Viewer):
 async def test_whether_the_cluster_is_well_does_not_wait_for_many_variables(tmp_path: Path) -> None:
     async with serving(tmp_path) as server, aio.Client(server.config.listen, set_as_default=False) as client:
         api = Api(SlowVariables(client, Admin(server.config.listen)))
-        seen = await asyncio.wait_for(api.questions["overview"](), 60)
+        seen = await asyncio.wait_for(api.read_handlers["overview"](), 60)
         assert seen["problems"] == []
 
 
@@ -340,7 +349,7 @@ async def test_a_refusal_is_asked_for_once(tmp_path: Path, caplog: pytest.LogCap
     async with serving(tmp_path, secret="a secret of replicas") as server:
         async with aio.Client(server.config.listen, set_as_default=False) as client:
             api = Api(Viewer(client, Admin(server.config.listen)))
-            answers = [await api.questions["access"]() for _ in range(3)]
+            answers = [await api.read_handlers["access"]() for _ in range(3)]
         assert answers[0]["refusal"] == "Nobody needs a token here."
         assert answers[0] == answers[1] == answers[2]
     assert caplog.text.count("token_list") == 1

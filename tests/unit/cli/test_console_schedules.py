@@ -15,9 +15,9 @@ from server_harness import serving
 
 from raftcoord import Admin, ScheduleStatus, aio
 from raftcoord.console.api import Api
-from raftcoord.console.commands import ANYWHERE
-from raftcoord.console.overview import overview_of
-from raftcoord.console.schedules import SeenSchedule, problems_of_schedules, removing
+from raftcoord.console.commands import DEFAULT_FORMATTER
+from raftcoord.console.overview import fetch_overview
+from raftcoord.console.schedules import ScheduleView, find_schedule_problems, removal_command
 from raftcoord.console.viewer import SCHEDULES_MAX, Viewer
 
 
@@ -54,26 +54,26 @@ async def test_what_is_prevented_or_due_soon_comes_first(tmp_path: Path) -> None
         await aio.Schedule("a day", "jobs", every="1d", client=client).start()
         await asyncio.sleep(3)
         viewer = Viewer(client, Admin(server.config.listen))
-        seen = await overview_of(viewer)
+        seen = await fetch_overview(viewer)
         assert [one.name for one in seen.schedules] == ["prevented", "a day", "weekly"]
         assert seen.schedules[0].notes == "puts nothing: its queue is full"
         assert seen.as_json()["schedules"][0]["obstacle"] == "its queue is full"
         api = Api(viewer)
         assert not seen.problems
-        table = (await api.questions["overview"]())["schedules"]
+        table = (await api.read_handlers["overview"]())["schedules"]
         assert (table["count"], [row["is_prevented"] for row in table["rows"]]) == (3, [True, False, False])
-        [opened, _] = (await api.questions["object"](table["rows"][0]["key"]))["rows"]
+        [opened, _] = (await api.read_handlers["object"](table["rows"][0]["key"]))["rows"]
         assert opened["schedule"]["removing"] == "raftcoord schedule rm prevented"
         assert opened["schedule"]["into"]["name"] == "full"
 
 
 def test_who_looks_learns_that_schedules_are_late() -> None:
-    def seen(name: str, minutes: int, obstacle: str | None = "its queue is full") -> SeenSchedule:
+    def seen(name: str, minutes: int, obstacle: str | None = "its queue is full") -> ScheduleView:
         due = datetime.now(UTC) - timedelta(minutes=minutes)
-        return SeenSchedule(name, ScheduleStatus("jobs", "every 1s", True, 0, None, due, 0, obstacle))
+        return ScheduleView(name, ScheduleStatus("jobs", "every 1s", True, 0, None, due, 0, obstacle))
 
-    assert problems_of_schedules([seen("a", 0), seen("b", 5, None)], ANYWHERE) == []
-    [problem] = problems_of_schedules([seen("a", 0), seen("b", 5), seen("c", 5)], ANYWHERE)
+    assert find_schedule_problems([seen("a", 0), seen("b", 5, None)], DEFAULT_FORMATTER) == []
+    [problem] = find_schedule_problems([seen("a", 0), seen("b", 5), seen("c", 5)], DEFAULT_FORMATTER)
     assert problem.text == "The schedule b puts nothing: its queue is full. 1 more is late, too"
     assert problem.command == "raftcoord schedule ls"
 
@@ -83,7 +83,7 @@ async def test_a_look_at_many_schedules_is_bounded(tmp_path: Path) -> None:
         many = SCHEDULES_MAX + 20
         made = (aio.Schedule(number, "jobs", every="1d", client=client) for number in range(many))
         await asyncio.gather(*(schedule.start() for schedule in made))
-        seen = await overview_of(Viewer(client, Admin(server.config.listen)))
+        seen = await fetch_overview(Viewer(client, Admin(server.config.listen)))
         assert (len(seen.schedules), seen.schedule_count) == (SCHEDULES_MAX, many)
 
 
@@ -102,7 +102,7 @@ async def test_the_line_of_a_rate_limit_is_shown(tmp_path: Path) -> None:
             await aio.RateLimit(name, 1, "1h", client=client).acquire()
         waiting = asyncio.ensure_future(aio.RateLimit("api", 1, "1h", client=client).acquire())
         await until(lambda: server._machine.counts()["waiters"] == 1)
-        held = (await Api(Viewer(client, Admin(server.config.listen))).questions["overview"]())["held"]
+        held = (await Api(Viewer(client, Admin(server.config.listen))).read_handlers["overview"]())["held"]
         [row] = held["rows"]
         assert (row["name"], row["kind"], row["waiting"], len(row["waiters"])) == ("api", "limit", 1, 1)
         waiting.cancel()
@@ -121,4 +121,4 @@ async def test_the_line_of_a_rate_limit_is_shown(tmp_path: Path) -> None:
     ],
 )
 def test_the_command_that_removes_a_schedule(name: Any, namespace: str | None, command: str) -> None:
-    assert removing(name, namespace, ANYWHERE) == command
+    assert removal_command(name, namespace, DEFAULT_FORMATTER) == command

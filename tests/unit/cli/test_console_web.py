@@ -19,8 +19,8 @@ class Recorder:
 
     def __init__(self) -> None:
         self.asked: list[Any] = []
-        self.questions = {"find": self._find}
-        self.changes = {"set": self._set}
+        self.read_handlers = {"find": self._find}
+        self.write_handlers = {"set": self._set}
 
     async def _find(self, begin: str, place: str) -> dict[str, Any]:
         self.asked.append((begin, place))

@@ -27,7 +27,7 @@ def opened(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
 def test_the_page_lies_where_browsers_look_and_only_its_user_reads_it(
     opened: list[str], tmp_path: Path
 ) -> None:
-    with ui_command._opened(URL, no_browser=False):
+    with ui_command._open_in_browser(URL, no_browser=False):
         page = Path(url2pathname(urlsplit(opened[0]).path))
         assert page.parents[1] == tmp_path
         assert not page.parent.name.startswith(".")  # snaps see nothing hidden
@@ -40,11 +40,11 @@ def test_a_user_without_a_home_folder_sees_the_page(
     opened: list[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "nowhere"))
-    with ui_command._opened(URL, no_browser=False):
+    with ui_command._open_in_browser(URL, no_browser=False):
         assert URL in Path(url2pathname(urlsplit(opened[0]).path)).read_text("utf-8")
 
 
 def test_browsers_of_windows_get_the_address(opened: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WSL_DISTRO_NAME", "Ubuntu")
-    with ui_command._opened(URL, no_browser=False):
+    with ui_command._open_in_browser(URL, no_browser=False):
         assert opened == [URL]

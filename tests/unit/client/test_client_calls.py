@@ -332,7 +332,7 @@ def test_what_is_open_and_what_replicas_may_forget(seed: int) -> None:
         assert [call.sequence for call in state.open_calls()] == [
             n for n, (_, how) in by_sequence.items() if how != DONE
         ]
-        assert [call.sequence for call in state.repeatable()] == [
+        assert [call.sequence for call in state.calls_to_resend()] == [
             n for n, (_, how) in by_sequence.items() if how in (OPEN, WAITING)
         ]
         for number, (call, how) in by_sequence.items():

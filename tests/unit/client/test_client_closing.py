@@ -271,7 +271,7 @@ async def test_a_closed_client_leaves_no_timer(
 
 
 def test_all_clients_of_a_process_close_together_when_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sync_client, "leave_threads_behind", lambda: None)
+    monkeypatch.setattr(sync_client, "mark_exiting", lambda: None)
     peer = Peer()
     call(peer.__aenter__())
     clients = [raftcoord.Client(peer.address, set_as_default=False) for _ in range(5)]

@@ -206,7 +206,7 @@ def test_nothing_is_lost_doubled_stuck_or_left_behind(
     scenario: Callable[[int], Coroutine[Any, Any, None]], seed: int
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(send_queue, "BUSY_PAUSE_FIRST_S", 0.0)
+        patch.setattr(send_queue, "BUSY_BACKOFF_INITIAL_S", 0.0)
         try:
             asyncio.run(scenario(seed))
         except (AssertionError, RaftcoordError, KeyError, IndexError) as error:

@@ -22,7 +22,7 @@ from raftcoord.protocol.errors import Code, LockLost, SessionLost, StoreFull
 from raftcoord.runtime import Runtime
 from raftcoord.server import gateway
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.testing.simulation.kinds.recipes import ReleasedElection
+from raftcoord.testing.simulation.kinds.recipes import LegacyElection
 
 BEGIN_S = 1_790_000_000
 GRANT = scripted({locks.Acquire: lambda request: ok(request, [17, [b"\xa1n"]]), Commit: nothing})
@@ -92,7 +92,7 @@ async def test_a_variable_that_changes_all_the_time_does_not_keep_the_leader_bus
 
 async def test_beside_programs_of_release_020_each_leader_is_known(server: ReplicaServer) -> None:
     async with two(server) as (anna, ben):
-        old, new = ReleasedElection("n", "old", anna), aio.Election("n", "new", ben)
+        old, new = LegacyElection("n", "old", anna), aio.Election("n", "new", ben)
         for _ in range(3):
             await old.acquire()
             assert await new.leader() == await old.leader() == "old"
@@ -114,7 +114,7 @@ async def test_whoever_follows_a_leader_of_020_that_stands_still_leads_and_says_
     server: ReplicaServer,
 ) -> None:
     async with two(server) as (anna, ben):
-        old, new = ReleasedElection("n", "old", anna), aio.Election("n", "new", ben)
+        old, new = LegacyElection("n", "old", anna), aio.Election("n", "new", ben)
         await old.acquire()
         hold = old._holdings.remove(None)
         await anna.request(locks.Release(hold.fence), None)  # and stands still before it removes its value
@@ -184,7 +184,7 @@ async def test_an_election_that_loses_its_session_before_its_caller_knows_stands
         await lose_session(peer, client, session=session)
     await peer.until(lambda peer: len(peer.of(Commit)) == 3)
     assert not standing.done()
-    client.core.exchange.on_answer(peer.requests[-1].sequence, Code.OK, [5])
+    client.core.dispatcher.on_response(peer.requests[-1].sequence, Code.OK, [5])
     assert await standing
     assert not losses
     assert len(list(election._holdings)) == len(election._announcements) == 1

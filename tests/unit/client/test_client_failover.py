@@ -30,7 +30,7 @@ from fake_replica import (
 )
 
 from raftcoord import aio
-from raftcoord.client.session.grant_handoff import IsThere, accepted_by
+from raftcoord.client.session.grant_handoff import GrantCheck, accepted_by
 from raftcoord.client.states import ClientState
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
@@ -477,7 +477,7 @@ async def test_a_grant_that_is_read_after_the_end_of_the_session_is_waited_for_a
 async def test_another_loop_learns_of_a_lost_grant(client: aio.Client, peer: Peer, clock: LoopClock) -> None:
     told: list[bool] = []
 
-    async def accept(payload: Any, is_there: IsThere) -> None:
+    async def accept(payload: Any, is_there: GrantCheck) -> None:
         told.append(is_there())
         clock.suspended_s = 3600
         told.append(is_there())

@@ -80,7 +80,7 @@ async def test_a_deleted_topic_and_a_closed_client_end_the_wait(tmp_path: Path) 
 
 
 async def test_a_leader_is_left_for_followers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(follower_reads, "STAY_S", 1.0)
+    monkeypatch.setattr(follower_reads, "LEADER_FALLBACK_S", 1.0)
     async with serving_three(tmp_path) as servers, client_of(servers) as client:
         pub = aio.Pub("t", client)
         await pub.put(0)
@@ -144,7 +144,9 @@ async def test_every_message_is_taken_once_and_in_order(peer: Peer, client: aio.
 async def test_tasks_that_share_a_subscription_share_its_messages(
     peer: Peer, client: aio.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(follower_reads, "STAY_S", 0.0)  # for which the only replica is not left either
+    monkeypatch.setattr(
+        follower_reads, "LEADER_FALLBACK_S", 0.0
+    )  # for which the only replica is not left either
     for from_followers in (True, False):
         sub = aio.Sub("t", 40, client, prefetch=2, read_from_followers=from_followers)
         taken = await asyncio.gather(*(sub.get() for _ in range(15)))
@@ -213,7 +215,7 @@ def greet(peer: Peer, name: str, *, leads: bool) -> None:
 async def test_a_replica_that_disappoints_is_left_for_another_one(
     kind: str, alternative: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(follower_reads, "ANSWER_LIMIT_S", 0.3)
+    monkeypatch.setattr(follower_reads, "LONG_POLL_TIMEOUT_S", 0.3)
 
     def disappoint(request: Request) -> Answers:
         if kind == "closes":
@@ -344,7 +346,7 @@ async def test_no_read_waits_long_for_a_follower(how: str) -> None:
         await has_follower(client)
         variable, took = aio.Variable("x", client), elapsed()
         assert await asyncio.gather(*(variable.get() for _ in range(20))) == ["leader"] * 20
-        assert took() < (follower_reads.NEWEST_LIMIT_S + 0.1 if how == "silent" else 0.1)
+        assert took() < (follower_reads.SILENCE_TIMEOUT_S + 0.1 if how == "silent" else 0.1)
 
 
 async def test_a_follower_with_much_work_is_left_later_than_a_silent_one() -> None:
@@ -360,7 +362,7 @@ async def test_a_follower_with_much_work_is_left_later_than_a_silent_one() -> No
         answers = await asyncio.gather(*reads)
         assert answers[0] == "leader"
         assert 5 <= answers.count("follower") <= 7
-        assert follower_reads.LOOK_LIMIT_S <= took() < 2
+        assert follower_reads.READ_TIMEOUT_S <= took() < 2
 
 
 async def test_a_flood_of_reads_is_shared(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,19 +13,19 @@ import pytest
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.client.addresses import NOTHING, Addresses
+from raftcoord.client.addresses import NOTHING_LEARNED, Addresses
 from raftcoord.client.current.registry import Registry
 
 ONLY_AIO = {
-    "ask_follower",
+    "request_from_follower",
     "check_loop",
     "clock",
     "cluster_version",
     "core",
     "find_cluster",
-    "follow",
+    "subscribe",
     "key_of",
-    "prove",
+    "set_token_source",
     "replicas",
     "request",
     "rng",
@@ -143,7 +143,7 @@ def test_handles_wake_up_with_their_options(kind: str) -> None:
         assert type(woken) is type(original) is getattr(flavour, kind)
         assert woken.name == original.name
         _, (_, options, address, _, _) = original.__reduce__()
-        assert woken.__reduce__()[1] == (type(original), options, address, None, NOTHING)
+        assert woken.__reduce__()[1] == (type(original), options, address, None, NOTHING_LEARNED)
         assert address == client.address
         assert len(options) == len(inspect.signature(type(original)).parameters) - NOT_PICKLED[kind]
         if flavour is raftcoord:

@@ -20,9 +20,9 @@ from server_harness import free_address, serving
 from raftcoord import aio
 from raftcoord.client.addresses import ADDRESSES_MAX, KnownReplicas, Learned
 from raftcoord.client.net import backoff
-from raftcoord.client.net.backoff import TryLimits
-from raftcoord.client.net.handshake import try_hello
-from raftcoord.client.net.resolver import HostNames, Place
+from raftcoord.client.net.backoff import ConnectTimeouts
+from raftcoord.client.net.handshake import try_handshake
+from raftcoord.client.net.resolver import Endpoint, Resolver
 from raftcoord.client.states import ClientState
 from raftcoord.client.token_source import TokenSource
 from raftcoord.local import shared_cluster
@@ -269,7 +269,7 @@ async def test_an_old_pickle_finds_a_new_cluster(client: aio.Client, peer: Peer)
 async def test_reads_from_followers_work_over_a_slow_path(
     client: aio.Client, a: Peer, b: Peer, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backoff, "TRY_LIMIT_FIRST_S", 0.05)
+    monkeypatch.setattr(backoff, "CONNECT_TIMEOUT_INITIAL_S", 0.05)
     network.delay_s = 0.15
     sub = aio.Sub("t", 7, client, prefetch=1, read_from_followers=True)
     offsets = itertools.count(8)
@@ -316,7 +316,7 @@ async def test_without_an_address_a_client_joins_no_other_user(monkeypatch: pyte
         monkeypatch.setattr(shared_cluster, "find_cluster", lambda: peer.address)
         async with aio.Client(set_as_default=False) as client:
             monkeypatch.setattr("os.getuid", lambda: 12345)  # as if the other one had this port now
-            client.core.leave("the test wants it")
+            client.core.disconnect("the test wants it")
             with pytest.raises(CallTimeout, match="another user of this machine"):
                 await aio.Variable("x", client).set(1, timeout=0.3)
             assert len(peer.hellos) == 1
@@ -334,8 +334,8 @@ async def test_without_an_address_a_client_joins_no_other_user(monkeypatch: pyte
     ],
 )
 async def test_an_attempt_that_fails_says_why(error: Exception, problem: str) -> None:
-    place = Place("h:1", "h:1", "h", 1, error)
-    assert await try_hello(TryLimits(), Runtime(), place, "observer", {}, TokenSource()) == problem
+    place = Endpoint("h:1", "h:1", "h", 1, error)
+    assert await try_handshake(ConnectTimeouts(), Runtime(), place, "observer", {}, TokenSource()) == problem
 
 
 @pytest.mark.parametrize(
@@ -367,9 +367,9 @@ async def test_a_client_leaves_its_cluster_only_if_nobody_answers(
 # Host names.
 
 
-async def hosts_of(names: HostNames, host: str) -> list[str]:
+async def hosts_of(names: Resolver, host: str) -> list[str]:
     """Return the hosts for which a name stands; raise the error if that is not known."""
-    places = await names.places([f"{host}:7400"])
+    places = await names.resolve([f"{host}:7400"])
     for place in places:
         if place.error is not None:
             raise place.error
@@ -385,9 +385,9 @@ async def test_a_lookup_outlasts_the_attempts_and_the_last_result_serves_meanwhi
 
     network = Network()
     network.names["r1"] = look_up
-    names = HostNames(network)
+    names = Resolver(network)
     for _ in range(2):
-        [place] = await names.places(["r1:1"])
+        [place] = await names.resolve(["r1:1"])
         assert "lookup of the name 'r1' is slow" in str(place.error)
     assert len(lookups) == 1
     lookups[0].set_result(["10.0.0.1"])
@@ -411,7 +411,7 @@ async def test_an_address_needs_no_lookup_and_a_name_does(monkeypatch: pytest.Mo
     def no_such_name(*_: object, **__: object) -> None:
         raise socket.gaierror("no such name")
 
-    names = HostNames(LoopNetwork())
+    names = Resolver(LoopNetwork())
     assert await hosts_of(names, "[::1]") == ["::1"]
     assert set(await hosts_of(names, "localhost")) <= {"::1", "127.0.0.1"}
     monkeypatch.setattr(socket, "getaddrinfo", no_such_name)
@@ -423,7 +423,7 @@ async def test_an_address_needs_no_lookup_and_a_name_does(monkeypatch: pytest.Mo
 async def test_the_scope_of_a_link_local_address_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     found = [(*[0] * 4, ("fe80::1", 0, 0, 3)), (*[0] * 4, ("::1", 0, 0, 0)), (*[0] * 4, ("10.0.0.1", 0))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
-    names = HostNames(LoopNetwork())
+    names = Resolver(LoopNetwork())
     assert await hosts_of(names, "replica.example") == ["fe80::1%3", "::1", "10.0.0.1"]
     assert await hosts_of(names, "[fe80::1%3]") == ["fe80::1%3"]
 
@@ -469,12 +469,12 @@ def test_a_client_outlives_the_replica_it_was_given(successor: Callable[[aio.Cli
 
 def test_what_others_had_learned_is_kept_within_bounds_until_a_replica_tells_more() -> None:
     replicas = KnownReplicas(["a:1", "b:1"])
-    replicas.learn(["b:1", "c:1"])
+    replicas.update_advertised(["b:1", "c:1"])
     replicas.add(Learned(("d:1",)))
     assert replicas.all == ("a:1", "b:1", "d:1", "c:1")
     replicas.add(Learned(tuple(f"e:{number}" for number in range(1, 3 * ADDRESSES_MAX))))
     assert len(replicas.learned.addresses) == ADDRESSES_MAX
-    replicas.learn(["b:1", "c:1"])
+    replicas.update_advertised(["b:1", "c:1"])
     assert replicas.learned.addresses == ("c:1",)
 
 

@@ -72,7 +72,7 @@ async def test_a_candidate_that_is_cancelled_before_its_value_is_announced_leave
     candidate.cancel()
     with pytest.raises(asyncio.CancelledError):
         await candidate
-    client.core.exchange.on_answer(peer.of(Commit)[0].sequence, Code.OK, [5])
+    client.core.dispatcher.on_response(peer.of(Commit)[0].sequence, Code.OK, [5])
     await peer.until(lambda peer: locks.Release(17) in peer.asked())
     assert peer.asked(Delete) == [Delete(KEY, 5)]
 
@@ -97,7 +97,7 @@ async def test_what_meets_the_cancellation_of_its_task_is_given_back(
     peer: Peer, client: aio.Client, acquire: Acquire, grant: Any, undo: Operation[Any]
 ) -> None:
     task = await peer.begun(acquire(client))
-    client.core.exchange.on_answer(1, Code.OK, grant)  # delivered, and the task cancelled before it runs
+    client.core.dispatcher.on_response(1, Code.OK, grant)  # delivered, and the task cancelled before it runs
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task

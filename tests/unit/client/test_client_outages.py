@@ -128,7 +128,7 @@ async def test_who_has_lost_a_lock_gives_back_what_comes_instead(
     async def cut_off() -> None:
         peer.hello = lambda number, options: None
         peer.connections[-1].transport.abort()
-        await until(lambda: client.core.exchange.connection is None)
+        await until(lambda: client.core.dispatcher.connection is None)
         await wait(client, None)
 
     task = asyncio.ensure_future(inside(aio.Lock("a", client), asyncio.Event(), cut_off))

@@ -15,14 +15,14 @@ import raftcoord
 from raftcoord import aio
 from raftcoord.client.addresses import parse_addresses
 from raftcoord.client.client import check_client_name
-from raftcoord.client.net.backoff import PAUSE_FIRST_S, PAUSE_LAST_S, Backoff
-from raftcoord.client.session.keepalive import silence_limit_s
+from raftcoord.client.net.backoff import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Backoff
+from raftcoord.client.session.keepalive import silence_timeout_s
 from raftcoord.client.session.state import LISTED_MAX
 from raftcoord.client.timeouts import parse_duration, parse_timeout
 from raftcoord.objects.lock.handle import check_names, check_num_locks
 from raftcoord.objects.queue import handle as aio_queue
 from raftcoord.objects.queue.operations import Put
-from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, condition_of
+from raftcoord.objects.variable.handle import NOT_GIVEN, UNSET, pack_condition
 from raftcoord.protocol.errors import ValueTooLarge
 from raftcoord.protocol.frames import FRAME_BYTES_MAX, encode_frame
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX
@@ -105,31 +105,31 @@ def test_what_may_be_iterated_over_may_be_an_iterator() -> None:
 def test_pauses_grow_from_short_to_the_bound_and_start_over() -> None:
     backoff = Backoff(SystemRng())
     pauses = [backoff.next_s() for _ in range(60)]
-    assert pauses[0] <= PAUSE_FIRST_S * 1.25
-    assert all(PAUSE_LAST_S * 0.75 <= pause <= PAUSE_LAST_S * 1.25 for pause in pauses[-20:])
+    assert pauses[0] <= BACKOFF_INITIAL_S * 1.25
+    assert all(BACKOFF_MAX_S * 0.75 <= pause <= BACKOFF_MAX_S * 1.25 for pause in pauses[-20:])
     assert sum(pauses[:10]) < 0.3  # ten rounds within the time of an election
     backoff.reset()
-    assert backoff.next_s() <= PAUSE_FIRST_S * 1.25
+    assert backoff.next_s() <= BACKOFF_INITIAL_S * 1.25
 
 
 @pytest.mark.parametrize("ttl_s", [0.5, 1.0, 1.5, 3.0, 10.0, 60.0])
 def test_silence_is_noticed_while_the_session_can_still_be_saved(ttl_s: float) -> None:
     # At worst the replica stops right after it answered a keep-alive; the next is due ttl/3 later.
-    assert ttl_s / 3 + silence_limit_s(ttl_s) * 1.25 < ttl_s
+    assert ttl_s / 3 + silence_timeout_s(ttl_s) * 1.25 < ttl_s
 
 
 def test_conditions_of_compare_and_set() -> None:
-    assert condition_of(UNSET, None) is None
-    assert condition_of(None, None) == b"\xc0"
-    assert condition_of(5, None) == b"\x05"
-    assert condition_of(NOT_GIVEN, 12) == 12
-    assert condition_of(NOT_GIVEN, 0) is None
+    assert pack_condition(UNSET, None) is None
+    assert pack_condition(None, None) == b"\xc0"
+    assert pack_condition(5, None) == b"\x05"
+    assert pack_condition(NOT_GIVEN, 12) == 12
+    assert pack_condition(NOT_GIVEN, 0) is None
     for expected, revision in ((NOT_GIVEN, None), (5, 12)):
         with pytest.raises(TypeError, match="either"):
-            condition_of(expected, revision)
+            pack_condition(expected, revision)
     for bad in (-1, True, 1.0):
         with pytest.raises(ValueError, match="revision"):
-            condition_of(NOT_GIVEN, bad)  # type: ignore[arg-type]
+            pack_condition(NOT_GIVEN, bad)  # type: ignore[arg-type]
 
 
 def test_a_batch_that_cannot_be_put_is_refused_whole() -> None:

@@ -25,7 +25,7 @@ from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.runtime import Runtime
 from raftcoord.server.replica import ReplicaServer
 
-every_version = pytest.mark.parametrize("version", range(1, THIS_RELEASE.newest + 1))
+every_version = pytest.mark.parametrize("version", range(1, THIS_RELEASE.max_version + 1))
 
 
 def client_of(*servers: ReplicaServer) -> aio.Client:
@@ -35,7 +35,7 @@ def client_of(*servers: ReplicaServer) -> aio.Client:
 
 @contextlib.asynccontextmanager
 async def cluster_of(version: int, folder: Path) -> AsyncIterator[aio.Client]:
-    release = Release("any", THIS_RELEASE.brought[:version])
+    release = Release("any", THIS_RELEASE.first_releases[:version])
     async with serving_three(folder, [release] * 3) as servers, client_of(*servers) as client:
         await until(lambda: client.cluster_version == version)
         yield client

@@ -14,7 +14,7 @@ from fake_replica import Answers, Peer, Request, answer, connected, lose_session
 
 import raftcoord
 from raftcoord import aio
-from raftcoord.client.ownership import current_owner, for_its_caller
+from raftcoord.client.ownership import current_owner, owned_by_caller
 from raftcoord.objects.lock import operations as locks
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.semaphore import operations as semaphores
@@ -109,7 +109,7 @@ async def test_a_release_is_not_refused_because_much_waits_to_be_sent(
     peer: Peer, client: aio.Client, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, release = await held(kind, client)
-    connection = client.core.exchange.connection
+    connection = client.core.dispatcher.connection
     assert connection is not None
     monkeypatch.setattr("raftcoord.client.session.send_queue.UNSENT_MAX", 0)
     connection.writable = False
@@ -118,7 +118,7 @@ async def test_a_release_is_not_refused_because_much_waits_to_be_sent(
 
     def go_on() -> None:
         connection.writable = True
-        client.core.exchange.outbox.pump()
+        client.core.dispatcher.send_queue.pump()
 
     asyncio.get_running_loop().call_later(0.01, go_on)
     await release()
@@ -412,7 +412,7 @@ async def test_a_claim_may_be_awaited_again_when_there_was_nothing(peer: Peer, c
     assert (await claim).value == "item"
 
 
-@for_its_caller
+@owned_by_caller
 async def call(seen: list[object], *inner: Coroutine[Any, Any, None]) -> None:
     """Note the owner, at the beginning and at the end; await other coroutines in between."""
     seen.append(current_owner())

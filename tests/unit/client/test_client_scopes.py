@@ -24,7 +24,7 @@ import pytest
 import raftcoord
 from raftcoord import aio
 from raftcoord.client.current import registry
-from raftcoord.client.current.scopes import follow_threads
+from raftcoord.client.current.scopes import propagate_scopes_to_threads
 from raftcoord.client.current.spawn import _configuration
 from raftcoord.client.states import ClientState
 from raftcoord.sync import client as sync_client
@@ -43,9 +43,9 @@ def nobody_to_connect_to(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(aio.Client, "connect", connect)
     monkeypatch.setattr(threading.Thread, "start", threading.Thread.start)
     monkeypatch.setattr(ThreadPoolExecutor, "submit", ThreadPoolExecutor.submit)
-    follow_threads.cache_clear()
+    propagate_scopes_to_threads.cache_clear()
     yield
-    follow_threads.cache_clear()
+    propagate_scopes_to_threads.cache_clear()
 
 
 def client(namespace: str, **options: Any) -> raftcoord.Client:
@@ -152,7 +152,7 @@ def test_callbacks_belong_to_the_request_that_registers_them() -> None:
         wait()
 
         async def tell() -> None:
-            own.aio._tell(ClientState.SUSPENDED)
+            own.aio._notify_listeners(ClientState.SUSPENDED)
             on_lost = lock._aio._holdings._on_lost  # type: ignore[attr-defined]
             on_lost()
 
@@ -217,7 +217,7 @@ def test_an_asyncio_listener_belongs_to_the_task_that_adds_it() -> None:
                     shared.add_listener(note_later)
                     await asyncio.sleep(0.01)
                     if namespace == "a":
-                        shared._tell(ClientState.SUSPENDED)
+                        shared._notify_listeners(ClientState.SUSPENDED)
                     await asyncio.sleep(0.01)
 
             def note(_: object) -> None:
@@ -513,7 +513,7 @@ def wrap_run(calls: list[str]) -> None:
 def test_another_library_may_wrap_the_same_functions(first: str) -> None:
     calls: list[str] = []
     if first == "raftcoord":
-        follow_threads()
+        propagate_scopes_to_threads()
     wrap_run(calls)
     assert in_thread(lambda: used_in_the_block(lambda: in_thread(current))) == "main"
     assert calls == ["run", "run"]

@@ -50,7 +50,7 @@ async def test_the_write_buffer_is_bounded_also_on_a_new_connection(peer: Peer, 
     buffered = 0
     for _ in range(100):
         await asyncio.sleep(0.002)
-        connection = client.core.exchange.connection
+        connection = client.core.dispatcher.connection
         if connection is not None:
             buffered = max(buffered, connection._transport.get_write_buffer_size())
     assert 0 < buffered <= 2 * WRITE_BUFFER_BYTES_MAX + len(VALUE)
@@ -62,7 +62,7 @@ async def test_the_write_buffer_is_bounded_also_on_a_new_connection(peer: Peer, 
 
 @connected(reads=False)
 async def test_calls_at_different_times_may_fill_the_write_buffer_too(peer: Peer, client: aio.Client) -> None:
-    connection = client.core.exchange.connection
+    connection = client.core.dispatcher.connection
     assert connection is not None
     setting = []
     while connection.writable:
@@ -101,7 +101,7 @@ async def test_a_bad_argument_fails_only_its_own_call(peer: Peer, client: aio.Cl
 @connected()
 async def test_the_first_of_many_unsent_calls_is_found_at_once(client: aio.Client) -> None:
     """The first of a dict is found by walking over all that were taken from its front: that is quadratic."""
-    assert isinstance(client.core.exchange.outbox.unsent, OrderedDict)
+    assert isinstance(client.core.dispatcher.send_queue.unsent, OrderedDict)
 
 
 class _EvenRng(SystemRng):
@@ -125,7 +125,7 @@ async def test_a_busy_replica_is_asked_less_and_less_often(
     call_later = loop.call_later
 
     def noted(delay: float, callback: Any, *arguments: Any, **options: Any) -> Any:
-        if callback == client.core.exchange.outbox._repeat:
+        if callback == client.core.dispatcher.send_queue._retry:
             pauses.append(delay)
             delay = 0
         return call_later(delay, callback, *arguments, **options)

@@ -14,11 +14,11 @@ from fake_replica import on_jumping_time
 from server_harness import RawClient, leader_of, serving, serving_three, session_options
 
 from raftcoord import Admin, aio
-from raftcoord.client.net.standby import AGAIN_AFTER_S, PAUSE_S
+from raftcoord.client.net.standby import PAUSE_S, RETRY_AFTER_S
 from raftcoord.client.states import ClientState
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.server.net.connection import OBSERVER_SILENCE_S, ConnectionState
+from raftcoord.server.net.connection import OBSERVER_IDLE_TIMEOUT_S, ConnectionState
 from raftcoord.server.replica import ReplicaServer
 
 SECRET = "a secret of the replicas"
@@ -60,7 +60,7 @@ async def test_they_last_as_long_as_the_client(tmp_path: Path) -> None:
         async with connected(servers):
             await let_pass(LEISURE_S)
             accepted = [server.metrics.connections_accepted for server in servers]
-            await let_pass(3 * OBSERVER_SILENCE_S)
+            await let_pass(3 * OBSERVER_IDLE_TIMEOUT_S)
             assert sum(map(standing_by, servers)) == 2
             assert [server.metrics.connections_accepted for server in servers] == accepted
             assert not any(server.metrics.rejected for server in servers)
@@ -73,7 +73,7 @@ async def test_a_replica_that_comes_back_gets_one_again(tmp_path: Path) -> None:
         follower = next(server for server in servers if not server.gateway.is_serving)
         for connection in follower.gateway.connections:
             connection.close()
-        await let_pass(AGAIN_AFTER_S + LEISURE_S)
+        await let_pass(RETRY_AFTER_S + LEISURE_S)
         assert standing_by(follower) == 1
         assert len(client.core._standby) == 2
 
@@ -136,7 +136,7 @@ async def test_who_has_only_one_asks_it_first_who_leads(tmp_path: Path) -> None:
             name = next(iter(client.core._standby._ready))
             client.core._standby._close(name)
             accepted = sum(server.metrics.connections_accepted for server in servers)
-            client.core.leave("the test wants it")
+            client.core.disconnect("the test wants it")
             await until(lambda: client.state is ClientState.CONNECTED)
             assert sum(server.metrics.connections_accepted for server in servers) - accepted == 1
             await let_pass(LEISURE_S)

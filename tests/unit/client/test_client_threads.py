@@ -29,7 +29,7 @@ from raftcoord.objects.topic import operations as topics
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol import sessions
 from raftcoord.protocol.errors import Code
-from raftcoord.sync.loop_thread import LoopThread, _holder, call, loop_thread, stop_loop_thread
+from raftcoord.sync.loop_thread import LoopThread, _process_state, call, loop_thread, stop_loop_thread
 
 THREADS: set[str] = set()
 NAMES: dict[Any, Any] = {
@@ -278,7 +278,7 @@ def test_a_thread_does_not_wait_for_a_call_that_was_cancelled_before_its_first_s
 def test_after_the_thread_was_stopped_the_next_call_starts_another_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_holder, "threads", {})  # that of this process has work
+    monkeypatch.setattr(_process_state, "threads", {})  # that of this process has work
     before = loop_thread()
     assert stop_loop_thread()
     assert loop_thread() is not before
@@ -358,8 +358,8 @@ def test_two_tasks_of_one_run_do_not_share_a_lock(client: raftcoord.Client, peer
 
 def test_a_callback_that_exits_ends_no_other_callback(caplog: pytest.LogCaptureFixture) -> None:
     called = threading.Event()
-    loop_thread().call_back(sys.exit)
-    loop_thread().call_back(called.set)
+    loop_thread().run_callback(sys.exit)
+    loop_thread().run_callback(called.set)
     assert called.wait(10)
     assert "callback_exited" in caplog.text
 
@@ -371,18 +371,18 @@ def test_a_callback_may_be_an_async_def() -> None:
         await asyncio.sleep(0)
         called.set()
 
-    loop_thread().call_back(call)
+    loop_thread().run_callback(call)
     assert called.wait(10)
 
 
 def test_the_end_of_a_program_is_no_loss_of_its_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     lost: list[str] = []
     called = threading.Event()
-    loop_thread().call_back(bool)  # there is a thread for callbacks already
+    loop_thread().run_callback(bool)  # there is a thread for callbacks already
     with monkeypatch.context() as patch:
-        patch.setattr("raftcoord.sync.loop_thread._holder.exiting_thread", threading.current_thread())
-        loop_thread().call_back(lambda: lost.append("the lock"))
-    loop_thread().call_back(called.set)
+        patch.setattr("raftcoord.sync.loop_thread._process_state.exiting_thread", threading.current_thread())
+        loop_thread().run_callback(lambda: lost.append("the lock"))
+    loop_thread().run_callback(called.set)
     assert called.wait(10)
     assert lost == []
 
@@ -397,7 +397,7 @@ def test_the_end_of_a_program_is_no_loss_of_its_locks(monkeypatch: pytest.Monkey
 def test_green_threads_are_refused_by_name(
     monkeypatch: pytest.MonkeyPatch, name: str, module: dict[str, Any], nobody: str
 ) -> None:
-    monkeypatch.setattr("raftcoord.sync.loop_thread._holder.threads", {})
+    monkeypatch.setattr("raftcoord.sync.loop_thread._process_state.threads", {})
     for path, patcher in module.items():
         monkeypatch.setitem(sys.modules, path, patcher)
     with pytest.raises(RuntimeError, match=f"{name} has replaced"):

@@ -17,7 +17,7 @@ from raftcoord import Admin, aio
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.authentication import NONCE_BYTES, PROVE
 from raftcoord.protocol.errors import AuthenticationFailed, Code, NotConnected
-from raftcoord.protocol.tokens import SECRET_BEARER, Token
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL, Token
 from raftcoord.runtime import MonotonicClock
 from raftcoord.runtime.tls import NO_FILES, Certificate
 
@@ -38,7 +38,7 @@ async def test_a_client_proves_what_it_knows_and_is_told_what_is_wrong(tmp_path:
         async with client_of(address, SECRET) as client:
             await aio.Variable("x", client).set(1)
             (connection,) = server.gateway.connections
-            assert connection.bearer == SECRET_BEARER
+            assert connection.principal == SECRET_PRINCIPAL
             assert connection.certificate
         for client, text in (
             (client_of(address, "another secret of some"), "the `secret` is another one there"),
@@ -60,13 +60,13 @@ async def test_the_audit_log_has_who_did_not_prove_a_token(
             await unknown.connect()
         await unknown.close()
         liar = await RawClient.connect(server)
-        question = {"token": SECRET_BEARER, "nonce": bytes(NONCE_BYTES)}
+        question = {"token": SECRET_PRINCIPAL, "nonce": bytes(NONCE_BYTES)}
         assert (await liar.hello(PROVE, question))[2] == Code.OK
         assert (await liar.hello("observer", {"proof": bytes(32)}))[2] == Code.UNAUTHENTICATED
     entries: list[Any] = [each.args for each in caplog.records if each.name == "raftcoord.audit"]
     assert [(entry["event"], entry["token"], entry["missing"]) for entry in entries] == [
         ("refused", "worker", "a token of this cluster"),
-        ("refused", SECRET_BEARER, "the secret of this token"),
+        ("refused", SECRET_PRINCIPAL, "the secret of this token"),
     ]
 
 
@@ -187,7 +187,7 @@ async def test_what_is_no_token_is_told_at_once(monkeypatch: pytest.MonkeyPatch,
     client = client_of(free_address())
     with pytest.raises(AuthenticationFailed, match=text):
         await client.connect()
-    answer = await (await client.ask_follower("rights"))
+    answer = await (await client.request_from_follower("rights"))
     assert answer is not None
     assert answer[0] == Code.UNAUTHENTICATED
     assert text in answer[1]

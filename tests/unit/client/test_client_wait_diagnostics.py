@@ -15,11 +15,11 @@ from server_harness import free_address, serving
 
 import raftcoord
 from raftcoord import Admin, aio
-from raftcoord.client.core import TELL_AFTER_S
-from raftcoord.client.net.handshake import final_refusal
+from raftcoord.client.core import WARN_AFTER_S
+from raftcoord.client.net.handshake import permanent_rejection
 from raftcoord.client.session.dispatcher import CANCEL_GRACE_S
 from raftcoord.client.states import ClientState
-from raftcoord.protocol.authentication import ClientSide, Credential
+from raftcoord.protocol.authentication import ClientAuthExchange, Credential
 from raftcoord.protocol.errors import (
     AuthenticationFailed,
     CallTimeout,
@@ -56,7 +56,7 @@ SILENT = None
     ],
 )
 def test_which_refusals_are_those_of_a_cluster(codes: list[int | None], final: int | None) -> None:
-    assert final_refusal(codes) == final
+    assert permanent_rejection(codes) == final
 
 
 def refuse_from_now_on(leader: Peer, code: Code, *others: Peer) -> None:
@@ -95,7 +95,7 @@ async def test_a_wait_without_end_ends_with_the_reason_although_an_address_is_si
 def test_a_thread_gets_the_reason_too(peer: Peer, client: raftcoord.Client) -> None:
     peer.hello = lambda number, options: refusal(Code.UNAUTHENTICATED, "this is why")
     core = client.aio.core
-    core.loop.call_soon_threadsafe(core.leave, "the test wants it")
+    core.loop.call_soon_threadsafe(core.disconnect, "the test wants it")
     while client.state is ClientState.CONNECTED:
         time.sleep(0.01)
     with pytest.raises(AuthenticationFailed, match="this is why"):
@@ -122,8 +122,8 @@ async def test_another_cluster_at_an_old_address_does_not_judge_the_token(tmp_pa
 
 def test_a_question_for_a_proof_names_the_cluster_only_if_it_is_known() -> None:
     credential = Credential("worker", b"w" * 32)
-    assert "cluster" not in ClientSide(credential, b"", b"").question[3]
-    assert ClientSide(credential, b"", b"", "P").question[3]["cluster"] == "P"
+    assert "cluster" not in ClientAuthExchange(credential, b"", b"").challenge[3]
+    assert ClientAuthExchange(credential, b"", b"", "P").challenge[3]["cluster"] == "P"
 
 
 # No leader is reached.
@@ -215,7 +215,7 @@ async def test_who_reaches_only_followers_is_told_which_address_is_missing(
             connection.transport.abort()
     caplog.set_level(logging.WARNING)
     text = f"must reach the client port of every replica.*not reached: {nobody}"
-    await let_pass(TELL_AFTER_S - 1)
+    await let_pass(WARN_AFTER_S - 1)
     assert "no_leader_reached" not in caplog.text
     for call in (client.connect("20s"), aio.Queue("q", client=client).get(timeout="20s")):
         with pytest.raises(RaftcoordError, match=text):

@@ -18,7 +18,7 @@ from raftcoord.objects.store.operations import CommitInOrder
 from raftcoord.protocol import sessions
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import CallTimeout, Code, LockLost, UnsupportedVersion
-from raftcoord.protocol.requests import refusal_of
+from raftcoord.protocol.requests import validate_operation
 from raftcoord.protocol.values import VALUE_BYTES_MAX
 
 
@@ -70,8 +70,8 @@ def test_operations_of_releases_take_nothing_new(newest: Harness) -> None:
         [44, b"q", [b"v"], None, 0, None, 0, 0, None, 5, False],
     )
     for plain in ([32, b"q", [b"v"], options], [33, b"q", 1, options], [177, [], [timed_put]]):
-        assert refusal_of(plain, newest.machine.requests) is not None
-    assert refusal_of([182, [], [timed_put]], newest.machine.requests) is None
+        assert validate_operation(plain, newest.machine.requests) is not None
+    assert validate_operation([182, [], [timed_put]], newest.machine.requests) is None
 
 
 NEW = (ClaimMany, PutTimed, queues.GetTimed, queues.Clear, queues.ConfigureTimed, CommitInOrder)

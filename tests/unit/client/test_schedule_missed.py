@@ -35,10 +35,10 @@ def _now(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compat_handle, "time", SimpleNamespace(time=lambda: (TIMES[-1] + 1) / 1000))
 
 
-def _runner(client: aio.Client, every: str, missed: Literal["last", "all"]) -> compat_handle.Runner:
+def _runner(client: aio.Client, every: str, missed: Literal["last", "all"]) -> compat_handle.LegacyRunner:
     schedule = aio.Schedule("nightly", "jobs", every=every, missed=missed, client=client)
-    plan = schedule._planned("run")
-    return compat_handle.Runner(schedule, plan.times, plan.queue, plan.definition)
+    plan = schedule._require_plan("run")
+    return compat_handle.LegacyRunner(schedule, plan.times, plan.queue, plan.definition)
 
 
 def _put(commit: Commit) -> list[int]:

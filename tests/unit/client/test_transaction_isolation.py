@@ -17,7 +17,7 @@ import raftcoord
 from raftcoord import aio
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.store.operations import Commit, CommitInOrder, ReadTogether
-from raftcoord.objects.store.transaction_handle import ReadsDiffer
+from raftcoord.objects.store.transaction_handle import ReadConflict
 from raftcoord.objects.topic.operations import Publish
 from raftcoord.objects.variable import operations as variables
 from raftcoord.protocol.cluster import RaiseVersion
@@ -107,7 +107,7 @@ def test_the_function_of_a_thread_is_called_again(version: int) -> None:
                 bank.move()
             try:
                 raise NotEnough(first + transaction.get(b))
-            except ReadsDiffer as error:
+            except ReadConflict as error:
                 caught.append(error)
                 raise
 

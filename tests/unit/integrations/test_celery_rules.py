@@ -10,28 +10,28 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from kombu import Connection
 
-from benchmarks.tasks.crashes import Note, faults_in
-from raftcoord.brokers.clients import Place, place_of, without_token
-from raftcoord.celery.beat import StaysWithBeat, times_of
-from raftcoord.celery.messages import delivered, item_of, options_of, payload_of
+from benchmarks.tasks.crashes import TaskRun, find_anomalies
+from raftcoord.brokers.clients import BrokerConfig, parse_url, redact_url
+from raftcoord.celery.beat import NotSchedulable, schedule_arguments
+from raftcoord.celery.messages import decode_message, delivered_payload, encode_message, put_options
 from raftcoord.celery.routing import Binding, Target
-from raftcoord.celery.transport import place_of_connection
+from raftcoord.celery.transport import connection_config
 from raftcoord.protocol.cron import Cron
 
 
 @pytest.mark.parametrize(
     ("url", "place"),
     [
-        ("raftcoord://", Place("", "celery")),
-        ("raftcoord:///shop/", Place("", "shop")),
-        ("raftcoord://a,b:7401,[::1]:7402", Place("a:7400,b:7401,[::1]:7402", "celery")),
-        ("raftcoord://:secret@a/my%20shop", Place("a:7400", "my shop", "secret")),
-        ("raftcoord://secret@a", Place("a:7400", "celery", "secret")),
+        ("raftcoord://", BrokerConfig("", "celery")),
+        ("raftcoord:///shop/", BrokerConfig("", "shop")),
+        ("raftcoord://a,b:7401,[::1]:7402", BrokerConfig("a:7400,b:7401,[::1]:7402", "celery")),
+        ("raftcoord://:secret@a/my%20shop", BrokerConfig("a:7400", "my shop", "secret")),
+        ("raftcoord://secret@a", BrokerConfig("a:7400", "celery", "secret")),
     ],
 )
 def test_a_url_names_hosts_namespace_and_token(url, place):
-    assert place_of(url, "celery") == place == place_of_connection(Connection(url))
-    assert "secret" not in without_token(url) + repr(place) + Connection(url).as_uri() + repr(Connection(url))
+    assert parse_url(url, "celery") == place == connection_config(Connection(url))
+    assert "secret" not in redact_url(url) + repr(place) + Connection(url).as_uri() + repr(Connection(url))
 
 
 def test_one_of_several_urls_means_the_same():
@@ -39,14 +39,14 @@ def test_one_of_several_urls_means_the_same():
         "raftcoord://a:1/shop;raftcoord://:secret@b:2/shop", transport_options={"timeout": 3}
     )
     connection.maybe_switch_next()
-    assert place_of_connection(connection) == Place("b:2", "shop", "secret", timeout=3)
+    assert connection_config(connection) == BrokerConfig("b:2", "shop", "secret", timeout=3)
     assert connection.as_uri() == "raftcoord://:**@b:2/shop"
 
 
 @pytest.mark.parametrize("url", ["redis://:secret@a", "raftcoord://a:secret", "raftcoord://a?token=secret"])
 def test_a_wrong_url_is_told_without_its_token(url):
     with pytest.raises(ValueError, match="raftcoord://host:7400") as raised:
-        place_of(url, "celery")
+        parse_url(url, "celery")
     assert "secret" not in str(raised.value)
 
 
@@ -71,32 +71,32 @@ def message(headers=None, **properties):
 
 def test_a_message_is_stored_whole():
     sent = message({"when": datetime(2030, 1, 2, tzinfo=UTC), "ü": [1]}, priority=3)
-    assert payload_of(item_of(sent)) == sent
+    assert decode_message(encode_message(sent)) == sent
 
 
 @pytest.mark.parametrize("item", [None, "ab", [1, 2], ["{", b""], ["[]", b""], ['{"headers": 1}', b""]])
 def test_what_is_no_message_is_refused(item):
     with pytest.raises(ValueError, match="no message"):
-        payload_of(item)
+        decode_message(item)
 
 
 def test_how_a_message_is_put():
     task = {"task": "t", "id": "1"}
-    assert options_of(message(priority=200, expiration="1500"), 9000) == {"priority": 9, "ttl": 1.5}
-    assert options_of(message(expiration="0"), None)["ttl"] == 0.001
-    assert options_of(message(task, expiration="1500"), None) == {"priority": 0}  # its worker revokes it
+    assert put_options(message(priority=200, expiration="1500"), 9000) == {"priority": 9, "ttl": 1.5}
+    assert put_options(message(expiration="0"), None)["ttl"] == 0.001
+    assert put_options(message(task, expiration="1500"), None) == {"priority": 0}  # its worker revokes it
     for eta in (None, "soon", "2001-01-01T00:00:00+00:00"):
-        assert "delay" not in options_of(message({**task, "eta": eta}), None)
+        assert "delay" not in put_options(message({**task, "eta": eta}), None)
     in_an_hour = datetime.now(UTC) + timedelta(hours=1)
     for eta in (in_an_hour, in_an_hour.replace(tzinfo=None)):
-        assert 3000 < options_of(message({**task, "eta": eta.isoformat()}), None)["delay"] <= 3600
+        assert 3000 < put_options(message({**task, "eta": eta.isoformat()}), None)["delay"] <= 3600
 
 
 def test_each_turn_has_an_id_of_its_own():
     def turn(schedule, due, deliveries=1):
-        item = item_of(message({"task": "t", "id": "same"}, expiration="60000"))
+        item = encode_message(message({"task": "t", "id": "same"}, expiration="60000"))
         claim = SimpleNamespace(value=item, deliveries=deliveries, headers={"schedule": schedule, "due": due})
-        return delivered(claim)["headers"]
+        return delivered_payload(claim)["headers"]
 
     one, two = "2030-01-01T00:00:00+00:00", "2030-01-01T00:00:01+00:00"
     assert turn("a", one)["id"] == turn("a", one, deliveries=2)["id"] == turn("a", one)["root_id"]
@@ -120,7 +120,7 @@ def some_of(values):
 def test_the_cluster_is_due_when_a_crontab_is(app, minute, hour, day, month, weekday):
     for days in ({"day_of_month": day}, {"day_of_week": weekday}):
         crontab = schedules.crontab(minute, hour, month_of_year=month, app=app, **days)
-        times = times_of(crontab, app)
+        times = schedule_arguments(crontab, app)
         cron, last = Cron(times["cron"], times["tz"]), datetime(2030, 1, 31, 23, 58, tzinfo=UTC)
         for _ in range(5):
             crontab.nowfun = last.replace  # older releases of Celery look at today's date
@@ -133,8 +133,8 @@ def test_times_are_written_as_people_do():
     zurich = Celery(set_as_current=False)
     zurich.conf.timezone = "Europe/Zurich"
     crontab = schedules.crontab("*/15", "6,8-11", "mon-fri", app=zurich)
-    assert times_of(crontab, zurich) == {"cron": "*/15 6,8-11 * * 1-5", "tz": "Europe/Zurich"}
-    assert times_of(schedules.schedule(90), zurich) == {"every": 90}
+    assert schedule_arguments(crontab, zurich) == {"cron": "*/15 6,8-11 * * 1-5", "tz": "Europe/Zurich"}
+    assert schedule_arguments(schedules.schedule(90), zurich) == {"every": 90}
 
 
 class Own(schedules.schedule):
@@ -152,15 +152,15 @@ class Own(schedules.schedule):
     ],
 )
 def test_what_stays_with_beat(app, when, reason):
-    with pytest.raises(StaysWithBeat, match=reason):
-        times_of(when, app)
+    with pytest.raises(NotSchedulable, match=reason):
+        schedule_arguments(when, app)
 
 
 def tick(second, task_id=None):
-    return Note(task_id or f"tick {second}", "tick", f"2030-01-01T00:00:0{second}+00:00", 0.0)
+    return TaskRun(task_id or f"tick {second}", "tick", f"2030-01-01T00:00:0{second}+00:00", 0.0)
 
 
-GOOD = [Note("1", "7", "-", 0.0), Note("o", "often", "-", 0.0), tick(1), tick(2), tick(2), tick(3)]
+GOOD = [TaskRun("1", "7", "-", 0.0), TaskRun("o", "often", "-", 0.0), tick(1), tick(2), tick(2), tick(3)]
 
 
 @pytest.mark.parametrize(
@@ -168,11 +168,11 @@ GOOD = [Note("1", "7", "-", 0.0), Note("o", "often", "-", 0.0), tick(1), tick(2)
     [
         (GOOD, "^$"),
         (GOOD[1:], r"task 1 noted \[\]"),
-        ([*GOOD, Note("1", "8", "-", 0.0)], "and not 7"),
+        ([*GOOD, TaskRun("1", "8", "-", 0.0)], "and not 7"),
         ([*GOOD, tick(5)], "after the turn"),
         ([*GOOD, tick(2, "another id")], "after the turn"),
         ([GOOD[0], *GOOD[2:]], "never ran"),
     ],
 )
 def test_the_judge_of_crashes_notices(notes, fault):
-    assert re.search(fault, "\n".join(faults_in(notes, {"1": "7"})))
+    assert re.search(fault, "\n".join(find_anomalies(notes, {"1": "7"})))

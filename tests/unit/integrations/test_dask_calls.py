@@ -19,7 +19,7 @@ from interrupting import everywhere
 import raftcoord
 from raftcoord import aio, dask
 from raftcoord.dask import outbox
-from raftcoord.dask.names import Record, encode, seconds, shorter
+from raftcoord.dask.names import Record, encode, min_timeout, seconds
 from raftcoord.dask.variable import StoredVariable
 from raftcoord.objects.queue import operations as queues
 from raftcoord.objects.topic import operations as topics
@@ -145,8 +145,14 @@ def test_what_is_refused_every_time(bad: Any) -> None:
 
 
 def test_shorter() -> None:
-    assert shorter(None, None) is None
-    assert shorter(1.0, None) == shorter(None, 1.0) == shorter(1.0, 2.0) == shorter(2.0, 1.0) == 1.0
+    assert min_timeout(None, None) is None
+    assert (
+        min_timeout(1.0, None)
+        == min_timeout(None, 1.0)
+        == min_timeout(1.0, 2.0)
+        == min_timeout(2.0, 1.0)
+        == 1.0
+    )
 
 
 @threaded()

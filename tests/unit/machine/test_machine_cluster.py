@@ -7,27 +7,29 @@ import pytest
 from machine_harness import Harness, by_leader, entry, restored, snapshot
 
 from raftcoord.machine import Machine, MachineError
-from raftcoord.machine.outcome import Agreed, Frozen
+from raftcoord.machine.outcome import HashCheckFinished, HashCheckStarted
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import BeginCluster, BeginComparison, EndComparison, RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 
-NEXT = Release("7.0.0", (*THIS_RELEASE.brought, "7.0.0"))
-TOO_OLD = rf"version {NEXT.newest}, .* up to {THIS_RELEASE.newest}: install raftcoord 7\.0\.0 or newer"
+NEXT = Release("7.0.0", (*THIS_RELEASE.first_releases, "7.0.0"))
+TOO_OLD = (
+    rf"version {NEXT.max_version}, .* up to {THIS_RELEASE.max_version}: install raftcoord 7\.0\.0 or newer"
+)
 RUN = 5
 
 
 def taking_part() -> Harness:
     harness = Harness()
-    harness.machine.run = RUN
+    harness.machine.run_id = RUN
     return harness
 
 
-def begin(harness: Harness, *runs: int) -> Frozen | Agreed | None:
+def begin(harness: Harness, *runs: int) -> HashCheckStarted | HashCheckFinished | None:
     """Begin a comparison; return how this machine takes part in it."""
-    comparisons = harness.apply(by_leader(BeginComparison(list(runs)))).comparisons
+    comparisons = harness.apply(by_leader(BeginComparison(list(runs)))).hash_checks
     return comparisons[0] if comparisons else None
 
 
@@ -54,19 +56,19 @@ def test_a_cluster_may_begin_to_count_anywhere_and_never_counts_back(harness: Ha
 def test_an_older_release_stops_at_the_rise_and_says_what_it_needs() -> None:
     machine = Machine(KINDS)
     with pytest.raises(MachineError, match=TOO_OLD):
-        machine.apply_entry(entry(0, by_leader(RaiseVersion(NEXT.newest, "7.0.0"))))
+        machine.apply_entry(entry(0, by_leader(RaiseVersion(NEXT.max_version, "7.0.0"))))
     assert machine.version == 1
 
 
 def test_an_older_release_refuses_the_snapshot_of_a_cluster_that_has_risen() -> None:
     newer = Machine(KINDS, NEXT)
     assert restored(snapshot(newer)).version == 1  # until then it can go back
-    newer.apply(0, [by_leader(RaiseVersion(NEXT.newest, "7.0.0"))])
+    newer.apply(0, [by_leader(RaiseVersion(NEXT.max_version, "7.0.0"))])
     with pytest.raises(ValueError, match=TOO_OLD):
         restored(snapshot(newer))
     again = Machine(KINDS, NEXT)
     again.restore([snapshot(newer)])
-    assert again.version == NEXT.newest
+    assert again.version == NEXT.max_version
 
 
 def test_releases_with_other_kinds_of_objects_write_the_same_bytes() -> None:
@@ -74,7 +76,7 @@ def test_releases_with_other_kinds_of_objects_write_the_same_bytes() -> None:
     assert snapshot(older) == snapshot(newer)
     unpacker = msgpack.Unpacker()
     unpacker.feed(snapshot(newer))
-    assert unpacker.unpack()[2] == THIS_RELEASE.brought[0]
+    assert unpacker.unpack()[2] == THIS_RELEASE.first_releases[0]
 
 
 def test_only_those_that_are_named_take_part_and_all_count() -> None:
@@ -95,7 +97,7 @@ def test_a_comparison_sees_the_state_at_its_point_also_in_the_middle_of_a_batch(
     applied = harness.machine.apply_entry(entry(0, by_leader(BeginComparison([RUN])), change))
     client.sequence = 3
     client.send(variable.Delete(b"w"))
-    (frozen,) = applied.comparisons
+    (frozen,) = applied.hash_checks
     assert b"".join(frozen.slices) == snapshot(other)
 
 
@@ -104,18 +106,18 @@ def test_a_comparison_is_skipped_while_a_snapshot_is_written_and_ends_when_one_b
     for number in range(3):
         harness.open().send(variable.Set(bytes([number + 1]), b"\x01"))
     writing = harness.machine.begin_snapshot()
-    assert begin(harness, RUN) == Frozen(1, None)
+    assert begin(harness, RUN) == HashCheckStarted(1, None)
     assert len(b"".join(writing)) > 100
     frozen = begin(harness, RUN)
     written = snapshot(harness.machine)
     with pytest.raises(RuntimeError, match="another snapshot"):
         list(frozen.slices)
     assert snapshot(harness.machine) == written
-    assert harness.machine._context.copies.is_at_rest
+    assert harness.machine._context.cow.is_at_rest
 
 
 def test_the_end_of_a_comparison_is_told_and_changes_nothing(harness: Harness) -> None:
     before = snapshot(harness.machine)
     applied = harness.apply(by_leader(EndComparison(7, b"d" * 32, 1)))
-    assert applied.comparisons == [Agreed(7, b"d" * 32, 1)]
+    assert applied.hash_checks == [HashCheckFinished(7, b"d" * 32, 1)]
     assert snapshot(harness.machine) == before

@@ -71,7 +71,7 @@ def test_deadlines_that_were_moved_do_not_pile_up(
     for number in range(200):
         client.send(Set(b"%d" % (number % 3), V, ttl_ms=1000 - number))
     held = harness.machine._context.deadlines
-    assert len(held._heap) + len(held._older) <= 2 * (2 * 3 + 10)
+    assert len(held._heap) + len(held._old_heap) <= 2 * (2 * 3 + 10)
     assert harness.machine.next_deadline_ms() == 801
 
 
@@ -94,7 +94,7 @@ def test_the_heap_is_as_good_as_looking_at_all(seed: int, monkeypatch: pytest.Mo
         else:
             now_ms = rng.randrange(100)
             due = []
-            while (taken := heap.take_due(now_ms)) is not None:
+            while (taken := heap.pop_due(now_ms)) is not None:
                 assert taken[0] is kind
                 due.append(taken[1])
             expected = sorted((when, one) for one, when in all_of_them.items() if when[0] <= now_ms)
@@ -113,7 +113,7 @@ def test_no_change_goes_through_all_deadlines(monkeypatch: pytest.MonkeyPatch) -
     for _ in range(5000):
         heap.set(kind, b"short", 100, 1)
         heap.clear(kind, b"short")
-        sizes.append(len(heap._older))
+        sizes.append(len(heap._old_heap))
     assert max(sizes) > 1000, "there was no need to drop entries"
     assert min(sizes) == 0
     assert all(after > before - 5 for before, after in pairwise(sizes))

@@ -12,13 +12,13 @@ from machine_harness import Client, Harness, by_leader
 from raftcoord.machine import sorted_list as runs_module
 from raftcoord.machine import table
 from raftcoord.machine.outcome import BEHIND
-from raftcoord.machine.sorted_list import Run
+from raftcoord.machine.sorted_list import SortedList
 from raftcoord.machine.table import Table
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Changes, List
 from raftcoord.objects.variable import operations as variable
-from raftcoord.objects.variable.state import Recent
+from raftcoord.objects.variable.state import RecentChanges
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_name, pack_value, unpack_value
@@ -57,11 +57,11 @@ def test_a_table_has_its_names_in_order(seed: int, monkeypatch: pytest.MonkeyPat
         else:
             names[name] = step
         if step > 200 and rng.random() < 0.1:
-            while (runs := names.runs()) is None:
+            while (runs := names.sorted_names()) is None:
                 pass
             for length in (1, 2):
                 begin = rng.randbytes(rng.randrange(3))
-                run = runs.get(length, Run[bytes]())
+                run = runs.get(length, SortedList[bytes]())
                 expected = sorted(one for one in names if len(one) == length and one >= begin)
                 assert list(run.values_from(begin)) == expected
 
@@ -181,8 +181,8 @@ def test_the_last_change_of_each_variable_in_a_folder(harness: Harness, client: 
     assert number == start + 5
     assert found == [[pack_name("a/2"), None, start + 1], [pack_name("a/1"), VALUE, start + 4]]
     assert changes(number) == [number, []]
-    assert harness.machine.follow(Changes(None, "a/", number)) is None
-    assert harness.machine.follow(Changes(None, "a/", number + 1)) is BEHIND
+    assert harness.machine.follower_query(Changes(None, "a/", number)) is None
+    assert harness.machine.follower_query(Changes(None, "a/", number + 1)) is BEHIND
     harness.restore()
     assert changes(start) == [number, None]
     assert changes(number) == [number, []]
@@ -190,9 +190,9 @@ def test_the_last_change_of_each_variable_in_a_folder(harness: Harness, client: 
 
 def test_a_replica_remembers_only_the_newest_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftcoord.objects.variable.state.CHANGES_MAX", 3)
-    recent = Recent()
+    recent = RecentChanges()
     for number in range(1, 6):
-        recent.note((number, b"%d" % number))
+        recent.record((number, b"%d" % number))
     assert (recent.complete_from, recent.names_since(2, b"")) == (3, {b"5": 5, b"4": 4, b"3": 3})
     assert recent.names_since(3, b"4") == {b"4": 4}
 

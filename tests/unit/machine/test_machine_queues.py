@@ -16,8 +16,8 @@ from raftcoord.objects.queue.queue import GET_BYTES_MAX
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
-from raftcoord.protocol.fullness import Fullness, SetFullness
-from raftcoord.protocol.operation import ANSWER_BYTES_MAX, BATCH_ITEMS_MAX, SEQUENCE_MAX, Operation
+from raftcoord.protocol.fullness import QuotaState, SetFullness
+from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, SEQUENCE_MAX, Operation
 from raftcoord.protocol.sessions import Cancel
 from raftcoord.protocol.values import VALUE_BYTES_MAX
 
@@ -46,7 +46,7 @@ def test_the_bound_on_an_answer_leaves_room_for_what_msgpack_adds() -> None:
 
 def test_a_drain_takes_a_bounded_part(client: Client) -> None:
     fill(client, *[MIB] * 6)
-    assert client.send(Get(Q, ALL)) == (Code.OK, [MIB] * (ANSWER_BYTES_MAX // VALUE_BYTES_MAX))
+    assert client.send(Get(Q, ALL)) == (Code.OK, [MIB] * (RESULT_BYTES_MAX // VALUE_BYTES_MAX))
     assert client.send(Get(Q, ALL)) == (Code.OK, [MIB] * 2)
     client.send(Put(Q, [b"v"] * BATCH_ITEMS_MAX))
     fill(client, b"w")
@@ -71,7 +71,7 @@ def test_items_that_came_back_count_with_their_size(harness: Harness, client: Cl
         client.send(Nack(Q, fence, 0))
     harness.restore()
     assert client.send(Get(Q, 9, wait=False))[0] is Code.TOO_LARGE
-    assert len(client.send(Get(Q, ALL))[1]) == ANSWER_BYTES_MAX // VALUE_BYTES_MAX
+    assert len(client.send(Get(Q, ALL))[1]) == RESULT_BYTES_MAX // VALUE_BYTES_MAX
 
 
 def test_the_largest_item_with_the_longest_key_fits(harness: Harness, client: Client) -> None:
@@ -139,9 +139,9 @@ def test_many_items_that_are_due_together_join_the_line_in_order_and_in_several_
     assert harness.machine.next_deadline_ms() is None
 
 
-@pytest.mark.parametrize("fullness", [Fullness.FULL, Fullness.OVERFULL])
+@pytest.mark.parametrize("fullness", [QuotaState.FULL, QuotaState.OVERFULL])
 def test_in_a_full_store_items_return_and_options_are_not_set(
-    harness: Harness, client: Client, fullness: Fullness
+    harness: Harness, client: Client, fullness: QuotaState
 ) -> None:
     client.send(Put(Q, [b"item"], wait=False))
     harness.apply(by_leader(SetFullness(fullness)))

@@ -9,7 +9,7 @@ from machine_harness import Client, Harness, by_leader
 from random_operations import LOGGED, any_operation, weighted
 
 from raftcoord.machine import context, reader_quota
-from raftcoord.machine.reader_quota import Readers
+from raftcoord.machine.reader_quota import ReaderQuota
 from raftcoord.objects.event import operations as event
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.authorization import (
@@ -23,14 +23,14 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.fullness import SetStoreLimit
 from raftcoord.protocol.operation import LeaderOperation
-from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm
 from raftcoord.protocol.tokens import SEAL_BYTES
 
 LIMIT = 400_000
 ROOM = 100_000
-READ = Rights(reads=("*",))
-WRITE = Rights(reads=("*",), writes=("jobs/",))
+READ = Permissions(reads=("*",))
+WRITE = Permissions(reads=("*",), writes=("jobs/",))
 A_LOT = 1000
 
 
@@ -59,10 +59,10 @@ class Cluster(Harness):
     def held_bytes(self) -> int:
         """What readers hold, which is the same when it is counted anew."""
         context = self.machine._context
-        anew = Readers(context.facts)
-        anew.count_anew(context.sessions.values(), self.machine._only_reads)
-        assert context.readers.held_bytes == anew.held_bytes
-        assert +context.readers._of_tokens == +anew._of_tokens
+        anew = ReaderQuota(context.metadata)
+        anew.recount(context.sessions.values(), self.machine._is_read_only)
+        assert context.reader_quota.held_bytes == anew.held_bytes
+        assert +context.reader_quota._bytes_by_token == +anew._bytes_by_token
         return anew.held_bytes
 
 
@@ -85,11 +85,11 @@ def wait_for_many(client: Client) -> int:
 def test_a_reader_waits_in_room_of_its_own_and_leaves_some_for_other_readers() -> None:
     cluster = Cluster()
     viewer, other, worker = map(cluster.open_as, ("viewer", "other", "worker"))
-    before = cluster.machine.filled_bytes
+    before = cluster.machine.quota_used_bytes
     first, second = wait_for_many(viewer), wait_for_many(other)
     assert 30 < second < first < A_LOT
     assert cluster.held_bytes <= ROOM
-    assert cluster.machine.filled_bytes <= before, "the store fills by what readers do"
+    assert cluster.machine.quota_used_bytes <= before, "the store fills by what readers do"
     assert wait_for_many(cluster.open_as("worker")) == A_LOT, "who may write is bounded by the store alone"
     assert worker.send(variable.Set(b"n", b"v"))[0] is Code.OK
 
@@ -151,12 +151,12 @@ def test_what_a_token_permits_decides_whatever_it_permitted_before() -> None:
     cluster = Cluster()
     viewer = cluster.open_as("viewer")
     wait_for_many(viewer)
-    cluster.lead(GrantRights("viewer", Rights(writes=("mine/",))))
+    cluster.lead(GrantRights("viewer", Permissions(writes=("mine/",))))
     assert cluster.held_bytes == 0
     assert viewer.send(event.Wait(b"e"))[0] is Code.WAITING
     cluster.restore()
     assert cluster.held_bytes == 0
-    cluster.lead(RevokeRights("viewer", Rights(writes=("mine/",))))
+    cluster.lead(RevokeRights("viewer", Permissions(writes=("mine/",))))
     assert cluster.open_as("viewer").send(event.Wait(b"e"))[0] is Code.WAITING
     assert cluster.held_bytes
     cluster.lead(RemoveToken("viewer"))
@@ -166,7 +166,7 @@ def test_what_a_token_permits_decides_whatever_it_permitted_before() -> None:
 def test_clusters_of_older_versions_and_without_a_limit_are_as_they_were() -> None:
     before = Cluster(version=2)
     assert wait_for_many(before.open_as("viewer")) == A_LOT
-    assert before.machine.filled_bytes == before.machine.store_bytes
+    assert before.machine.quota_used_bytes == before.machine.store_bytes
     before.lead(RaiseVersion(3, "0.3.0"))
     assert before.held_bytes > ROOM
     assert wait_for_many(before.open_as("other")) < 5
@@ -196,8 +196,8 @@ def test_the_room_of_readers_is_known_exactly_whatever_happens(seed: int) -> Non
 
 
 def test_readers_leave_room_in_the_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(context, "FREE_IN_LINE", 1)
-    monkeypatch.setattr(context, "CROWD_MAX", 6)
+    monkeypatch.setattr(context, "BROADCAST_EXEMPT_WAITERS", 1)
+    monkeypatch.setattr(context, "BROADCAST_WAITERS_MAX", 6)
     cluster = Cluster()
     viewer, worker = cluster.open_as("viewer"), cluster.open_as("worker")
     codes = [viewer.send(event.Wait(b"e"))[0] for _ in range(9)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from machine_harness import Client, Harness, restored, snapshot
 
-from raftcoord.machine.snapshot import examine
+from raftcoord.machine.snapshot import verify_snapshot
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import BeginCluster
@@ -28,7 +28,7 @@ def read(harness: Harness, offset: int, count_max: int = 100) -> tuple[Code, obj
 
 def test_a_reader_gets_what_it_had_not_read_and_is_told_of_the_gap(harness: Harness, client: Client) -> None:
     first, following = publish(client, b"\x01", b"\x02", b"\x03")
-    harness.machine.begin_anew(NUMBER)
+    harness.machine.reset_for_restore(NUMBER)
     assert read(harness, first + 1) == (Code.OK, [following, 0, [b"\x02", b"\x03"]])
     assert read(harness, following) == (Code.EMPTY, None)
     assert publish(harness.open(), b"\x04", b"\x05") == [NUMBER, NUMBER + 2]
@@ -41,10 +41,10 @@ def test_a_reader_gets_what_it_had_not_read_and_is_told_of_the_gap(harness: Harn
 
 def test_topics_survive_several_restores_and_forget_the_gaps_with_the_messages(harness: Harness) -> None:
     first, _ = publish(harness.open(), b"\x01", b"\x02")
-    harness.machine.begin_anew(NUMBER)
-    harness.machine.begin_anew(2 * NUMBER)  # nothing was published between them: one gap
+    harness.machine.reset_for_restore(NUMBER)
+    harness.machine.reset_for_restore(2 * NUMBER)  # nothing was published between them: one gap
     publish(harness.open(), b"\x03")
-    harness.machine.begin_anew(3 * NUMBER)
+    harness.machine.reset_for_restore(3 * NUMBER)
     publish(harness.open(), b"\x04")
     harness.restore()
     seen, offset = [], first
@@ -66,14 +66,14 @@ def test_topics_survive_several_restores_and_forget_the_gaps_with_the_messages(h
 def test_a_topic_without_retained_messages_goes_on_behind_the_gap(harness: Harness, client: Client) -> None:
     client.send(topic.Publish(T, 10, 100, 50, [b"\x01"]))
     harness.let_pass(60)
-    harness.machine.begin_anew(NUMBER)
+    harness.machine.reset_for_restore(NUMBER)
     assert harness.ask(topic.Status(T))[1] == [NUMBER, NUMBER, 0]
     assert publish(harness.open(), b"\x02") == [NUMBER, NUMBER + 1]
 
 
 def test_a_topic_that_is_made_again_begins_above_all_old_offsets(harness: Harness) -> None:
     publish(harness.open(), b"\x01")
-    harness.machine.begin_anew(NUMBER)
+    harness.machine.reset_for_restore(NUMBER)
     client = harness.open()
     _, following = publish(client, *[b"\x02"] * 50)
     client.send(topic.Delete(T))
@@ -83,20 +83,20 @@ def test_a_topic_that_is_made_again_begins_above_all_old_offsets(harness: Harnes
 def test_numbers_never_go_back(harness: Harness, client: Client) -> None:
     _, following = publish(client, *[b"\x02"] * 50)
     with pytest.raises(ValueError, match=f"reached offset {following}, which is not below {following}"):
-        restored(snapshot(harness.machine)).begin_anew(following)
+        restored(snapshot(harness.machine)).reset_for_restore(following)
     _, revision = client.send(variable.Set(b"v", b"\x01"))
     with pytest.raises(ValueError, match=f"counted up to {revision}, which is not below {revision}"):
-        harness.machine.begin_anew(revision)
+        harness.machine.reset_for_restore(revision)
 
 
 def test_clients_take_a_restored_cluster_for_theirs(harness: Harness) -> None:
     harness.apply(Command(0, 0, 0, BeginCluster(0xBEE)))
-    harness.machine.begin_anew(NUMBER)
+    harness.machine.reset_for_restore(NUMBER)
     assert harness.machine.identity == restored(snapshot(harness.machine)).identity == "bee"
     without = Harness()
     without.apply(Command(0, 0, 0, BeginCluster(0)))
     assert without.machine.identity == ""
-    without.machine.begin_anew(NUMBER)
+    without.machine.reset_for_restore(NUMBER)
     assert without.machine.identity
 
 
@@ -104,9 +104,9 @@ def test_a_snapshot_says_what_is_in_it(harness: Harness, client: Client) -> None
     client.send(variable.Set(b"v", b"\x01"))
     harness.let_pass(70)
     data = snapshot(harness.machine)
-    contents = examine([data])
+    contents = verify_snapshot([data])
     assert (contents.now_ms, contents.number) == (70, 2)
     assert {tag: count for tag, count in contents.counts.items() if count} == {"sessions": 1, "variables": 1}
     for damaged in (data[:-1], data[:20] + b"\x00" + data[21:], b""):
         with pytest.raises(ValueError):
-            examine([damaged])
+            verify_snapshot([damaged])

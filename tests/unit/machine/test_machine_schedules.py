@@ -24,7 +24,7 @@ from raftcoord.objects.variable.operations import Get as Read
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import Fullness, SetFullness
+from raftcoord.protocol.fullness import QuotaState, SetFullness
 from raftcoord.protocol.values import pack_value, unpack_value
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"
@@ -115,9 +115,9 @@ def test_a_full_store_or_queue_keeps_the_schedule_where_it_is(cluster: Cluster, 
     client.send(Configure(JOBS, Options(maxsize=1)))
     client.send(Keep(NAME, definition()))
     cluster.take(seen_ms=0, last_ms=BEGIN)
-    cluster.apply(by_leader(SetFullness(Fullness.FULL)))
+    cluster.apply(by_leader(SetFullness(QuotaState.FULL)))
     assert cluster.take(BEGIN + 1000, seen_ms=BEGIN) == Code.STORE_FULL
-    cluster.apply(by_leader(SetFullness(Fullness.HAS_ROOM)))
+    cluster.apply(by_leader(SetFullness(QuotaState.HAS_ROOM)))
     assert cluster.take(BEGIN + 1000, seen_ms=BEGIN) == Code.OK
     assert cluster.take(BEGIN + 2000, seen_ms=BEGIN + 1000) == Code.FULL
     client.send(Get(JOBS, 1))

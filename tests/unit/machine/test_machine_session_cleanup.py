@@ -201,7 +201,7 @@ def test_others_may_change_an_object_that_is_not_released_yet(
     for name in NAMES:
         assert other.send(change(name))[0] is Code.OK
     finish(harness)
-    assert not harness.machine._context.unreleased
+    assert not harness.machine._context.orphaned_holds
     if isinstance(change(b""), variable.Set):
         assert all(harness.ask(variable.Get(name))[0] is Code.OK for name in NAMES)
 
@@ -232,7 +232,7 @@ def test_a_cluster_from_a_backup_begins_with_nothing_held(harness: Harness) -> N
         for name in NAMES:
             client.send(lock.Acquire([b"%d %b" % (client.session, name)]))
     harness.expire(clients[0])
-    harness.machine.begin_anew(1_000_000)
+    harness.machine.reset_for_restore(1_000_000)
     assert harness.machine.is_at_rest
     assert harness.machine.counts()["locks"] == 0
 

@@ -11,7 +11,7 @@ import pytest
 from machine_harness import Client, Harness, restored, snapshot
 
 from raftcoord.machine import Machine
-from raftcoord.machine.snapshot import FORMAT_VERSION, examine, read_values
+from raftcoord.machine.snapshot import FORMAT_VERSION, read_values, verify_snapshot
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
@@ -80,10 +80,10 @@ def test_a_snapshot_with_another_number_of_objects_than_it_says_is_refused(
     for name in (b"a", b"b"):
         client.send(variable.Set(name, b"\x01"))
     values = list(read_values([snapshot(harness.machine)]))
-    assert examine(encoded(values)).counts == {"sessions": 1, "variables": 2}
+    assert verify_snapshot(encoded(values)).counts == {"sessions": 1, "variables": 2}
     for found in (values[:-1], [*values, values[-1]]):
         with pytest.raises(ValueError, match=f"has {len(found) - 1} objects instead of 3"):
-            examine(encoded(found))
+            verify_snapshot(encoded(found))
         with pytest.raises(ValueError):
             Machine(KINDS).restore(encoded(found))
 

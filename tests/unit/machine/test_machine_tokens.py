@@ -9,8 +9,8 @@ from machine_harness import Client, Harness, by_leader, restored, snapshot
 
 from raftcoord.machine import Machine
 from raftcoord.machine.sizes import size_of_stored
-from raftcoord.machine.snapshot import Stored
-from raftcoord.machine.tokens import TOKENS_MAX, Key
+from raftcoord.machine.snapshot import SnapshotObject
+from raftcoord.machine.tokens import TOKENS_MAX, SealedKey
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.protocol.authorization import (
@@ -28,11 +28,11 @@ from raftcoord.protocol.authorization import (
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation
-from raftcoord.protocol.permissions import GRANTS_MAX, Rights
+from raftcoord.protocol.permissions import PATTERNS_MAX, Permissions
 from raftcoord.protocol.sessions import Confirm, OpenSession
-from raftcoord.protocol.tokens import SEAL_BYTES, SECRET_BEARER
+from raftcoord.protocol.tokens import SEAL_BYTES, SECRET_PRINCIPAL
 
-WRITE_JOBS = Rights(writes=("jobs/",))
+WRITE_JOBS = Permissions(writes=("jobs/",))
 
 
 def seal(number: int) -> bytes:
@@ -51,12 +51,15 @@ class Cluster(Harness):
         self.applied = self.apply(by_leader(operation))
         code, payload = self.applied.results[0]
         machine = self.machine
-        items: list[Stored] = [*machine._context.sessions.values(), *machine.tokens.stored()]
-        items += [item for kind in machine._kinds for item in kind.stored()]
+        items: list[SnapshotObject] = [
+            *machine._context.sessions.values(),
+            *machine.tokens.snapshot_objects(),
+        ]
+        items += [item for kind in machine._kinds for item in kind.snapshot_objects()]
         assert machine.store_bytes == sum(size_of_stored(item.fields()) for item in items)
         return Code(code), payload
 
-    def add(self, name: str, rights: Rights = WRITE_JOBS) -> None:
+    def add(self, name: str, rights: Permissions = WRITE_JOBS) -> None:
         assert self.lead(AddToken(name, rights, [seal(1)])) == (Code.OK, None)
 
     def open_as(self, token: str) -> Client:
@@ -82,7 +85,7 @@ def test_removing_a_token_ends_its_sessions_and_serves_the_next_in_line(cluster:
     cluster.restore()
     assert cluster.lead(RemoveToken("worker")) == (Code.OK, True)
     assert cluster.applied.ended == [one.session, two.session]
-    assert cluster.applied.disproved == ["worker"]
+    assert cluster.applied.invalidated_principals == ["worker"]
     assert [completed.session for completed in cluster.applied.completed] == [other.session]
     assert one.send(lock.Acquire([b"m"])) == (Code.SESSION_LOST, None)
     late = OpenTokenSession(b"n" * 16, 10_000, "", "worker")  # was judged before the token was removed
@@ -116,13 +119,16 @@ def test_an_item_comes_again_if_its_session_ends_before_it_is_confirmed(
 def test_less_rights_end_sessions_and_more_do_not(cluster: Cluster) -> None:
     cluster.add("worker")
     client = cluster.open_as("worker")
-    assert cluster.lead(GrantRights("worker", Rights(("config/",)))) == (Code.OK, None)
-    assert cluster.lead(RevokeRights("worker", Rights(("jobs/",)))) == (Code.OK, False)  # not to read them
+    assert cluster.lead(GrantRights("worker", Permissions(("config/",)))) == (Code.OK, None)
+    assert cluster.lead(RevokeRights("worker", Permissions(("jobs/",)))) == (
+        Code.OK,
+        False,
+    )  # not to read them
     assert not cluster.applied.ended
     assert cluster.lead(RevokeRights("worker", WRITE_JOBS)) == (Code.OK, True)
     assert cluster.applied.ended == [client.session]
     token = cluster.machine.tokens.find("worker")
-    assert token.rights == Rights(("config/",))
+    assert token.rights == Permissions(("config/",))
 
 
 def test_another_secret_keeps_sessions_and_the_old_one_for_a_while(cluster: Cluster) -> None:
@@ -135,20 +141,20 @@ def test_another_secret_keeps_sessions_and_the_old_one_for_a_while(cluster: Clus
 
     for _ in range(2):  # the answer to the first request was lost
         assert cluster.lead(RotateToken("worker", [seal(2)], 1000)) == (Code.OK, None)
-        assert not cluster.applied.disproved
+        assert not cluster.applied.invalidated_principals
     cluster.let_pass(400)
     cluster.lead(RotateToken("worker", [seal(3)], 1000))
     cluster.restore()
     assert keys() == [seal(3), seal(2), seal(1)]
-    assert cluster.let_pass(599).disproved == []
-    assert cluster.let_pass(1).disproved == ["worker"]
+    assert cluster.let_pass(599).invalidated_principals == []
+    assert cluster.let_pass(1).invalidated_principals == ["worker"]
     assert keys() == [seal(3), seal(2)]
     cluster.let_pass(400)
     assert keys() == [seal(3)]
     assert cluster.machine.next_deadline_ms() is None
     cluster.lead(RotateToken("worker", [seal(4)], 0))
     assert keys() == [seal(4)]
-    assert cluster.applied.disproved == ["worker"]
+    assert cluster.applied.invalidated_principals == ["worker"]
     assert cluster.machine.counts()["sessions"] == 1
 
 
@@ -157,7 +163,7 @@ def test_a_removed_token_has_no_secret_that_could_end(cluster: Cluster) -> None:
     cluster.lead(RotateToken("worker", [seal(2)], 1000))
     assert cluster.lead(RemoveToken("worker")) == (Code.OK, True)
     assert cluster.machine.next_deadline_ms() is None
-    assert cluster.let_pass(1000).disproved == []
+    assert cluster.let_pass(1000).invalidated_principals == []
 
 
 def test_seals_are_replaced_one_secret_at_a_time(cluster: Cluster) -> None:
@@ -173,10 +179,10 @@ def test_the_first_token_closes_a_new_cluster_and_ends_the_sessions_of_nobody(cl
     tokens = cluster.machine.tokens
     assert tokens.needs_token(is_local=False)
     assert not tokens.needs_token(is_local=True)
-    client, administrator = cluster.open(), cluster.open_as(SECRET_BEARER)
+    client, administrator = cluster.open(), cluster.open_as(SECRET_PRINCIPAL)
     cluster.add("worker")
     assert cluster.applied.ended == [client.session]
-    assert cluster.applied.disproved == [""]
+    assert cluster.applied.invalidated_principals == [""]
     assert cluster.lead(OpenSession(b"n" * 16, 10_000, "")) == (Code.UNAUTHENTICATED, None)
     assert cluster.lead(RemoveToken("worker")) == (Code.OK, True)
     assert not cluster.machine.tokens.needs_token(is_local=True)
@@ -208,14 +214,17 @@ def test_a_closed_cluster_that_observes_closes_again_by_itself(cluster: Cluster,
     cluster.let_pass(600)
     cluster.lead(ObserveAccess(1000))  # again: it has its whole time anew
     cluster.let_pass(600)
-    assert (tokens.access, tokens.observing.until_ms) == (Access.OBSERVED, cluster.machine.next_deadline_ms())
+    assert (tokens.access, tokens.observe_mode.until_ms) == (
+        Access.OBSERVED,
+        cluster.machine.next_deadline_ms(),
+    )
     cluster.restore()  # a snapshot has it, too
     tokens = cluster.machine.tokens
     cluster.applied = cluster.let_pass(400)
     assert tokens.access is before
     assert cluster.applied.ended == [client.session]
     assert cluster.lead(OpenSession(b"n" * 16, 10_000, "")) == (Code.UNAUTHENTICATED, None)
-    assert tokens.observing.until_ms is None
+    assert tokens.observe_mode.until_ms is None
     assert cluster.machine.is_at_rest
 
 
@@ -251,7 +260,7 @@ def test_what_cannot_be_done_has_its_code_and_changes_nothing(cluster: Cluster) 
     before = snapshot(cluster.machine)
     assert cluster.lead(AddToken("worker", WRITE_JOBS, [seal(1)])) == (Code.OK, None)  # repeated
     assert cluster.lead(AddToken("worker", WRITE_JOBS, [seal(2)])) == (Code.CONFLICT, None)
-    assert cluster.lead(AddToken("worker", Rights(), [seal(1)])) == (Code.CONFLICT, None)
+    assert cluster.lead(AddToken("worker", Permissions(), [seal(1)])) == (Code.CONFLICT, None)
     for operation in (
         GrantRights("x", WRITE_JOBS),
         RevokeRights("x", WRITE_JOBS),
@@ -259,9 +268,9 @@ def test_what_cannot_be_done_has_its_code_and_changes_nothing(cluster: Cluster) 
         SealToken("x", seal(1), [seal(1)]),
     ):
         assert cluster.lead(operation) == (Code.UNSET, None)
-    many = Rights(tuple(f"{number}" for number in range(GRANTS_MAX)))
+    many = Permissions(tuple(f"{number}" for number in range(PATTERNS_MAX)))
     assert cluster.lead(GrantRights("worker", many)) == (Code.OK, None)
-    assert cluster.lead(GrantRights("worker", Rights(("another",)))) == (Code.LIMIT, None)
+    assert cluster.lead(GrantRights("worker", Permissions(("another",)))) == (Code.LIMIT, None)
     cluster.lead(RevokeRights("worker", many))
     assert snapshot(cluster.machine) == before
 
@@ -275,12 +284,12 @@ def test_there_are_only_so_many_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_snapshot_has_all_of_it_and_none_of_it_before_version_2(cluster: Cluster) -> None:
-    cluster.add("worker", Rights(("a",), ("b/",), admin=True))
+    cluster.add("worker", Permissions(("a",), ("b/",), admin=True))
     cluster.open_as("worker")
     machine: Machine = restored(snapshot(cluster.machine))
     token = machine.tokens.find("worker")
-    assert token.rights == Rights(("a",), ("b/",), admin=True)
-    assert isinstance(token.keys[0], Key)
+    assert token.rights == Permissions(("a",), ("b/",), admin=True)
+    assert isinstance(token.keys[0], SealedKey)
     assert [view.token for view in machine.sessions()] == ["worker"]
     harness = Harness()
     harness.open()
@@ -295,7 +304,7 @@ def test_a_new_cluster_from_old_data_has_its_tokens_unless_it_is_to_have_none(
     cluster.add("worker")
     cluster.lead(RotateToken("worker", [seal(2)], 1000))
     cluster.open_as("worker").send(lock.Acquire([b"l"]))
-    cluster.machine.begin_anew(10**6, without_tokens=without_tokens)
+    cluster.machine.reset_for_restore(10**6, without_tokens=without_tokens)
     cluster.restore()
     tokens = cluster.machine.tokens
     assert list(tokens.table) == ([] if without_tokens else [b"worker"])

@@ -39,7 +39,7 @@ def read(harness: Harness, offset: int, count_max: int = BATCH_ITEMS_MAX) -> Any
 
 def follow(harness: Harness, offset: int, count_max: int = 10) -> Result | None:
     """Read as any replica answers it."""
-    return harness.machine.follow(Read(T, offset, count_max))
+    return harness.machine.follower_query(Read(T, offset, count_max))
 
 
 @pytest.mark.parametrize("seed", range(30))

@@ -21,7 +21,7 @@ from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.requests import version_needed
 from raftcoord.protocol.sessions import Confirm
-from raftcoord.protocol.values import NEWER, pack_value
+from raftcoord.protocol.values import VERSION_MARKER, pack_value
 
 ONE, TWO = pack_value(1), pack_value(2)
 
@@ -45,7 +45,7 @@ def test_what_makes_no_sense_is_refused() -> None:
 
 
 def test_a_newer_value_in_a_part_counts() -> None:
-    newer = bytes((NEWER, 7)) + ONE
+    newer = bytes((VERSION_MARKER, 7)) + ONE
     assert version_needed(Commit([], [variable.Set(b"v", ONE)])) == 2
     assert version_needed(Commit([], [event.Set(b"e"), variable.Set(b"v", newer)])) == 7
     assert version_needed(Commit([Is(b"v", newer)], [])) == 7
@@ -58,7 +58,8 @@ def _without_answers(harness: Harness, client: Client) -> list[Any]:
     unpacked = msgspec.msgpack.Decoder()
     kinds = harness.machine._context.kinds.values()
     return [
-        unpacked.decode(msgspec.msgpack.encode([one.fields() for one in kind.stored()])) for kind in kinds
+        unpacked.decode(msgspec.msgpack.encode([one.fields() for one in kind.snapshot_objects()]))
+        for kind in kinds
     ]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from machine_harness import Harness, by_leader
 
-from raftcoord.machine.revision_times import NOTES_MAX, RevisionTimes
+from raftcoord.machine.revision_times import SAMPLES_MAX, RevisionTimes
 from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.store.operations import Entry, List
 from raftcoord.objects.variable import operations as variable
@@ -20,26 +20,26 @@ def test_a_time_is_a_little_early_at_most_and_notes_stay_few() -> None:
     step_ms = 40
     while now_ms < 10 * YEAR_S * 1000:
         if now_ms >= moments.next_ms:
-            moments.note(number, now_ms)
+            moments.record(number, now_ms)
         number += 1
         given[number] = now_ms
         now_ms += step_ms
         step_ms = min(step_ms + step_ms // 200 + 1, 24 * 3_600_000)  # ever longer pauses
-    assert len(moments) <= NOTES_MAX
-    late = [moments.when_ms(one) for one in given]
+    assert len(moments) <= SAMPLES_MAX
+    late = [moments.time_of_ms(one) for one in given]
     for found_ms, given_ms in zip(late, given.values(), strict=True):
         assert 0 <= given_ms - found_ms <= 1000 + (now_ms - given_ms) / 16
     copy = RevisionTimes(0, *moments.fields())
-    assert [copy.when_ms(one) for one in given] == late
+    assert [copy.time_of_ms(one) for one in given] == late
 
 
 def test_notes_stay_few_under_constant_load() -> None:
     moments = RevisionTimes()
     for second in range(50_000):
-        moments.note(10 * second, 1000 * second)
-    assert len(moments) <= NOTES_MAX
-    assert moments.when_ms(499_985) == 49_998_000
-    assert 19_000_000 <= (moments.when_ms(200_005) or 0) <= 20_000_000
+        moments.record(10 * second, 1000 * second)
+    assert len(moments) <= SAMPLES_MAX
+    assert moments.time_of_ms(499_985) == 49_998_000
+    assert 19_000_000 <= (moments.time_of_ms(200_005) or 0) <= 20_000_000
 
 
 def entries(harness: Harness) -> dict[str, Entry]:

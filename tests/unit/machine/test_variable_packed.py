@@ -11,7 +11,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftcoord.objects.variable.packed import Comparison, add_blobs
+from raftcoord.objects.variable.packed import ValueComparator, add_blobs
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_value
 
@@ -22,7 +22,7 @@ ID = uuid.UUID(int=1)
 
 def same_value(left: bytes, right: bytes) -> bool:
     """Return what replicas answer, which is the same in clusters of all versions."""
-    before, since = (Comparison(version).is_same(left, right) for version in (2, 3))
+    before, since = (ValueComparator(version).equal(left, right) for version in (2, 3))
     assert before == since
     return since
 

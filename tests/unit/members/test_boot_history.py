@@ -13,9 +13,9 @@ from autojump_loop import let_pass, until
 from engine_cluster import Cluster, Member, cluster
 from manual_replica import SeededRng
 
-from raftcoord.members.peer_hello import pack_profile, parse_profile
-from raftcoord.storage.boot_history import REPLICAS_MAX, STARTS_MAX, BootHistory
-from raftcoord.storage.data_directory import DataDirectory, DataFolderError
+from raftcoord.members.peer_hello import encode_hello, parse_hello
+from raftcoord.storage.boot_history import BOOT_IDS_MAX, REPLICAS_MAX, BootHistory
+from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
@@ -35,23 +35,23 @@ class Replica:
 
     def meets(self, other: Replica) -> bool:
         """Let another replica look at this one, and remember it if it is no older copy."""
-        holds = self.lives.holds(other.lives.remembered_of(self.name))
+        holds = self.lives.contains_boot(other.lives.last_boot_of(self.name))
         if holds:
-            other.lives.meet(self.name, self.folder.identity, self.lives.start)
-            self.lives.stored_by(other.name)
+            other.lives.record_peer_boot(self.name, self.folder.identity, self.lives.boot_id)
+            self.lives.record_confirmation(other.name)
         return holds
 
 
 def test_a_folder_that_has_only_started_before_needs_a_majority_too() -> None:
     """It may be a copy from before the cluster formed, whose original has voted since."""
     one, voters = Replica("r1"), ["r1", "r2", "r3", "r4", "r5"]
-    assert one.lives.may_take_part("r1", voters)
+    assert one.lives.can_activate("r1", voters)
     one.start()
-    assert one.lives.may_take_part("r1", [])
+    assert one.lives.can_activate("r1", [])
     assert one.meets(Replica("r2"))
-    assert not one.lives.may_take_part("r1", voters)
+    assert not one.lives.can_activate("r1", voters)
     assert one.meets(Replica("r3"))
-    assert one.lives.may_take_part("r1", voters)
+    assert one.lives.can_activate("r1", voters)
 
 
 def test_an_older_copy_is_noticed_however_often_it_starts() -> None:
@@ -78,43 +78,43 @@ def test_what_was_stored_outlives_a_loss_of_power() -> None:
         for replica in (a, b):
             replica.disk.lose_power(random.Random(replica.count))
             replica.start()
-        assert b.lives.remembered_of("a")[1] in a.lives._starts
+        assert b.lives.last_boot_of("a")[1] in a.lives._boot_ids
 
 
 def test_a_crash_loop_forgets_nothing_that_others_remember() -> None:
     a, b = Replica("a"), Replica("b")
     assert a.meets(b)
-    known = a.lives.start
-    a.lives._starts = [str(number) for number in range(STARTS_MAX)]
-    a.lives.write_anew()
+    known = a.lives.boot_id
+    a.lives._boot_ids = [str(number) for number in range(BOOT_IDS_MAX)]
+    a.lives.rewrite()
     a.start()
-    assert known not in a.lives._starts
-    assert len(a.lives._starts) == STARTS_MAX
+    assert known not in a.lives._boot_ids
+    assert len(a.lives._boot_ids) == BOOT_IDS_MAX
     assert a.meets(b)
     for number in range(REPLICAS_MAX + 5):
-        a.lives.meet(str(number), "identity", "start")
-    assert len(a.lives._met) == REPLICAS_MAX
+        a.lives.record_peer_boot(str(number), "identity", "start")
+    assert len(a.lives._peer_boots) == REPLICAS_MAX
 
 
 def test_another_identity_is_another_replica() -> None:
     a = Replica("a")
-    assert a.lives.holds([])
-    assert a.lives.holds(["another identity", "its start"])
-    assert not a.lives.holds([a.folder.identity, "a start that is not in the list"])
+    assert a.lives.contains_boot([])
+    assert a.lives.contains_boot(["another identity", "its start"])
+    assert not a.lives.contains_boot([a.folder.identity, "a start that is not in the list"])
 
 
 def test_a_majority_must_know_the_start() -> None:
     a = Replica("a")
-    assert a.lives.may_take_part("a", "abc"), "it has never taken part"
+    assert a.lives.can_activate("a", "abc"), "it has never taken part"
     a.folder.record_members({"a": a.folder.identity, "b": "1", "c": "2"})
     a.start()
-    assert not a.lives.may_take_part("a", "abc")
-    a.lives.stored_by("x")
-    assert not a.lives.may_take_part("a", "abc")
-    a.lives.stored_by("c")
-    assert a.lives.may_take_part("a", "abc")
-    assert not a.lives.may_take_part("a", "abcde")
-    assert a.lives.may_take_part("a", "a")
+    assert not a.lives.can_activate("a", "abc")
+    a.lives.record_confirmation("x")
+    assert not a.lives.can_activate("a", "abc")
+    a.lives.record_confirmation("c")
+    assert a.lives.can_activate("a", "abc")
+    assert not a.lives.can_activate("a", "abcde")
+    assert a.lives.can_activate("a", "a")
 
 
 def test_a_damaged_file_is_refused_with_advice() -> None:
@@ -122,7 +122,7 @@ def test_a_damaged_file_is_refused_with_advice() -> None:
     contents = a.disk.contents()
     for damage in (b"", b"{}\n", contents["/data/starts"][:-2], b"x" + contents["/data/starts"]):
         a.disk.put({**contents, "/data/starts": damage})
-        with pytest.raises(DataFolderError, match="check the disk"):
+        with pytest.raises(DataDirectoryError, match="check the disk"):
             a.start()
 
 
@@ -158,10 +158,12 @@ async def test_who_reaches_only_one_of_a_majority_takes_part() -> None:
     async with _two_down_and_a_broken_link() as (five, _a, b, c):
         await c.start()
         async with asyncio.timeout(20):
-            await until(lambda: c.engine._elections.takes_part)
+            await until(lambda: c.engine._elections.is_active)
             await let_pass(5)  # the leader had lost the majority
             await five.write(b"2")
-        assert b.engine._recovered.lives.remembered_of("c")[1] == c.engine._recovered.lives.start
+        assert (
+            b.engine._recovered.boot_history.last_boot_of("c")[1] == c.engine._recovered.boot_history.boot_id
+        )
         assert "c" not in b.engine._replication.connected
 
 
@@ -173,7 +175,7 @@ async def test_an_older_copy_gets_no_witness_for_its_start() -> None:
         a.network.unreachable, b.network.unreachable = {c.address}, set()
         await c.start()
         await until(lambda: "c" in b.engine._replication.connected)
-        known = b.engine._recovered.lives.remembered_of("c")
+        known = b.engine._recovered.boot_history.last_boot_of("c")
         await c.engine.stop()
         c.network.unreachable, b.network.unreachable = {b.address}, {c.address}
         a.network.unreachable = set()
@@ -181,8 +183,8 @@ async def test_an_older_copy_gets_no_witness_for_its_start() -> None:
         await c.start()
         await until(lambda: "c" in a.engine._replication.connected)
         await let_pass(10)
-        assert not c.engine._elections.takes_part
-        assert b.engine._recovered.lives.remembered_of("c") == known
+        assert not c.engine._elections.is_active
+        assert b.engine._recovered.boot_history.last_boot_of("c") == known
 
 
 async def test_members_of_the_first_release_are_not_asked() -> None:
@@ -191,15 +193,15 @@ async def test_members_of_the_first_release_are_not_asked() -> None:
         c.network.unreachable.add(a.address)
         await c.start()
         engine = c.engine
-        profile = parse_profile(a.engine._transport.handshake.make_profile("c")[0])
-        fields = msgpack.unpackb(pack_profile(profile))
+        profile = parse_hello(a.engine._transport.handshake.make_hello("c")[0])
+        fields = msgpack.unpackb(encode_hello(profile))
         del fields["witness"]
-        engine._participation.contacts.hear(parse_profile(msgpack.packb(fields)))
+        engine._configuration.address_book.record_hello(parse_hello(msgpack.packb(fields)))
         engine._outbox.waiting.clear()
-        engine._participation.witnesses._ask_at = 0.0
-        engine._participation.witnesses.ask(["a"])
+        engine._configuration.boot_id_relay._announce_at = 0.0
+        engine._configuration.boot_id_relay.announce_boot_id(["a"])
         assert not engine._outbox.waiting
-        engine._participation.contacts.hear(profile)
-        engine._participation.witnesses._ask_at = 0.0
-        engine._participation.witnesses.ask(["a"])
+        engine._configuration.address_book.record_hello(profile)
+        engine._configuration.boot_id_relay._announce_at = 0.0
+        engine._configuration.boot_id_relay.announce_boot_id(["a"])
         assert [peer for peer, _ in engine._outbox.waiting] == ["a"]

@@ -17,12 +17,12 @@ from manual_world import Fate
 from membership_helpers import add, votes
 from msgspec.structs import replace
 
-from raftcoord.backup.offline_reader import surviving_folder
-from raftcoord.backup.restore import found_cluster
-from raftcoord.members.bootstrap import OBJECTIONS_S
-from raftcoord.members.membership import expecting, removing
+from raftcoord.backup.offline_reader import open_offline_replica
+from raftcoord.backup.restore import create_data_directory
+from raftcoord.members.bootstrap import OBJECTION_PERIOD_S
+from raftcoord.members.membership import add_member, remove_member
 from raftcoord.runtime import Runtime
-from raftcoord.storage.data_directory import DataDirectory, DataFolderError
+from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.snapshot.store import SnapshotStore
 from raftcoord.testing.world.faulty_disk import FaultyDisk, PowerFailure
@@ -44,7 +44,7 @@ def is_told_to_join(member: Member) -> bool:
 
 
 async def found(disk: FaultyDisk, name: str = "a") -> str:
-    return await found_cluster(
+    return await create_data_directory(
         runtime=Runtime(disk=disk),
         path=PATH,
         name=name,
@@ -89,14 +89,14 @@ async def test_others_join_the_new_cluster_and_count_in_a_later_recovery() -> No
         await cluster["a"].start()
         for name in "bc":
             newcomer = await cluster.member(name, cluster["a"].address)
-            order = partial(expecting, name=name, address=newcomer.address, learner=False)
+            order = partial(add_member, name=name, address=newcomer.address, learner=False)
             await cluster.change(order)
             await until(partial(is_voter, newcomer))
         await cluster.write(b"new")
         await cluster.agree()
         assert cluster["a"].values.applied == [*OLD, b"new"]
     for member in cluster.members.values():
-        with surviving_folder(member.disk, PATH) as survivor:
+        with open_offline_replica(member.disk, PATH) as survivor:
             assert [voter.partition("~")[0] for voter in survivor.voters] == ["a", "b", "c"]
             assert survivor.id in survivor.voters
 
@@ -106,7 +106,7 @@ def test_a_folder_that_holds_data_is_refused_and_unchanged() -> None:
     asyncio.run(found(disk))
     disk.kill()
     before = disk.contents()
-    with pytest.raises(DataFolderError, match="already holds the data of a replica: name a new folder"):
+    with pytest.raises(DataDirectoryError, match="already holds the data of a replica: name a new folder"):
         asyncio.run(found(disk))
     assert disk.contents() == before
 
@@ -123,7 +123,7 @@ def test_an_incomplete_folder_is_refused_whenever_the_power_fails() -> None:
         disk.lose_power(random.Random(after))
         try:
             folder = DataDirectory.open(disk=disk, rng=Runtime().rng, path=PATH, name="a")
-        except DataFolderError:
+        except DataDirectoryError:
             refused += 1
             continue
         if folder.members is None:  # nothing was there but what every replica removes
@@ -151,7 +151,7 @@ def test_after_a_failure_of_the_disk_the_same_folder_can_be_made_again() -> None
             asyncio.run(found(disk))
         try:
             asyncio.run(found(disk))
-        except DataFolderError:  # its identity was written, but that may not be durable
+        except DataDirectoryError:  # its identity was written, but that may not be durable
             assert disk.exists(f"{PATH}/identity")
             refused += 1
         disk.kill()
@@ -233,12 +233,12 @@ async def test_a_restored_cluster_stops_for_nobody() -> None:
         await until(lambda: a.engine.is_ready_leader)
         await let_pass(20)
         assert a.engine.is_ready_leader
-        assert others[0].engine._transport.last_problem("a")
+        assert others[0].engine._transport.last_error("a")
 
 
 async def test_who_was_removed_from_the_other_cluster_may_found_its_own() -> None:
     async with grown() as (running, a, others):
-        await running.change(partial(removing, name="a"))
+        await running.change(partial(remove_member, name="a"))
         await until(lambda: bool(a.user.failures))
         await lose_folder(a)
         await until(lambda: a.engine.is_ready_leader)
@@ -258,7 +258,7 @@ async def test_only_a_first_start_gives_others_time_to_object(found_at_once: boo
             assert bool(a.engine.status().missing) == waits
             await until(lambda: a.engine.is_ready_leader)
             took_s = loop.time() - began
-            assert (OBJECTIONS_S <= took_s < OBJECTIONS_S + 1) if waits else took_s < 1
+            assert (OBJECTION_PERIOD_S <= took_s < OBJECTION_PERIOD_S + 1) if waits else took_s < 1
             assert a.engine.status().founded == founded
             await running.write(b"1")
             await a.kill()
@@ -268,7 +268,7 @@ async def test_a_crash_while_it_waits_for_objections_changes_nothing() -> None:
     async with unstarted("a", found=False) as running:
         for _ in range(3):
             await running["a"].start()
-            await let_pass(OBJECTIONS_S / 2)
+            await let_pass(OBJECTION_PERIOD_S / 2)
             assert not running["a"].engine.is_ready_leader
             await running["a"].kill()
         await running["a"].start()
@@ -282,7 +282,7 @@ async def test_a_cluster_of_several_does_not_go_on_where_it_is_to_join_another()
             await member.kill()
         for member in running.members.values():
             member.config = replace(member.config, join=(others["x"].address,))
-            with pytest.raises(DataFolderError, match=r"is a cluster of its own, .* remove `join`"):
+            with pytest.raises(DataDirectoryError, match=r"is a cluster of its own, .* remove `join`"):
                 await member.start()
         # Whoever has moved may know nobody but a member at its new address.
         (address,) = free_addresses(1)

@@ -15,7 +15,7 @@ from loopback import free_addresses
 from membership_helpers import add, all_see, votes
 from rejoin_helpers import begins_again, lose_folder, settled
 
-from raftcoord.members.membership import removing
+from raftcoord.members.membership import remove_member
 
 
 async def listed(running: Cluster, name: str, **options: object) -> Member:
@@ -59,7 +59,7 @@ async def test_a_founder_that_was_removed_comes_back_with_an_empty_folder() -> N
     async with cluster("abcd") as running:
         await running.write(b"before")
         gone = running["d"]
-        await running.change(partial(removing, name="d"))
+        await running.change(partial(remove_member, name="d"))
         await until(lambda: bool(gone.user.failures))
         await lose_folder(gone)
         await until(lambda: any("raftcoord member add d" in each for each in gone.engine.status().missing))

@@ -17,14 +17,14 @@ from manual_replica import SeededRng
 from membership_helpers import SteadyLog, all_see, votes
 from rejoin_helpers import begins_again, lose_folder, settled
 
-from raftcoord.members.membership import Contact, Membership, founding, replacing
+from raftcoord.members.membership import Contact, Membership, initial_membership, replace_member
 from raftcoord.members.membership import Member as MemberOf
 from raftcoord.protocol.errors import RequestImpossible
-from raftcoord.raft.member_changes import HEALED_MAX, MemberChanges
-from raftcoord.storage.data_directory import DataDirectory, DataFolderError
-from raftcoord.storage.errors import FolderDamaged
-from raftcoord.storage.rejoin import forget_given_up, give_up, move_given_up
-from raftcoord.testing.simulation.faults.bit_rot import _journal_places
+from raftcoord.raft.member_changes import REJOINS_PER_DAY_MAX, MemberChanges
+from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
+from raftcoord.storage.errors import DataDirectoryDamaged
+from raftcoord.storage.rejoin import archive_for_rejoin, clear_rejoin_marker, mark_for_rejoin
+from raftcoord.testing.simulation.faults.bit_rot import _journal_ranges
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
@@ -61,7 +61,7 @@ async def test_with_healing_off_it_waits_for_an_order_that_its_status_names(off_
         assert len((await running.leader()).engine.status().members()) == 3
         (missing,) = lost.engine.status().missing
         assert f"raftcoord member replace {lost.name} --peer {lost.address}" in missing
-        await running.change(partial(replacing, name=lost.name, address=lost.address))
+        await running.change(partial(replace_member, name=lost.name, address=lost.address))
         await begins_again(lost)
         await votes(lost)
 
@@ -87,7 +87,7 @@ async def test_damage_that_hides_a_promise_makes_a_new_member(running: Cluster, 
         await damage_starts(victim)
     else:
         await victim.kill()
-        path, start, end = _journal_places(victim.disk)[-1]
+        path, start, end = _journal_ranges(victim.disk)[-1]
         for data in (victim.disk.files[path].current, victim.disk.files[path].durable):
             data[start:end] = bytes([7]) * (end - start)
     await victim.start()
@@ -106,7 +106,7 @@ async def test_without_healing_a_damage_names_the_command(names: str, command: s
         await running.write(b"first")
         victim = running["a"]
         await damage_starts(victim)
-        with pytest.raises(FolderDamaged) as raised:
+        with pytest.raises(DataDirectoryDamaged) as raised:
             await victim.start()
         assert str(raised.value).endswith(command.format(victim.name, victim.address))
 
@@ -123,8 +123,8 @@ async def test_giving_up_may_be_cut_short_anywhere(running: Cluster) -> None:
         disk.put(before)
         disk.fail_with(5, after=operations)
         with contextlib.suppress(OSError, ValueError):
-            give_up(disk, "/data", ["h:1"])
-            move_given_up(disk, "/data")
+            mark_for_rejoin(disk, "/data", ["h:1"])
+            archive_for_rejoin(disk, "/data")
             break
         disk.lose_power(random.Random(operations))
         folder = DataDirectory.open(disk=disk, rng=SeededRng("x"), path="/data", name=victim.name)
@@ -145,7 +145,7 @@ async def test_an_order_that_comes_after_the_healing_is_refused_and_leaves_nothi
 ) -> None:
     await settled(running)
     lost = (await running.followers())[0]
-    order = partial(replacing, name=lost.name, address=lost.address)
+    order = partial(replace_member, name=lost.name, address=lost.address)
     await lose_folder(lost)
     await begins_again(lost)
     await votes(lost)
@@ -193,7 +193,7 @@ async def test_a_folder_that_is_there_again_meanwhile_is_not_touched(running: Cl
     for path, data in contents.items():  # as by a mount
         lost.disk.open(path, create=True).pwrite(data, 0)
     await until(lambda: bool(lost.user.failures))
-    assert isinstance(lost.user.failures[0], DataFolderError)
+    assert isinstance(lost.user.failures[0], DataDirectoryError)
     assert "was replaced while it was in use" in str(lost.user.failures[0])
     assert lost.disk.contents()["/data/identity"] == contents["/data/identity"]
 
@@ -202,8 +202,8 @@ def changes_by(log: SteadyLog, members: Membership, **parts: Any) -> MemberChang
     """Return the changes that the leader, a, makes to its members; `parts` replace what it works with."""
     others = {
         "own": Contact("a", "a", "a:1", "a:2", "/data"),
-        "in_force": SimpleNamespace(index=0, newest=members),
-        "contacts": SimpleNamespace(introduced={}, lost={}, has_lost=False),
+        "membership_log": SimpleNamespace(index=0, newest=members),
+        "address_book": SimpleNamespace(peer_contacts={}, wiped_peers={}, has_wiped_peers=False),
         "clock": SimpleNamespace(now=lambda: 1000.0),
         "version": lambda: 2,
         **parts,
@@ -216,12 +216,12 @@ def test_where_folders_are_is_noted_as_soon_as_the_version_has_risen() -> None:
     member = MemberOf(id="a", name="a", identity="a", peer_address="a:1", client_address="a:2")
     log, version = SteadyLog(""), [1]
     changes = changes_by(log, Membership(members=(member,)), version=lambda: version[0])
-    assert not changes.proceed()
+    assert not changes.propose_next_change()
     assert changes.is_idle
     version[0] = 2
-    changes.look()
+    changes.poll()
     assert not changes.is_idle
-    assert changes.proceed()
+    assert changes.propose_next_change()
     assert b"/data" in log.changes[0]
 
 
@@ -230,19 +230,19 @@ def test_a_folder_that_is_lost_again_and_again_heals_later_each_time_and_then_no
     now = [1000.0]
     changes = changes_by(
         SteadyLog("b"),
-        founding({name: name for name in "abc"}),
-        contacts=SimpleNamespace(introduced=contacts, lost={}, has_lost=False),
+        initial_membership({name: name for name in "abc"}),
+        address_book=SimpleNamespace(peer_contacts=contacts, wiped_peers={}, has_wiped_peers=False),
         clock=SimpleNamespace(now=lambda: now[0]),
     )
-    for number in range(HEALED_MAX):
-        assert changes._may_heal_now("c")
-        changes._healed_at.setdefault("c", []).append(now[0])
-        assert not changes._may_heal_now("c")
-        assert changes._may_heal_now("b")
+    for number in range(REJOINS_PER_DAY_MAX):
+        assert changes._can_rejoin_now("c")
+        changes._rejoin_times.setdefault("c", []).append(now[0])
+        assert not changes._can_rejoin_now("c")
+        assert changes._can_rejoin_now("b")
         now[0] += 60 * 4**number
-    assert not changes._may_heal_now("c")
+    assert not changes._can_rejoin_now("c")
     now[0] += 24 * 3600
-    assert changes._may_heal_now("c")
+    assert changes._can_rejoin_now("c")
 
 
 def test_a_folder_is_given_up_as_often_as_it_must_be() -> None:
@@ -251,8 +251,8 @@ def test_a_folder_is_given_up_as_often_as_it_must_be() -> None:
         disk.make_directory("/data")
         with contextlib.closing(disk.open("/data/identity", create=True)) as file:
             file.pwrite(b"%d" % number, 0)
-        give_up(disk, "/data", ["h:1"])
-        assert move_given_up(disk, "/data") == ("h:1",)
+        mark_for_rejoin(disk, "/data", ["h:1"])
+        assert archive_for_rejoin(disk, "/data") == ("h:1",)
         assert disk.contents()["/data/given_up/identity"] == b"%d" % number
         assert "/data/identity" not in disk.contents()
-        forget_given_up(disk, "/data")
+        clear_rejoin_marker(disk, "/data")

@@ -14,7 +14,7 @@ from engine_cluster import Cluster, Member, cluster, unstarted
 from loopback import free_addresses
 from membership_helpers import SteadyLog, add, all_see, join, votes
 
-from raftcoord.members.membership import Contact, Membership, expecting, removing, replacing
+from raftcoord.members.membership import Contact, Membership, add_member, remove_member, replace_member
 from raftcoord.members.membership import Member as MemberOf
 from raftcoord.peers.handshake import Handshake
 from raftcoord.protocol.errors import RequestImpossible
@@ -33,7 +33,7 @@ async def test_a_cluster_grows_from_one_to_five_and_shrinks_again() -> None:
         await all_see(running, 5)
         await running.agree()
         for name in "ab":
-            await running.change(partial(removing, name=name))
+            await running.change(partial(remove_member, name=name))
             await running.write(b"without " + name.encode())
         await until(lambda: len(running.running) == 3)
         await all_see(running, 3)
@@ -57,7 +57,7 @@ async def test_a_newcomer_that_has_met_one_member_knows_the_others_before_there_
     running: Cluster,
 ) -> None:
     address = free_addresses(1)[0]
-    await running.change(partial(expecting, name="d", address=address, learner=False))
+    await running.change(partial(add_member, name="d", address=address, learner=False))
     met, *others = running.members.values()
     await until(lambda: met.engine.status().expected)
     for member in others:
@@ -78,7 +78,7 @@ async def test_a_newcomer_gets_along_with_others_when_the_founder_has_gone(
     async with cluster("a") as running:
         for name in "bc":
             newcomer = await join(running, name, running["a"])
-        await running.change(partial(removing, name="a"))
+        await running.change(partial(remove_member, name="a"))
         await join(running, "d", newcomer)
     assert "peer_up" in caplog.text
     assert "malformed" not in caplog.text
@@ -91,7 +91,7 @@ async def test_a_learner_is_not_counted_and_reads_along() -> None:
         await running.write(b"1")
         await running.agree()
         assert learner.engine.status().standing == "learner"
-        assert learner.engine.is_in_touch
+        assert learner.engine.has_leader_contact
         with pytest.raises(ValueError, match="another member with a vote"):
             await running["a"].engine.transfer_leadership("b")
         await learner.kill()
@@ -124,7 +124,7 @@ async def test_a_learner_that_is_down_keeps_no_newcomer_out(starts: int) -> None
 async def test_who_is_removed_stops_says_so_and_stays_out(running: Cluster) -> None:
     leader = await running.leader()
     await running.write(b"1")
-    await running.change(partial(removing, name=leader.name))
+    await running.change(partial(remove_member, name=leader.name))
     await until(lambda: leader.user.failures)
     assert "removed from its cluster" in str(leader.user.failures[0])
     await leader.engine.stop()
@@ -139,7 +139,7 @@ async def test_who_is_removed_stops_says_so_and_stays_out(running: Cluster) -> N
 async def test_who_was_away_is_told_of_its_removal_when_it_comes_back(running: Cluster) -> None:
     away = (await running.followers())[0]
     await away.kill()
-    await running.change(partial(removing, name=away.name))
+    await running.change(partial(remove_member, name=away.name))
     await running.write(b"1")
     await running.agree()  # who learns of the removal now would tell it
     await let_pass(1)
@@ -152,14 +152,14 @@ async def test_who_is_removed_while_it_connects_is_told_afterwards(
     running: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The profiles may be from before the removal."""
-    monkeypatch.setattr(Handshake, "refuse_removed", lambda handshake, profile: None)
-    monkeypatch.setattr(Handshake, "heed", lambda handshake, profile: None)
+    monkeypatch.setattr(Handshake, "reject_removed_peer", lambda handshake, profile: None)
+    monkeypatch.setattr(Handshake, "apply_peer_claims", lambda handshake, profile: None)
     await test_who_was_away_is_told_of_its_removal_when_it_comes_back(running)
 
 
 def has_forgotten(member: Member, name: str) -> bool:
     replication, transport = member.engine._replication, member.engine._transport
-    tables: list[dict[str, Any]] = [replication._starts, replication._must_hold]
+    tables: list[dict[str, Any]] = [replication._boot_ids, replication._acked_before_restart]
     tables += [transport._attempts, transport._last_reason]
     return not any(name in table for table in tables)
 
@@ -167,7 +167,7 @@ def has_forgotten(member: Member, name: str) -> bool:
 async def test_others_keep_nothing_about_the_connections_of_a_replica_that_has_gone(running: Cluster) -> None:
     away = (await running.followers())[0]
     await running.write(b"1")
-    await running.change(partial(removing, name=away.name))
+    await running.change(partial(remove_member, name=away.name))
     await until(lambda: away.user.failures)
     for member in running.running:
         await until(partial(has_forgotten, member, away.name))
@@ -183,7 +183,7 @@ async def test_a_lost_replica_is_replaced_under_its_name_at_its_address(running:
     running.members["new"] = wiped
     await wiped.start()
     await until(lambda: "member replace" in wiped.engine.status().missing[0])
-    await running.change(partial(replacing, name=lost.name, address=lost.address))
+    await running.change(partial(replace_member, name=lost.name, address=lost.address))
     await votes(wiped)
     await all_see(running, 3)
     await running.write(b"2")
@@ -201,13 +201,13 @@ async def test_who_has_just_failed_does_not_count_for_the_next_step_of_an_order(
     frozen: list[RaftEngine] = []
     hear = RaftEngine.peer_message
     monkeypatch.setattr(RaftEngine, "peer_message", lambda self, *said: self in frozen or hear(self, *said))
-    monkeypatch.setattr(MemberChanges, "_keeps_up", lambda *_: bool(frozen))
+    monkeypatch.setattr(MemberChanges, "_is_caught_up", lambda *_: bool(frozen))
     async with cluster() as running:
         lost, other = await running.followers()
         leader = await running.leader()
         await lost.kill()
         newcomer = await running.member(lost.name, leader.address)
-        await running.change(partial(replacing, name=lost.name, address=newcomer.address))
+        await running.change(partial(replace_member, name=lost.name, address=newcomer.address))
         await asyncio.sleep(DOWN_AFTER_TIMEOUTS * leader.config.election_timeout_ms / 1000)
         frozen.append(other.engine)  # without it, the removal of the lost one would leave no majority
         await until(lambda: not leader.engine.is_ready_leader)
@@ -219,7 +219,7 @@ async def test_a_leader_is_replaced_while_it_leads(running: Cluster) -> None:
     leader = await running.leader()
     other = (await running.followers())[0]
     newcomer = await running.member(leader.name, other.address)
-    await running.change(partial(replacing, name=leader.name, address=newcomer.address))
+    await running.change(partial(replace_member, name=leader.name, address=newcomer.address))
     await until(lambda: leader.user.failures)
     await running.write(b"1")
     await all_see(running, 3)
@@ -231,10 +231,10 @@ async def test_what_would_stop_the_cluster_is_refused(running: Cluster) -> None:
     await first.kill()
     await running.write(b"1")
     with pytest.raises(RequestImpossible, match=f"{first.name} does not"):
-        await running.change(partial(removing, name=second.name))
-    await running.change(partial(removing, name=first.name))
+        await running.change(partial(remove_member, name=second.name))
+    await running.change(partial(remove_member, name=first.name))
     with pytest.raises(NotLeaderError):
-        await second.engine.change_members(partial(removing, name="a"))
+        await second.engine.change_members(partial(remove_member, name="a"))
     await running.write(b"2")
 
 
@@ -252,7 +252,7 @@ async def test_all_move_at_once_and_one_knows_one(running: Cluster) -> None:
     await running.agree()
     await until(
         lambda: (
-            {each.peer_address for each in running["c"].engine._recovered.in_force.latest.members}
+            {each.peer_address for each in running["c"].engine._recovered.membership_log.latest.members}
             == set(new.values())
         )
     )
@@ -293,10 +293,10 @@ def test_newcomers_that_come_together_do_not_put_off_each_other(newcomers: str) 
     log = SteadyLog(followers)
     parts: Any = {
         "own": Contact("a", "a", "", ""),
-        "in_force": SimpleNamespace(index=0, newest=Membership(members=members)),
+        "membership_log": SimpleNamespace(index=0, newest=Membership(members=members)),
         "journal": log,
         "replication": log,
-        "contacts": SimpleNamespace(introduced={}, lost={}, has_lost=False),
+        "address_book": SimpleNamespace(peer_contacts={}, wiped_peers={}, has_wiped_peers=False),
         "clock": SimpleNamespace(now=lambda: now[0]),
         "transfer": None,
         "spawn": None,
@@ -308,6 +308,6 @@ def test_newcomers_that_come_together_do_not_put_off_each_other(newcomers: str) 
     for turn in range(100):
         now[0] += 0.0005
         log.answer(followers[turn % len(followers)], now[0])
-        if changes.proceed():
+        if changes.propose_next_change():
             break
     assert len(log.changes) == 1

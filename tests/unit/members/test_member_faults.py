@@ -13,15 +13,15 @@ from manual_cluster_fixtures import world
 from membership_helpers import add, join, votes
 from msgspec.structs import replace
 
-from raftcoord.members.membership import removing, replacing
-from raftcoord.storage.data_directory import DataFolderError
+from raftcoord.members.membership import remove_member, replace_member
+from raftcoord.storage.data_directory import DataDirectoryError
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 
 async def replaced(running: Cluster, old: Member) -> Member:
     """Give the place of a member to a new one."""
     new = await running.member(old.name, (await running.leader()).address)
-    await running.change(partial(replacing, name=old.name, address=new.address))
+    await running.change(partial(replace_member, name=old.name, address=new.address))
     await until(lambda: old.user.failures)
     await votes(new)
     return new
@@ -58,13 +58,13 @@ async def test_who_was_removed_hears_it_from_a_replica_in_the_place_of_one_that_
     await away.kill()
     first, second = (member for member in running.members.values() if member is not away)
     newcomer = await running.member(away.name, first.address)
-    await running.change(partial(replacing, name=away.name, address=newcomer.address))
+    await running.change(partial(replace_member, name=away.name, address=newcomer.address))
     await votes(newcomer)
     await second.kill()
     wiped = Member(second.name, {second.name: second.address}, join=(newcomer.address,))
     running.members["wiped"] = wiped
     await wiped.start()
-    await running.change(partial(replacing, name=second.name, address=second.address))
+    await running.change(partial(replace_member, name=second.name, address=second.address))
     await votes(wiped)
     await replaced(running, first)
     await first.kill()
@@ -98,7 +98,7 @@ async def test_a_snapshot_from_before_the_cluster_formed_knows_no_members() -> N
         await running.write(b"1")
         away = next(member for member in (b, c) if not member.engine.is_ready_leader)
         await away.kill()
-        await running.change(partial(removing, name=away.name))
+        await running.change(partial(remove_member, name=away.name))
         await away.start()
         await until(lambda: away.user.failures)  # it is told that it was removed
 
@@ -110,7 +110,7 @@ async def test_a_learner_without_a_leader_is_idle() -> None:
         await running.write(b"1")
         await running.agree()
         await running["a"].kill()
-        await until(lambda: not learner.engine.is_in_touch)
+        await until(lambda: not learner.engine.has_leader_contact)
         before = learner.engine._elections.next_event_at()
         await asyncio.sleep(0)
         assert before > asyncio.get_running_loop().time()
@@ -128,7 +128,7 @@ async def test_a_cluster_of_its_own_does_not_go_on_where_its_replica_is_to_join_
     async with cluster("a") as running, cluster("b") as others:
         await running.write(b"1")
         for _ in range(2):
-            with pytest.raises(DataFolderError, match=r"is a cluster of its own, .* remove `join`"):
+            with pytest.raises(DataDirectoryError, match=r"is a cluster of its own, .* remove `join`"):
                 await restart_to_join(running["a"], others["b"].address)
         running["a"].config = replace(running["a"].config, join=())
         await running["a"].start()
@@ -142,7 +142,7 @@ async def test_who_is_left_of_a_larger_cluster_starts_with_any_settings(gone: st
         second = await join(running, "b", first)
         await restart_to_join(first, second.address)
         leaves, stays = (first, second) if gone == "a" else (second, first)
-        await running.change(partial(removing, name=gone))
+        await running.change(partial(remove_member, name=gone))
         await until(lambda: leaves.user.failures)
         await restart_to_join(stays, leaves.address)
         await running.write(b"1")
@@ -188,7 +188,7 @@ async def test_a_cluster_forms_if_one_replica_reaches_all_others() -> None:
         for member in running.members.values():
             await member.start()
         async with asyncio.timeout(10):
-            await until(lambda: all(each.engine._elections.takes_part for each in running.running))
+            await until(lambda: all(each.engine._elections.is_active for each in running.running))
             await running.write(b"1")
 
 
@@ -211,7 +211,7 @@ async def test_a_member_that_has_moved_is_found_without_a_leader(running: Cluste
 
 
 async def test_who_leads_again_looks_at_the_members_anew(running: Cluster) -> None:
-    changes = (await running.leader()).engine._leadership.changes
+    changes = (await running.leader()).engine._leadership.member_changes
     await until(lambda: changes.is_idle)
     changes.end_leadership()
     assert not changes.is_idle

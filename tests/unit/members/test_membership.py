@@ -12,27 +12,27 @@ from msgspec.structs import replace
 
 from raftcoord.members.membership import (
     MEMBERS_MAX,
-    ORDERS_MAX,
     REMOVED_MAX,
+    REQUEST_IDS_MAX,
     VOTERS_MAX,
     Contact,
-    Expected,
-    Former,
+    ExpectedMember,
     Member,
     Membership,
     PeerView,
-    expecting,
-    founding,
-    has_majority,
-    moving,
-    next_step,
-    once,
-    removing,
-    replacing,
+    RemovedMember,
+    add_member,
+    apply_once,
+    has_quorum,
+    initial_membership,
+    move_member,
+    next_membership,
+    remove_member,
+    replace_member,
 )
 from raftcoord.protocol.errors import RequestImpossible
 
-THREE = founding({name: f"identity of {name}" for name in ("r1", "r2", "r3")})
+THREE = initial_membership({name: f"identity of {name}" for name in ("r1", "r2", "r3")})
 
 
 def contact(name: str, identity: str = "new", address: str = "", folder: str = "") -> Contact:
@@ -71,12 +71,12 @@ class Cluster:
             up = members - self.down
             sight = PeerView(
                 reachable=up,
-                keeping_up=up - self.slow,
+                caught_up=up - self.slow,
                 connected={each: self.connected[each] for each in self.connected if each in up},
-                lost=self.lost,
+                wiped=self.lost,
             )
-            following = next_step(self.now, sight)
-            if following is None or not has_majority(following, up):
+            following = next_membership(self.now, sight)
+            if following is None or not has_quorum(following, up):
                 return
             self._follow(following)
         pytest.fail("it never comes to an end")
@@ -84,7 +84,7 @@ class Cluster:
 
 def test_a_newcomer_copies_first_and_votes_once_it_keeps_up() -> None:
     cluster = Cluster(THREE)
-    cluster.order(partial(expecting, name="r4", address="r4:1", learner=False))
+    cluster.order(partial(add_member, name="r4", address="r4:1", learner=False))
     cluster.run()
     assert cluster.now.members == THREE.members, "it has not come yet"
     cluster.connected["r4~1"] = contact("r4")
@@ -101,7 +101,7 @@ def test_a_newcomer_copies_first_and_votes_once_it_keeps_up() -> None:
 
 def test_a_learner_never_votes() -> None:
     cluster = Cluster(THREE)
-    cluster.order(partial(expecting, name="r4", address="r4:1", learner=True))
+    cluster.order(partial(add_member, name="r4", address="r4:1", learner=True))
     cluster.meet("r4~1")
     assert cluster.now.voters == ["r1", "r2", "r3"]
     assert cluster.now.is_settled
@@ -110,7 +110,7 @@ def test_a_learner_never_votes() -> None:
 
 def test_only_who_is_expected_comes_in_and_only_from_the_ordered_address() -> None:
     cluster = Cluster(THREE)
-    cluster.order(partial(expecting, name="r4", address="r4:1", learner=False))
+    cluster.order(partial(add_member, name="r4", address="r4:1", learner=False))
     cluster.connected |= {"r5~1": contact("r5"), "r4~2": contact("r4", address="elsewhere:1")}
     cluster.run()
     assert cluster.now.members == THREE.members
@@ -121,22 +121,22 @@ def test_a_replacement_never_leaves_fewer_voters_than_it_must(is_down: bool) -> 
     cluster = Cluster(THREE)
     if is_down:
         cluster.down.add("r3")
-    cluster.order(partial(replacing, name="r3", address="h4:1"))
+    cluster.order(partial(replace_member, name="r3", address="h4:1"))
     cluster.run()
     cluster.meet("r3~1", address="h4:1")
     steps = [len(each.voters) for each in cluster.history]
     assert steps == ([3, 3, 3, 2, 3] if is_down else [3, 3, 3, 4, 3])
     assert cluster.now.voters == ["r1", "r2", "r3~1"]
     assert cluster.now.is_settled
-    assert cluster.now.removed == (Former("r3", "identity of r3"),)
+    assert cluster.now.removed == (RemovedMember("r3", "identity of r3"),)
 
 
 def _of(count: int, *, learners: int = 0) -> Cluster:
     """Return a cluster whose last member has lost its folder, and is down."""
     names = [f"r{number}" for number in range(1, count + learners + 1)]
-    cluster = Cluster(founding({name: f"identity of {name}" for name in names[:count]}))
+    cluster = Cluster(initial_membership({name: f"identity of {name}" for name in names[:count]}))
     for name in names[count:]:
-        cluster.order(partial(expecting, name=name, address=f"{name}:1", learner=True))
+        cluster.order(partial(add_member, name=name, address=f"{name}:1", learner=True))
         cluster.connected[name] = contact(name, folder="/data")
     cluster.connected |= {
         name: contact(name, f"identity of {name}", folder="/data") for name in names[:count]
@@ -156,7 +156,7 @@ def test_a_replica_that_lost_its_folder_takes_its_own_place() -> None:
     cluster.meet("r3~1", folder="/data")
     assert cluster.now.voters == ["r1", "r2", "r3~1"]
     assert cluster.now.is_settled
-    assert cluster.now.removed == (Former("r3", "identity of r3"),)
+    assert cluster.now.removed == (RemovedMember("r3", "identity of r3"),)
 
 
 @pytest.mark.parametrize("has_taken_over", [False, True])
@@ -208,7 +208,7 @@ def test_small_clusters_are_left_to_people_unless_a_learner_is_lost() -> None:
     two = _of(2)
     two.down.clear()
     two.down.add("r2")
-    assert next_step(two.now, PeerView({"r1"}, {"r1"}, {}, two.lost)) is None
+    assert next_membership(two.now, PeerView({"r1"}, {"r1"}, {}, two.lost)) is None
     learner = _of(2, learners=1)
     learner.run()
     assert [(each.name, each.standing) for each in learner.now.expected] == [("r3", "learner")]
@@ -230,7 +230,7 @@ def test_nobody_new_is_let_in_by_itself_while_another_newcomer_copies() -> None:
     cluster = _of(5)
     cluster.connected["r6~1"] = contact("r6")
     cluster.slow.add("r6~1")
-    cluster.order(partial(expecting, name="r6", address="r6:1", learner=False))
+    cluster.order(partial(add_member, name="r6", address="r6:1", learner=False))
     lost, cluster.lost = cluster.lost, {}
     cluster.run()
     cluster.lost = lost
@@ -244,8 +244,8 @@ def test_nobody_new_is_let_in_by_itself_while_another_newcomer_copies() -> None:
 @pytest.mark.parametrize(
     "order",
     [
-        partial(expecting, name="r9", address="h9:1", learner=False),
-        partial(replacing, name="r2", address="r2:1"),
+        partial(add_member, name="r9", address="h9:1", learner=False),
+        partial(replace_member, name="r2", address="r2:1"),
     ],
     ids=["add", "replace"],
 )
@@ -261,13 +261,13 @@ def test_an_order_that_nobody_follows_keeps_no_other_replica_from_healing(order:
 
 def test_an_order_is_carried_out_once_however_late_it_is_repeated() -> None:
     orders = [
-        partial(once, order=str(number), change=change)
+        partial(apply_once, request_id=str(number), change=change)
         for number, change in enumerate(
             (
-                partial(expecting, name="r4", address="r4:1", learner=False),
-                partial(replacing, name="r3", address="h4:1"),
-                partial(moving, name="r2", address="h5:1"),
-                partial(removing, name="r2"),
+                partial(add_member, name="r4", address="r4:1", learner=False),
+                partial(replace_member, name="r3", address="h4:1"),
+                partial(move_member, name="r2", address="h5:1"),
+                partial(remove_member, name="r2"),
             )
         )
     ]
@@ -279,41 +279,43 @@ def test_an_order_is_carried_out_once_however_late_it_is_repeated() -> None:
     cluster.connected |= {"r4~1": contact("r4", "4"), "r3~1": contact("r3", "3", "h4:1")}
     cluster.run()
     assert cluster.now.voters == ["r1", "r3~1", "r4~1"]
-    cluster.order(partial(removing, name="r4"))
-    cluster.order(partial(expecting, name="r2", address="r2:1", learner=False))
+    cluster.order(partial(remove_member, name="r4"))
+    cluster.order(partial(add_member, name="r2", address="r2:1", learner=False))
     for order in orders:
         assert order(cluster.now) == cluster.now
 
 
 def test_as_many_orders_are_known_as_are_given_while_requests_are_repeated() -> None:
     now = THREE
-    for number in range(ORDERS_MAX + 1):
-        now = once(now, order=str(number), change=partial(moving, name="r1", address=f"h{number}:1"))
-    assert len(now.orders) == ORDERS_MAX
-    assert once(now, order="1", change=partial(removing, name="r1")) == now
+    for number in range(REQUEST_IDS_MAX + 1):
+        now = apply_once(
+            now, request_id=str(number), change=partial(move_member, name="r1", address=f"h{number}:1")
+        )
+    assert len(now.orders) == REQUEST_IDS_MAX
+    assert apply_once(now, request_id="1", change=partial(remove_member, name="r1")) == now
 
 
 def test_an_order_can_be_withdrawn() -> None:
-    now = expecting(THREE, name="r4", address="r4:1", learner=False)
-    assert removing(now, name="r4") == THREE
-    now = replacing(THREE, name="r3", address="h4:1")
-    assert removing(now, name="h4:1") == THREE
-    assert replacing(now, name="r3", address="h5:1").expected == (
-        Expected(name="r3", peer_address="h5:1", standing="joining", replaces="r3"),
+    now = add_member(THREE, name="r4", address="r4:1", learner=False)
+    assert remove_member(now, name="r4") == THREE
+    now = replace_member(THREE, name="r3", address="h4:1")
+    assert remove_member(now, name="h4:1") == THREE
+    assert replace_member(now, name="r3", address="h5:1").expected == (
+        ExpectedMember(name="r3", peer_address="h5:1", standing="joining", replaces="r3"),
     )
 
 
 def test_who_is_removed_never_comes_back() -> None:
-    gone = removing(THREE, name="r3")
+    gone = remove_member(THREE, name="r3")
     assert gone.voters == ["r1", "r2"]
-    assert removing(gone, name="r3") == gone, "the command may be repeated"
+    assert remove_member(gone, name="r3") == gone, "the command may be repeated"
     cluster = Cluster(gone)
-    cluster.order(partial(expecting, name="r3", address="r3:1", learner=False))
+    cluster.order(partial(add_member, name="r3", address="r3:1", learner=False))
     cluster.meet("r3~1", "identity of r3")
     assert cluster.now.voters == ["r1", "r2"]
     cluster.meet("r3~2", "another")
     assert cluster.now.voters == ["r1", "r2", "r3~2"]
-    assert removing(cluster.now, name="r3").voters == ["r1", "r2"]
+    assert remove_member(cluster.now, name="r3").voters == ["r1", "r2"]
 
 
 def refusal(change: partial[Membership], now: Membership = THREE) -> str:
@@ -323,45 +325,45 @@ def refusal(change: partial[Membership], now: Membership = THREE) -> str:
 
 
 def test_what_is_impossible_says_what_to_do() -> None:
-    text = refusal(partial(expecting, name="r3", address="h4:1", learner=False))
+    text = refusal(partial(add_member, name="r3", address="h4:1", learner=False))
     assert "raftcoord member replace r3 --peer h4:1" in text
-    awaited = expecting(THREE, name="r4", address="h4:1", learner=False)
+    awaited = add_member(THREE, name="r4", address="h4:1", learner=False)
     for change in (
-        partial(replacing, name="r3"),
-        partial(expecting, name="r5", learner=True),
+        partial(replace_member, name="r3"),
+        partial(add_member, name="r5", learner=True),
     ):
         text = refusal(partial(change, address="h4:1"), awaited)
         assert "h4:1 is the address of r4" in text
         assert "raftcoord member remove r4" in text
-    moving(awaited, name="r1", address="h4:1")  # two machines may change places
-    assert "there is no member 'r9'; the members are r1, r2, r3" in refusal(partial(removing, name="r9"))
-    assert "only voter" in refusal(partial(removing, name="a"), founding({"a": "1"}))
+    move_member(awaited, name="r1", address="h4:1")  # two machines may change places
+    assert "there is no member 'r9'; the members are r1, r2, r3" in refusal(partial(remove_member, name="r9"))
+    assert "only voter" in refusal(partial(remove_member, name="a"), initial_membership({"a": "1"}))
     cluster = Cluster(THREE)
-    cluster.order(partial(replacing, name="r3", address="h4:1"))
+    cluster.order(partial(replace_member, name="r3", address="h4:1"))
     cluster.connected["r3~1"] = contact("r3", address="h4:1")
     cluster.slow.add("r3~1")
     cluster.run()
-    again = partial(replacing, name="r3", address="h5:1")
+    again = partial(replace_member, name="r3", address="h5:1")
     assert "raftcoord member remove r3~1" in refusal(again, cluster.now)
-    assert removing(cluster.now, name="r3~1").voters == THREE.voters
-    assert removing(cluster.now, name="r3").find("r3~1") is not None, "a founder's id is its name"
+    assert remove_member(cluster.now, name="r3~1").voters == THREE.voters
+    assert remove_member(cluster.now, name="r3").find("r3~1") is not None, "a founder's id is its name"
 
 
 def test_there_are_bounds() -> None:
-    full = founding({f"r{number}": str(number) for number in range(VOTERS_MAX)})
-    assert "9 voters already" in refusal(partial(expecting, name="x", address="x:1", learner=False), full)
-    expecting(full, name="x", address="x:1", learner=True)
-    replacing(full, name="r1", address="x:1")
+    full = initial_membership({f"r{number}": str(number) for number in range(VOTERS_MAX)})
+    assert "9 voters already" in refusal(partial(add_member, name="x", address="x:1", learner=False), full)
+    add_member(full, name="x", address="x:1", learner=True)
+    replace_member(full, name="r1", address="x:1")
     learners = tuple(
         Member(id=f"l{n}", name=f"l{n}", identity=f"l{n}", standing="learner") for n in range(29)
     )
     crowd = replace(THREE, members=(*THREE.members, *learners))
     assert len(crowd.members) == MEMBERS_MAX
-    assert "32 members" in refusal(partial(expecting, name="x", address="x:1", learner=True), crowd)
+    assert "32 members" in refusal(partial(add_member, name="x", address="x:1", learner=True), crowd)
     now = THREE
     for number in range(REMOVED_MAX + 5):
         now = replace(now, members=(*THREE.members, Member(id=f"x{number}", name=f"x{number}", identity="")))
-        now = removing(now, name=f"x{number}")
+        now = remove_member(now, name=f"x{number}")
     assert len(now.removed) == REMOVED_MAX
     assert now.removed[-1].id == f"x{REMOVED_MAX + 4}"
 
@@ -374,23 +376,23 @@ def test_addresses_follow_what_members_say_of_themselves() -> None:
     assert len(cluster.history) == 2, "one entry for all that is known"
     cluster.connected["r2"] = contact("r2", address="new:1")
     cluster.run()
-    assert cluster.now.named("r2").peer_address == "new:1"
+    assert cluster.now.find_by_name("r2").peer_address == "new:1"
 
 
 @pytest.mark.parametrize("count", range(1, VOTERS_MAX + 1))
 def test_two_majorities_always_have_a_voter_in_common(count: int) -> None:
     names = [f"r{number}" for number in range(count)]
-    now = founding(dict.fromkeys(names, ""))
+    now = initial_membership(dict.fromkeys(names, ""))
     for size in range(count + 1):
         for group in map(set, itertools.combinations(names, size)):
             rest = set(names) - group
-            assert has_majority(now, group) == (len(group) > len(rest))
-            assert not (has_majority(now, group) and has_majority(now, rest))
-            assert has_majority(now, {*group, "learner", "stranger"}) == has_majority(now, group)
+            assert has_quorum(now, group) == (len(group) > len(rest))
+            assert not (has_quorum(now, group) and has_quorum(now, rest))
+            assert has_quorum(now, {*group, "learner", "stranger"}) == has_quorum(now, group)
 
 
 def test_what_was_stored_comes_back_and_nothing_else_does() -> None:
-    now = removing(replacing(THREE, name="r3", address="h4:1"), name="r2")
+    now = remove_member(replace_member(THREE, name="r3", address="h4:1"), name="r2")
     assert Membership.decode(now.encode()) == now
     for junk in (b"", b"\x80\x80", b"\xc1", now.encode()[:-1], b"\x81\xa4more\x01"):
         with pytest.raises(ValueError):
@@ -407,10 +409,10 @@ def test_any_orders_in_any_weather_come_to_an_end_without_two_majorities() -> No
             name, address = rng.choice([*names, "r7", "r8"]), f"h{rng.randrange(9)}:1"
             change = rng.choice(
                 (
-                    partial(expecting, name=name, address=address, learner=rng.random() < 0.2),
-                    partial(replacing, name=name, address=address),
-                    partial(removing, name=name),
-                    partial(moving, name=name, address=address),
+                    partial(add_member, name=name, address=address, learner=rng.random() < 0.2),
+                    partial(replace_member, name=name, address=address),
+                    partial(remove_member, name=name),
+                    partial(move_member, name=name, address=address),
                 )
             )
             members = [member.id for member in cluster.now.members]
@@ -419,7 +421,7 @@ def test_any_orders_in_any_weather_come_to_an_end_without_two_majorities() -> No
                 following = change(cluster.now)
             except RequestImpossible:
                 continue
-            if has_majority(following, set(members) - cluster.down):
+            if has_quorum(following, set(members) - cluster.down):
                 cluster.order(change)
             for each in cluster.now.expected:
                 if rng.random() < 0.8:

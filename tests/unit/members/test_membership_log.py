@@ -6,18 +6,18 @@ import random
 
 import pytest
 
-from raftcoord.members.membership import Membership, founding
-from raftcoord.members.membership_log import MembershipLog, members_command
+from raftcoord.members.membership import Membership, initial_membership
+from raftcoord.members.membership_log import MembershipLog, encode_membership_entry
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.memory_log import MEMBERS
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
-FOUNDERS = founding({"a": "1", "b": "2", "c": "3"})
+FOUNDERS = initial_membership({"a": "1", "b": "2", "c": "3"})
 
 
 def members(names: str) -> Membership:
-    return founding({name: name for name in names})
+    return initial_membership({name: name for name in names})
 
 
 class Log:
@@ -53,9 +53,9 @@ def test_an_entry_counts_at_once_and_until_it_is_cut_off() -> None:
     log = Log()
     log.add(b"\x01", b"\x00x")
     assert (log.voters, log.in_force.index) == ("abc", 0)
-    log.add(members_command(members("abcd")))
+    log.add(encode_membership_entry(members("abcd")))
     assert (log.voters, log.in_force.index) == ("abcd", 3)
-    log.add(b"\x00x", members_command(members("bcd")), b"\x00x")
+    log.add(b"\x00x", encode_membership_entry(members("bcd")), b"\x00x")
     assert log.voters == "bcd"
     log.restart()
     assert log.voters == "bcd"
@@ -72,20 +72,26 @@ def test_an_entry_counts_at_once_and_until_it_is_cut_off() -> None:
 
 def test_another_entry_at_the_same_place_is_another_one() -> None:
     log = Log()
-    log.add(b"\x01", members_command(members("abcd")))
+    log.add(b"\x01", encode_membership_entry(members("abcd")))
     log.journal.truncate(1)
-    log.journal.add(members_command(members("ab")), 2, 2)
+    log.journal.add(encode_membership_entry(members("ab")), 2, 2)
     assert log.in_force.refresh()
     assert log.voters == "ab"
 
 
 def test_a_snapshot_has_the_members_as_of_its_index() -> None:
     log = Log()
-    log.add(b"\x01", members_command(members("ab")), b"\x00x", members_command(members("abc")), b"\x00x")
+    log.add(
+        b"\x01",
+        encode_membership_entry(members("ab")),
+        b"\x00x",
+        encode_membership_entry(members("abc")),
+        b"\x00x",
+    )
     assert log.in_force.at(3).voters == ["a", "b"]
     assert log.in_force.at(1) == FOUNDERS
     log.snapshot = (3, log.in_force.at(3).encode())
-    log.in_force.snapshot_written(3)
+    log.in_force.on_snapshot_written(3)
     log.journal.compact_to(3)
     assert log.voters == "abc"
     assert not log.in_force.refresh()
@@ -99,11 +105,11 @@ def test_a_snapshot_has_the_members_as_of_its_index() -> None:
 
 def test_an_installed_snapshot_replaces_the_members() -> None:
     log = Log()
-    log.add(b"\x01", members_command(members("ab")))
+    log.add(b"\x01", encode_membership_entry(members("ab")))
     log.journal.reset_to(9, 1)
-    log.in_force.snapshot_installed(9, members("xyz").encode())
+    log.in_force.on_snapshot_installed(9, members("xyz").encode())
     assert (log.voters, log.in_force.index) == ("xyz", 0)
-    log.add(members_command(members("xy")))
+    log.add(encode_membership_entry(members("xy")))
     assert (log.voters, log.in_force.index) == ("xy", 10)
 
 
@@ -127,7 +133,7 @@ class Model:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.log = Log()
-        self.founders = founding({"a": "", "b": "", "c": ""})  # not all have met yet
+        self.founders = initial_membership({"a": "", "b": "", "c": ""})  # not all have met yet
         self.log.open(self.founders)
         self.log.add(b"\x01")
         self.changes: list[tuple[int, Membership]] = []
@@ -151,11 +157,11 @@ class Model:
         self.log.add(b"\x00x")
 
     def change_members(self) -> None:
-        self.log.add(members_command(self.draw_members(self.log.journal.last_index + 1)))
+        self.log.add(encode_membership_entry(self.draw_members(self.log.journal.last_index + 1)))
 
     def found(self) -> None:
         self.founders = FOUNDERS
-        self.log.in_force.found(FOUNDERS)
+        self.log.in_force.set_initial_members(FOUNDERS)
 
     def cut_off(self) -> None:
         journal = self.log.journal
@@ -167,8 +173,8 @@ class Model:
     def write_snapshot(self) -> None:
         journal = self.log.journal
         index = self.random.randint(max(self.snapshot_index, journal.first_index), journal.last_index)
-        self.log.snapshot = (index, self.log.in_force.stored_at(index))
-        self.log.in_force.snapshot_written(index)
+        self.log.snapshot = (index, self.log.in_force.encoded_at(index))
+        self.log.in_force.on_snapshot_written(index)
         journal.compact_to(self.random.randint(journal.first_index, index))
 
     def install_snapshot(self) -> None:
@@ -179,7 +185,7 @@ class Model:
             self.draw_members(index - 1)
         self.log.snapshot = (index, self.stored_at(index))
         self.log.journal.reset_to(index, 1)
-        self.log.in_force.snapshot_installed(*self.log.snapshot)
+        self.log.in_force.on_snapshot_installed(*self.log.snapshot)
 
     def restart(self) -> None:
         self.log.journal.sync()
@@ -191,7 +197,7 @@ class Model:
         assert in_force.newest == self.at(last)
         for index in range(max(self.snapshot_index, 1), last + 1):
             assert in_force.at(index) == self.at(index)
-            assert in_force.stored_at(index) == self.stored_at(index)
+            assert in_force.encoded_at(index) == self.stored_at(index)
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -10,9 +10,9 @@ from engine_cluster import Cluster, Member, cluster
 from loopback import free_addresses
 from msgspec.structs import replace
 
-from raftcoord.backup.offline_reader import surviving_folder
-from raftcoord.backup.restore import found_cluster
-from raftcoord.members.membership import Membership, expecting
+from raftcoord.backup.offline_reader import open_offline_replica
+from raftcoord.backup.restore import create_data_directory
+from raftcoord.members.membership import Membership, add_member
 from raftcoord.runtime import Runtime
 from raftcoord.storage.data_directory import Excluded
 from raftcoord.testing.world.faulty_disk import FaultyDisk
@@ -24,17 +24,17 @@ LONG_S = 20.0
 async def recover(member: Member) -> FaultyDisk:
     """Begin a new cluster with the data of a member that is down; return the disk with its old folder."""
     old, member.disk = member.disk, FaultyDisk()
-    with surviving_folder(old, PATH) as survivor:
+    with open_offline_replica(old, PATH) as survivor:
         term, index = survivor.last
         values = [payload for _, payload in survivor.payloads()]
-        await found_cluster(
+        await create_data_directory(
             runtime=Runtime(disk=member.disk),
             path=PATH,
             name=member.name,
             index=index,
             term=term,
             slices=(b"\x00" + value for value in values),
-            older=survivor.cluster,
+            predecessor=survivor.cluster,
         )
     return old
 
@@ -89,7 +89,7 @@ async def test_later_members_send_them_away_as_well() -> None:
 
 
 def expecting_at(now: Membership, newcomer: Member) -> Membership:
-    return expecting(now, name=newcomer.name, address=newcomer.address, learner=False)
+    return add_member(now, name=newcomer.name, address=newcomer.address, learner=False)
 
 
 async def test_it_never_begins_if_a_majority_of_the_older_one_runs() -> None:

@@ -13,9 +13,9 @@ from peer_node import empty_membership_log
 from raftcoord.members.address_book import REPLICAS_MAX, AddressBook
 from raftcoord.members.admission import Admission
 from raftcoord.members.bootstrap import Bootstrap
-from raftcoord.members.membership import founding
+from raftcoord.members.membership import initial_membership
 from raftcoord.members.peer_hello import NAMES_MAX, PEER_VERSION
-from raftcoord.peers.handshake import NONCE_BYTES, Handshake, PeerHello, Refused, parse_profile
+from raftcoord.peers.handshake import NONCE_BYTES, Handshake, PeerHello, PeerRejected, parse_hello
 from raftcoord.protocol.frames import FrameError
 from raftcoord.runtime import MonotonicClock
 from raftcoord.runtime.tls import NO_FILES, Certificate
@@ -56,46 +56,46 @@ class Side:
             bootstrap=self.bootstrap,
             admission=self.admission,
             membership_log=self.membership_log,
-            lives=self.lives,
+            boot_history=self.lives,
             rng=SeededRng(f"{name} nonce{seed}"),
-            contacts=AddressBook(),
+            address_book=AddressBook(),
             certificate=Certificate(NO_FILES, MonotonicClock()),
         )
 
     def profile(self, receiver: str) -> PeerHello:
-        return parse_profile(self.handshake.make_profile(receiver)[0])
+        return parse_hello(self.handshake.make_hello(receiver)[0])
 
 
 def greet(dialer: Side, acceptor: Side) -> None:
     """Run a whole handshake; raises what one of the sides raises."""
-    first, _ = dialer.handshake.make_profile(acceptor.name)
-    acceptor.handshake.check_profile(parse_profile(first))
-    second, _ = acceptor.handshake.make_profile(dialer.name)
+    first, _ = dialer.handshake.make_hello(acceptor.name)
+    acceptor.handshake.check_hello(parse_hello(first))
+    second, _ = acceptor.handshake.make_hello(dialer.name)
     proof = acceptor.handshake.proof(b"acceptor", first, second)
-    dialer.handshake.check_profile(parse_profile(second))
+    dialer.handshake.check_hello(parse_hello(second))
     dialer.handshake.check_proof(b"acceptor", first, second, proof)
     acceptor.handshake.check_proof(b"dialer", first, second, dialer.handshake.proof(b"dialer", first, second))
-    dialer.handshake.accept(parse_profile(second))
-    acceptor.handshake.accept(parse_profile(first))
+    dialer.handshake.admit_peer(parse_hello(second))
+    acceptor.handshake.admit_peer(parse_hello(first))
 
 
 def cluster() -> dict[str, Side]:
     sides = {name: Side(name) for name in NAMES}
     for dialer, acceptor in (("a", "b"), ("a", "c"), ("b", "c"), ("a", "b")):
         greet(sides[dialer], sides[acceptor])
-    assert all(side.bootstrap.is_formed for side in sides.values())
+    assert all(side.bootstrap.is_bootstrapped for side in sides.values())
     return sides
 
 
 def test_a_cluster_forms_when_all_have_met() -> None:
     a, b, c = (Side(name) for name in NAMES)
     greet(a, b)
-    assert [side.bootstrap.is_formed for side in (a, b, c)] == [False, False, False]
-    assert a.bootstrap.missing == ["c"]
+    assert [side.bootstrap.is_bootstrapped for side in (a, b, c)] == [False, False, False]
+    assert a.bootstrap.missing_members == ["c"]
     greet(b, c)
-    assert [side.bootstrap.is_formed for side in (a, b, c)] == [False, True, False]
+    assert [side.bootstrap.is_bootstrapped for side in (a, b, c)] == [False, True, False]
     greet(a, b)  # b tells whom it has met
-    assert [side.bootstrap.is_formed for side in (a, b, c)] == [True, True, False]
+    assert [side.bootstrap.is_bootstrapped for side in (a, b, c)] == [True, True, False]
     assert a.folder.members == b.folder.members
 
 
@@ -103,8 +103,8 @@ def test_who_knows_fewer_names_stores_all_with_whom_its_cluster_began() -> None:
     a, b, c = (Side(name) for name in NAMES)
     for dialer, acceptor in ((a, b), (b, c), (a, b)):
         greet(dialer, acceptor)
-    assert b.bootstrap.is_formed
-    assert not c.bootstrap.is_formed
+    assert b.bootstrap.is_bootstrapped
+    assert not c.bootstrap.is_bootstrapped
     # All moved before c knew that the cluster has formed. In its new settings, it knows where b is.
     c.disk.kill()
     c = Side("c", disk=c.disk, names=["b", "c"], seed="after the move")
@@ -115,20 +115,20 @@ def test_who_knows_fewer_names_stores_all_with_whom_its_cluster_began() -> None:
 
 def test_another_secret_is_refused_by_both_sides() -> None:
     a, b = Side("a"), Side("b", secret="another")
-    with pytest.raises(Refused, match="secrets"):
+    with pytest.raises(PeerRejected, match="secrets"):
         greet(a, b)
-    with pytest.raises(Refused, match="secrets"):
+    with pytest.raises(PeerRejected, match="secrets"):
         greet(b, a)
-    assert a.bootstrap.missing == ["b", "c"]
+    assert a.bootstrap.missing_members == ["b", "c"]
 
 
 def test_a_proof_fits_one_pair_of_profiles_and_one_role_only() -> None:
     a, b = Side("a"), Side("b")
-    first, _ = a.handshake.make_profile("b")
-    second, _ = b.handshake.make_profile("a")
+    first, _ = a.handshake.make_hello("b")
+    second, _ = b.handshake.make_hello("a")
     proof = a.handshake.proof(b"dialer", first, second)
     b.handshake.check_proof(b"dialer", first, second, proof)
-    third, _ = b.handshake.make_profile("a")
+    third, _ = b.handshake.make_hello("a")
     for replayed in (
         (b"dialer", first, third, proof),
         (b"acceptor", first, second, proof),
@@ -136,7 +136,7 @@ def test_a_proof_fits_one_pair_of_profiles_and_one_role_only() -> None:
         (b"dialer", first, second, proof[:-1]),
         (b"dialer", first, second, None),
     ):
-        with pytest.raises(Refused):
+        with pytest.raises(PeerRejected):
             b.handshake.check_proof(*replayed)
 
 
@@ -144,21 +144,21 @@ def test_a_wiped_folder_is_a_stranger_under_its_old_name() -> None:
     sides = cluster()
     wiped = Side("b", seed="another")
     for other in ("a", "c"):
-        with pytest.raises(Refused, match="wiped or replaced"):
+        with pytest.raises(PeerRejected, match="wiped or replaced"):
             greet(wiped, sides[other])
-        with pytest.raises(Refused, match="wiped or replaced"):
-            sides[other].handshake.check_profile(wiped.profile(other))
-        with pytest.raises(Refused, match="wiped or replaced"):
-            wiped.handshake.check_profile(sides[other].profile("b"))
-    assert not wiped.bootstrap.is_formed
+        with pytest.raises(PeerRejected, match="wiped or replaced"):
+            sides[other].handshake.check_hello(wiped.profile(other))
+        with pytest.raises(PeerRejected, match="wiped or replaced"):
+            wiped.handshake.check_hello(sides[other].profile("b"))
+    assert not wiped.bootstrap.is_bootstrapped
 
 
 def test_two_clusters_do_not_mix() -> None:
     one = cluster()
     other = {name: Side(name, seed="2") for name in NAMES}
     greet(other["a"], other["b"])
-    with pytest.raises(Refused, match="wiped or replaced"):
-        one["c"].handshake.check_profile(other["a"].profile("c"))
+    with pytest.raises(PeerRejected, match="wiped or replaced"):
+        one["c"].handshake.check_hello(other["a"].profile("c"))
 
 
 @pytest.mark.parametrize(
@@ -175,22 +175,22 @@ def test_two_clusters_do_not_mix() -> None:
 def test_a_profile_that_does_not_fit_is_refused(change: dict[str, object], reason: str) -> None:
     a, b = Side("a"), Side("b")
     profile = a.profile("b")
-    b.handshake.check_profile(profile)
-    with pytest.raises(Refused, match=reason):
-        b.handshake.check_profile(replace(profile, **change))  # type: ignore[arg-type]
+    b.handshake.check_hello(profile)
+    with pytest.raises(PeerRejected, match=reason):
+        b.handshake.check_hello(replace(profile, **change))  # type: ignore[arg-type]
 
 
 def test_another_version_is_refused_with_a_reason() -> None:
-    fields = msgpack.unpackb(Side("a").handshake.make_profile("b")[0])
-    with pytest.raises(Refused, match="version 1"):
-        parse_profile(msgpack.packb({**fields, "version": 1}))
+    fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
+    with pytest.raises(PeerRejected, match="version 1"):
+        parse_hello(msgpack.packb({**fields, "version": 1}))
 
 
 def test_once_formed_the_folder_knows_the_members_and_not_the_configuration() -> None:
     sides = cluster()
     sides["a"].disk.kill()
     again = Side("a", disk=sides["a"].disk, names=["a", "b"])
-    assert again.bootstrap.founders.voters == NAMES
+    assert again.bootstrap.initial_members.voters == NAMES
     greet(again, sides["c"])
 
 
@@ -208,27 +208,27 @@ def test_once_formed_the_folder_knows_the_members_and_not_the_configuration() ->
     ids=str,
 )
 def test_a_malformed_profile_is_none(change: dict[str, object]) -> None:
-    fields = msgpack.unpackb(Side("a").handshake.make_profile("b")[0])
+    fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
     with pytest.raises(FrameError):
-        parse_profile(msgpack.packb({**fields, **change}))
+        parse_hello(msgpack.packb({**fields, **change}))
 
 
 def test_a_later_release_may_say_more() -> None:
-    packed = Side("a").handshake.make_profile("b")[0]
-    assert parse_profile(msgpack.packb({**msgpack.unpackb(packed), "more": 1})) == parse_profile(packed)
+    packed = Side("a").handshake.make_hello("b")[0]
+    assert parse_hello(msgpack.packb({**msgpack.unpackb(packed), "more": 1})) == parse_hello(packed)
 
 
 def test_the_first_release_does_not_say_who_has_a_vote() -> None:
-    fields = msgpack.unpackb(Side("a").handshake.make_profile("b")[0])
+    fields = msgpack.unpackb(Side("a").handshake.make_hello("b")[0])
     assert fields.pop("voters") == [*NAMES]
     fields["addresses"] = {"b": "b:1"}
-    assert parse_profile(msgpack.packb(fields)).voters == ["a", "b"]
+    assert parse_hello(msgpack.packb(fields)).voters == ["a", "b"]
 
 
 @pytest.mark.parametrize("packed", [b"", b"\xc1", msgpack.packb([1]), msgpack.packb(None), b"\x81"])
 def test_junk_is_no_profile(packed: bytes) -> None:
     with pytest.raises(FrameError):
-        parse_profile(packed)
+        parse_hello(packed)
 
 
 def test_every_profile_has_a_fresh_nonce_and_epoch() -> None:
@@ -240,8 +240,8 @@ def test_every_profile_has_a_fresh_nonce_and_epoch() -> None:
 
 
 def objection(speaker: Side, listener: Side) -> str:
-    with pytest.raises(Refused) as caught:
-        listener.handshake.check_profile(speaker.profile(listener.handshake.id))
+    with pytest.raises(PeerRejected) as caught:
+        listener.handshake.check_hello(speaker.profile(listener.handshake.id))
     return str(caught.value)
 
 
@@ -254,7 +254,7 @@ def test_a_newcomer_needs_a_cluster_and_an_order() -> None:
     twin = Side("b", joins=True, seed="another")
     assert "the name 'b' belongs to another replica" in objection(twin, member)
     assert "raftcoord member replace b" in objection(twin, member)
-    newcomer.handshake.check_profile(member.profile(newcomer.handshake.id))
+    newcomer.handshake.check_hello(member.profile(newcomer.handshake.id))
 
 
 def test_who_wants_to_form_a_cluster_does_not_get_into_another_one() -> None:
@@ -272,30 +272,30 @@ def test_who_was_removed_is_told_so_after_a_proof_only() -> None:
     gone, member = sides["a"], sides["b"]
     member.membership_log.removed = frozenset([gone.folder.identity])
     profile = gone.profile("b")
-    member.handshake.check_profile(profile)
-    answer = parse_profile(member.handshake.make_profile("a", profile)[0])
-    gone.handshake.check_profile(answer)
-    with pytest.raises(Refused, match="was removed"):
-        member.handshake.refuse_removed(profile)
+    member.handshake.check_hello(profile)
+    answer = parse_hello(member.handshake.make_hello("a", profile)[0])
+    gone.handshake.check_hello(answer)
+    with pytest.raises(PeerRejected, match="was removed"):
+        member.handshake.reject_removed_peer(profile)
     with pytest.raises(FatalError, match="removed from its cluster"):
-        gone.handshake.heed(answer)
+        gone.handshake.apply_peer_claims(answer)
 
 
 @pytest.mark.parametrize("own_log", ["has it as a member", "has its removal"])
 def test_who_came_later_and_was_removed_is_told_so_and_not_that_it_may_join(own_log: str) -> None:
     """It waits for ever otherwise, and its operator orders a member that there was."""
     member, gone = cluster()["b"], Side("d", joins=True)
-    gone.bootstrap.learn("b", member.folder.identity, member.bootstrap.recorded)
+    gone.bootstrap.learn_identity("b", member.folder.identity, member.bootstrap.stored_identities)
     if own_log == "has it as a member":
-        gone.membership_log.latest = founding({gone.handshake.id: gone.folder.identity})
+        gone.membership_log.latest = initial_membership({gone.handshake.id: gone.folder.identity})
     profile = gone.profile("b")
     assert profile.is_member == (own_log == "has it as a member")
     member.membership_log.removed = frozenset([gone.folder.identity])
-    member.handshake.check_profile(profile)
-    answer = parse_profile(member.handshake.make_profile(gone.handshake.id, profile)[0])
-    gone.handshake.check_profile(answer)
+    member.handshake.check_hello(profile)
+    answer = parse_hello(member.handshake.make_hello(gone.handshake.id, profile)[0])
+    gone.handshake.check_hello(answer)
     with pytest.raises(FatalError, match="removed from its cluster"):
-        gone.handshake.heed(answer)
+        gone.handshake.apply_peer_claims(answer)
 
 
 # Where replicas may be found.
@@ -334,16 +334,19 @@ def test_what_a_replica_said_last_of_itself_is_what_counts() -> None:
     for move in range(300):
         others = {each: f"{each}.{rng.randrange(move + 1)}:1" for each in rng.sample(REPLICAS, NAMES_MAX)}
         profile = profile_of(rng.choice(REPLICAS), move=move, addresses=others)
-        contacts.hear(profile)
+        contacts.record_hello(profile)
         assert contacts.addresses_of(profile.sender, "")[0] == profile.peer_address
         assert contacts.client_address_of(profile.sender, "logged:2") == profile.client_address
-        assert contacts.views[profile.sender] == {profile.sender, *[*others][1:]}  # the first one still joins
-        assert len(contacts.introduced) <= REPLICAS_MAX
+        assert contacts.voter_views[profile.sender] == {
+            profile.sender,
+            *[*others][1:],
+        }  # the first one still joins
+        assert len(contacts.peer_contacts) <= REPLICAS_MAX
 
 
 def test_of_whom_has_not_connected_only_the_log_is_known() -> None:
     contacts = AddressBook("own:1")
-    contacts.hear(profile_of("a", move=0, addresses={"b": "b:1"}))
+    contacts.record_hello(profile_of("a", move=0, addresses={"b": "b:1"}))
     assert contacts.client_address_of("b", "b:2") == "b:2"
     assert contacts.client_address_of("b") == ""
     assert contacts.addresses_of("b", "", "b:3") == ("b:1", "b:3")

@@ -29,7 +29,7 @@ BODIES: list[dict[str, Any]] = [
     {"type": m.TIMEOUT_NOW, "term": 1},
     {"type": m.PRE_VOTE, "term": 1, "last_log_index": 1, "last_log_term": 0},
     {"type": m.PRE_VOTE_REPLY, "term": 1, "granted": True},
-    {"type": m.STALE},
+    {"type": m.STALE_TERM},
     {
         "type": m.SNAPSHOT_CHUNK,
         "term": 1,
@@ -41,14 +41,14 @@ BODIES: list[dict[str, Any]] = [
     },
     {"type": m.SNAPSHOT_REPLY, "index": 5, "offset": 1, "next_index": 0},
     {"type": m.REPORT, "data": b"x"},
-    {"type": m.FORMED, "members": {"a": "1", "b": "2"}},
+    {"type": m.BOOTSTRAPPED, "members": {"a": "1", "b": "2"}},
     {"type": m.ADDRESSES, "addresses": {"a": "a:1", "b": "b:1"}},
-    {"type": m.STARTS, "id": "a", "identity": "1", "starts": ["01", "02"]},
-    {"type": m.START_STORED, "id": "a", "start": "02", "by": "b"},
+    {"type": m.BOOT_IDS, "id": "a", "identity": "1", "starts": ["01", "02"]},
+    {"type": m.BOOT_ID_STORED, "id": "a", "start": "02", "by": "b"},
     {"type": m.REMOVED},
-    {"type": m.DAMAGED},
+    {"type": m.LOG_REPAIRED},
     {"type": m.SNAPSHOT_REFUSED, "index": 7},
-    {"type": m.OLDER},
+    {"type": m.ROLLED_BACK},
     {"type": m.READ_INDEX, "number": 4},
     {"type": m.READ_INDEX_REPLY, "number": 4, "index": 9},
     {"type": m.PING},
@@ -105,12 +105,12 @@ def test_every_type_of_message_is_tested_here() -> None:
     assert {body["type"] for body in BODIES} == m._SCHEMAS.keys()
 
 
-@pytest.mark.parametrize(("kind", "key"), [(m.FORMED, "members"), (m.ADDRESSES, "addresses")])
+@pytest.mark.parametrize(("kind", "key"), [(m.BOOTSTRAPPED, "members"), (m.ADDRESSES, "addresses")])
 def test_a_table_of_texts_has_nothing_but_texts(kind: str, key: str) -> None:
-    full = {f"r{number}": "text" for number in range(m.FOUNDERS_MAX)}
+    full = {f"r{number}": "text" for number in range(m.INITIAL_MEMBERS_MAX)}
     assert m.check(envelope({"type": kind, key: full})) is None
     for wrong in (1, None, b"text", ["text"]):
-        for name in ("r0", "r1", f"r{m.FOUNDERS_MAX - 1}"):
+        for name in ("r0", "r1", f"r{m.INITIAL_MEMBERS_MAX - 1}"):
             assert m.check(envelope({"type": kind, key: {**full, name: wrong}})) is not None
     one_less = {name: text for name, text in full.items() if name != "r1"}
     assert m.check(envelope({"type": kind, key: {**one_less, b"r1": "text"}})) is not None

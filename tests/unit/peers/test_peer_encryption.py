@@ -16,7 +16,7 @@ from tcp_relay import Relay, listen
 
 from raftcoord.peers import dialling
 from raftcoord.runtime import LoopNetwork, MonotonicClock
-from raftcoord.runtime.tls import NO_FILES, Certificate, TlsFiles, _own_certificate, certificate_of
+from raftcoord.runtime.tls import NO_FILES, Certificate, TlsFiles, _generate_self_signed, channel_binding
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +32,7 @@ async def test_replicas_that_are_not_on_one_machine_speak_tls(addresses: dict[st
     await until(lambda: a.up == ["b"] and b.up == ["a"])
     for node in (a, b):
         (link,) = node.transport._links.values()
-        assert len(certificate_of(link._transport)) == 32
+        assert len(channel_binding(link._transport)) == 32
 
 
 @pytest.mark.parametrize("tls", [True, False])
@@ -44,7 +44,7 @@ async def test_a_relay_is_noticed(tls: bool) -> None:
     relay = await listen(of_relay, lambda: Relay(own, tls=tls), certificate)
     await b.start()
     await a.start()
-    await until(lambda: "somebody in between" in (a.transport.last_problem("b") or ""))
+    await until(lambda: "somebody in between" in (a.transport.last_error("b") or ""))
     await let_pass(5)
     assert a.events == b.events == []
     relay.close()
@@ -52,7 +52,7 @@ async def test_a_relay_is_noticed(tls: bool) -> None:
 
 def as_first_release(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Have a replica say and ask what release 0.1.0 does."""
-    make = node.handshake.make_profile
+    make = node.handshake.make_hello
 
     def make_profile(*arguments: Any, **options: Any) -> tuple[bytes, int]:
         packed, epoch = make(*arguments, **options)
@@ -61,7 +61,7 @@ def as_first_release(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
             del fields[name]
         return msgpack.packb(fields), epoch
 
-    monkeypatch.setattr(node.handshake, "make_profile", make_profile)
+    monkeypatch.setattr(node.handshake, "make_hello", make_profile)
     node.ignore_blank_profiles()
     monkeypatch.setattr(node.handshake, "check_certificate", lambda *_, **__: None)
 
@@ -91,7 +91,7 @@ async def test_a_replica_of_the_first_release_speaks_plain_text(
 def own_files(folder: Path) -> TlsFiles:
     """Write a new certificate and its key."""
     folder.mkdir()
-    for name, data in zip(("cert", "key"), _own_certificate(), strict=True):
+    for name, data in zip(("cert", "key"), _generate_self_signed(), strict=True):
         (folder / name).write_bytes(data)
     return TlsFiles(str(folder / "cert"), str(folder / "key"))
 
@@ -110,7 +110,7 @@ async def test_with_an_authority_others_are_not_met(
     if is_signed:
         await until(lambda: a.up and b.up)
     else:
-        await until(lambda: "self-signed" in (a.transport.last_problem("b") or ""))
+        await until(lambda: "self-signed" in (a.transport.last_error("b") or ""))
         await let_pass(5)
         assert a.up == b.up == []
 
@@ -125,7 +125,7 @@ async def test_authorities_change_while_a_replica_runs(addresses: dict[str, str]
     shutil.copy(of_a.cert, authorities)
     for node in (a, b):
         await node.start()
-    await until(lambda: "self-signed" in (a.transport.last_problem("b") or ""))
+    await until(lambda: "self-signed" in (a.transport.last_error("b") or ""))
 
     shutil.copy(of_b.cert, authorities)
     await until(lambda: a.up == ["b"] and b.up == ["a"])
@@ -136,7 +136,7 @@ async def test_authorities_change_while_a_replica_runs(addresses: dict[str, str]
     assert b.up == ["a"]
     for link in a.transport._links.values():
         link._transport.abort()
-    await until(lambda: "self-signed" in (a.transport.last_problem("b") or ""))
+    await until(lambda: "self-signed" in (a.transport.last_error("b") or ""))
     await let_pass(5)
     assert a.up == b.up == []
 
@@ -167,5 +167,5 @@ async def test_the_secret_is_changed_one_replica_after_the_other(
     if met:
         await until(lambda: all(node.up for node in nodes))
     else:
-        await until(lambda: "secrets" in (nodes[0].transport.last_problem("b") or ""))
+        await until(lambda: "secrets" in (nodes[0].transport.last_error("b") or ""))
         assert not any(node.up for node in nodes)

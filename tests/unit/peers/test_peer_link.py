@@ -17,8 +17,8 @@ from peer_node import FRAME_BYTES_MAX, Node, RawPeer, open_to, stale
 
 from raftcoord.peers import messages as m
 from raftcoord.peers import transport as transport_module
-from raftcoord.peers.peer_link import PROFILE_BYTES_MAX
-from raftcoord.peers.transport import ANYONE, PING_PERIOD_S, STRANGERS_MAX
+from raftcoord.peers.peer_link import HELLO_BYTES_MAX
+from raftcoord.peers.transport import ANY_PEER, PING_PERIOD_S, STRANGERS_MAX
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.frames import FrameDecoder, encode_frame
 from raftcoord.runtime import LoopNetwork
@@ -40,7 +40,7 @@ async def test_two_replicas_meet_and_talk_both_ways(addresses: dict[str, str]) -
     b.transport.send("a", stale(2))
     await until(lambda: a.received and b.received)
     assert [each["number"] for each in (*b.received, *a.received)] == [1, 2]
-    assert a.handshake.contacts.client_address_of("b") == "client b"
+    assert a.handshake.address_book.client_address_of("b") == "client b"
     await a.transport.stop()
     await until(lambda: not b.up)
     await b.transport.stop()
@@ -56,14 +56,14 @@ async def test_a_failed_dial_leaves_no_connection_behind(
 
     monkeypatch.setattr(LoopNetwork, "connect", fail_late)
     transport = Node("a", addresses).transport
-    transport._found[addresses["b"]] = "b"  # by an earlier dial to anyone at this address
-    assert (await transport._connect(ANYONE, [addresses["b"]]), transport._strangers) == (None, {})
+    transport._peer_by_address[addresses["b"]] = "b"  # by an earlier dial to anyone at this address
+    assert (await transport._connect(ANY_PEER, [addresses["b"]]), transport._handshaking) == (None, {})
 
 
 async def test_the_dialer_comes_back_by_itself(addresses: dict[str, str], nobody: str) -> None:
     a, b = Node("a", addresses), Node("b", {**addresses, "a": nobody})  # the other side cannot dial
     await a.start()
-    await until(lambda: a.transport.last_problem("b"))
+    await until(lambda: a.transport.last_error("b"))
     await b.start()
     await until(lambda: a.up and b.up)
     b.transport.close_links("test")
@@ -76,7 +76,7 @@ async def test_another_secret_never_comes_up_and_says_why(
     a, b = Node("a", addresses), Node("b", addresses, secret="another")
     await a.start()
     await b.start()
-    await until(lambda: "secrets" in (a.transport.last_problem("b") or ""))
+    await until(lambda: "secrets" in (a.transport.last_error("b") or ""))
     assert not a.events
     assert not b.events
     await until(lambda: a.transport.refused_count + b.transport.refused_count > 20)
@@ -87,7 +87,7 @@ async def test_another_secret_never_comes_up_and_says_why(
 
 HANDSHAKE_JUNK = {
     "random bytes": bytes(range(256)) * 4,
-    "an oversized frame": struct.pack(">I", PROFILE_BYTES_MAX + 1),
+    "an oversized frame": struct.pack(">I", HELLO_BYTES_MAX + 1),
     "the largest frame": b"\xff\xff\xff\xff",
     "http": b"GET / HTTP/1.1\r\nHost: a\r\n\r\n",
     "not a list": encode_frame({"a": 1}),
@@ -134,7 +134,7 @@ async def test_a_wrong_message_closes_the_connection(addresses: dict[str, str], 
     await peer.closed()
     assert b.events == ["up a", "down a"]
     assert len(b.received) == 1
-    assert b.transport.last_problem("a")
+    assert b.transport.last_error("a")
 
 
 async def test_a_newer_connection_replaces_the_older_one(addresses: dict[str, str]) -> None:
@@ -155,7 +155,7 @@ async def test_a_newer_connection_replaces_the_older_one(addresses: dict[str, st
 async def test_half_a_handshake_and_silence_is_closed(
     addresses: dict[str, str], part: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport_module, "SILENCE_S", 0.2)
+    monkeypatch.setattr(transport_module, "IDLE_TIMEOUT_S", 0.2)
     monkeypatch.setattr(transport_module, "PING_PERIOD_S", 0.05)
     b = await Node("b", addresses).start()
     for _ in range(2):  # and later ones as well
@@ -172,7 +172,7 @@ async def test_half_a_handshake_and_silence_is_closed(
 async def test_a_peer_that_falls_silent_is_closed(
     addresses: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport_module, "SILENCE_S", 0.3)
+    monkeypatch.setattr(transport_module, "IDLE_TIMEOUT_S", 0.3)
     monkeypatch.setattr(transport_module, "PING_PERIOD_S", 0.05)
     b = await Node("b", addresses).start()
     peer = await RawPeer.of(b)
@@ -181,13 +181,13 @@ async def test_a_peer_that_falls_silent_is_closed(
     peer.writer.write(struct.pack(">I", 1000) + b"\x85")  # half a frame, then nothing
     await peer.closed()
     assert b.events == ["up a", "down a"]
-    assert b.transport.last_problem("a") == "silent for too long"
+    assert b.transport.last_error("a") == "silent for too long"
 
 
 async def test_a_connection_that_broke_before_it_was_used_is_forgotten(
     addresses: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport_module, "SILENCE_S", 0.1)
+    monkeypatch.setattr(transport_module, "IDLE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(transport_module, "PING_PERIOD_S", 0.05)
 
     class Breaking(LoopNetwork):
@@ -219,7 +219,7 @@ async def test_connections_without_a_handshake_are_bounded(addresses: dict[str, 
 async def test_a_refusal_is_told_to_who_dialled(addresses: dict[str, str]) -> None:
     await Node("b", addresses).start()
     reader, writer = await open_to(addresses["b"])
-    fields = msgpack.unpackb(Node("a", addresses).handshake.make_profile("b")[0])
+    fields = msgpack.unpackb(Node("a", addresses).handshake.make_hello("b")[0])
     del fields["proves_first"]  # as release 0.2.0
     writer.write(encode_frame([msgpack.packb({**fields, "names": ["a", "b", "z"]})]))
     answer = await asyncio.wait_for(reader.read(), 5)
@@ -237,7 +237,7 @@ async def test_a_port_in_use_is_an_error_at_the_start(addresses: dict[str, str])
 
 async def test_a_connection_that_is_given_up_before_it_was_made_is_closed(addresses: dict[str, str]) -> None:
     node = Node("a", addresses)
-    link = node.transport._new_link("b", tells=True)
+    link = node.transport._new_link("b", skips_preauth=True)
     node.transport.close_links("stopping")
     assert link.is_closed
     loop, address = asyncio.get_running_loop(), parse_address(addresses["b"])
@@ -290,8 +290,8 @@ async def test_a_replica_is_looked_for_where_it_is_said_to_be_now() -> None:
     a, b = Node("a", {"a": first, "b": nobody}), Node("b", {"a": nobody, "b": second})
     await a.start()
     await b.start()
-    await until(lambda: a.transport.last_problem("b"))
-    a.transport.seek({"b": [second]})
+    await until(lambda: a.transport.last_error("b"))
+    a.transport.set_peers({"b": [second]})
     await until(lambda: a.up and b.up)
 
 
@@ -313,22 +313,24 @@ async def test_who_was_removed_believes_that_of_any_member_and_of_nobody_else(
     c = Node("c", {"a": own, "b": nobody, "c": place_of_b}, secret=secret)
     identity = a.handshake._identity
     if found == "another cluster":
-        c.bootstrap.learn("", "", {"a": "of another a", "b": "of another b", "c": c.handshake._identity})
+        c.bootstrap.learn_identity(
+            "", "", {"a": "of another a", "b": "of another b", "c": c.handshake._identity}
+        )
     if found != "a member that does not know it":
         c.membership_log.removed = frozenset([identity])
     await c.start()
     await a.start()
-    await until(lambda: a.events or (problem and problem in (a.transport.last_problem("b") or "")))
+    await until(lambda: a.events or (problem and problem in (a.transport.last_error("b") or "")))
     assert set(a.events) == (set() if problem else {"failed Excluded"})
 
 
 async def test_nothing_is_said_of_replicas_that_are_not_looked_for_any_more() -> None:
     addresses = dict(zip("abcde", free_addresses(5), strict=True))
     transport = (await Node("a", addresses).start()).transport
-    await until(lambda: all(map(transport.last_problem, "bcde")))
-    transport.seek({"e": [addresses["e"]]})
+    await until(lambda: all(map(transport.last_error, "bcde")))
+    transport.set_peers({"e": [addresses["e"]]})
     await let_pass(5)
-    assert [bool(transport.last_problem(peer)) for peer in "bcde"] == [False, False, False, True]
+    assert [bool(transport.last_error(peer)) for peer in "bcde"] == [False, False, False, True]
 
 
 @pytest.mark.parametrize("name", "ab")
@@ -363,7 +365,7 @@ async def test_a_twin_that_dials_is_forgotten_if_the_first_process_is_back_befor
     addresses: dict[str, str],
 ) -> None:
     a, b = await met(addresses)
-    known = a.handshake.lives.remembered_of("b")
+    known = a.handshake.boot_history.last_boot_of("b")
     await b.transport.stop()
     await until(lambda: not a.up)
 
@@ -374,18 +376,18 @@ async def test_a_twin_that_dials_is_forgotten_if_the_first_process_is_back_befor
     twin.writer.write(encode_frame(proof))
     kind, reason = await twin.frame()
     assert (kind, "already runs at" in reason) == ("refused", True)
-    assert a.handshake.lives.remembered_of("b") == known
+    assert a.handshake.boot_history.last_boot_of("b") == known
     assert a.up == ["b"]
 
 
 async def test_a_twin_that_is_dialled_late_is_not_remembered(addresses: dict[str, str]) -> None:
     a, b = await met(addresses)
-    known = a.handshake.lives.remembered_of("b")
+    known = a.handshake.boot_history.last_boot_of("b")
 
     [elsewhere] = free_addresses(1)
     await b.twin({**addresses, "b": elsewhere}).start()
     link = await a.transport._connect("b", [elsewhere])
     await until(lambda: link.is_closed)
     assert link.was_refused
-    assert a.handshake.lives.remembered_of("b") == known
+    assert a.handshake.boot_history.last_boot_of("b") == known
     assert a.up == ["b"]

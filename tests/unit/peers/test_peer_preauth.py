@@ -11,8 +11,8 @@ import pytest
 from autojump_loop import jumping_loop, let_pass, until
 from peer_node import Node, open_to
 
-from raftcoord.members.peer_hello import NONCE_BYTES, parse_profile
-from raftcoord.peers.peer_link import PROFILE_BYTES_MAX
+from raftcoord.members.peer_hello import NONCE_BYTES, parse_hello
+from raftcoord.peers.peer_link import HELLO_BYTES_MAX
 from raftcoord.peers.transport import STRANGERS_MAX
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.frames import FrameDecoder, FrameError, encode_frame
@@ -84,13 +84,13 @@ STRANGERS = {
 async def test_a_guarded_replica_tells_strangers_nothing(addresses: dict[str, str], said: bytes) -> None:
     a, b = await formed(addresses)
     b.guard()
-    b.handshake.contacts.folder = "the folder"
+    b.handshake.address_book.data_dir = "the folder"
     heard = await answers(addresses["b"], [said], [bytes(32)], [said])
     secrets = (
         *(
             b.handshake._identity,
             a.handshake._identity,
-            b.handshake.lives.start,
+            b.handshake.boot_history.boot_id,
             b.handshake._client_address,
         ),
         *(addresses["a"], addresses["b"], "the folder"),
@@ -110,7 +110,7 @@ async def test_what_strangers_say_is_neither_logged_nor_shown(
     await answers(addresses["b"], ["refused", "evil reasons"])
     await answers(addresses["b"], [profile()], ["refused", "evil reasons"])
     assert b.transport.refused_count == 3
-    assert "evil" not in f"{caplog.text} {b.transport.last_problem('a')}"
+    assert "evil" not in f"{caplog.text} {b.transport.last_error('a')}"
 
 
 async def test_reasons_of_somebody_in_place_of_a_replica_do_not_count(addresses: dict[str, str]) -> None:
@@ -121,8 +121,8 @@ async def test_reasons_of_somebody_in_place_of_a_replica_do_not_count(addresses:
 
     async with await asyncio.start_server(refuse, *parse_address(addresses["b"])):
         a = await Node("a", addresses).start()
-        await until(lambda: "has not proved" in (a.transport.last_problem("b") or ""))
-        assert "evil" not in (a.transport.last_problem("b") or "")
+        await until(lambda: "has not proved" in (a.transport.last_error("b") or ""))
+        assert "evil" not in (a.transport.last_error("b") or "")
 
 
 @pytest.mark.parametrize("guarded", [*itertools.product([False, True], repeat=2)], ids=str)
@@ -166,10 +166,10 @@ async def test_a_guarded_replica_still_finds_one_of_an_old_release_that_proves_i
 async def test_it_stays_guarded_when_it_starts_again(addresses: dict[str, str]) -> None:
     node = Node("a", addresses)
     node.admission.set_cluster_version(GUARDED_SINCE - 1)
-    assert not node.handshake.is_guarded
+    assert not node.handshake.requires_preauth
     node.guard()
     node.disk.kill()
-    assert Node("a", addresses, disk=node.disk).handshake.is_guarded
+    assert Node("a", addresses, disk=node.disk).handshake.requires_preauth
 
 
 async def test_strangers_do_not_keep_replicas_out(addresses: dict[str, str]) -> None:
@@ -182,18 +182,18 @@ async def test_strangers_do_not_keep_replicas_out(addresses: dict[str, str]) -> 
     for _ in range(2 * STRANGERS_MAX):
         _, flooding = await open_to(addresses["b"])
         flooding.write(b"\0")
-    await until(lambda: len(b.transport._strangers) == STRANGERS_MAX)
+    await until(lambda: len(b.transport._handshaking) == STRANGERS_MAX)
     await let_pass(0.1)
-    ((_, proof),) = FrameDecoder(PROFILE_BYTES_MAX).feed(await reader.read(1 << 16))
+    ((_, proof),) = FrameDecoder(HELLO_BYTES_MAX).feed(await reader.read(1 << 16))
     assert len(proof) == 32
 
 
 @pytest.mark.parametrize("field", ["name", "peer_address", "client_address", "receiver", "incarnation"])
 def test_a_profile_with_text_that_cannot_be_shown_is_malformed(field: str) -> None:
     with pytest.raises(FrameError):
-        parse_profile(profile(**{field: ESCAPES, **({"sender": ESCAPES} if field == "name" else {})}))
+        parse_hello(profile(**{field: ESCAPES, **({"sender": ESCAPES} if field == "name" else {})}))
 
 
 def test_a_folder_with_an_odd_name_keeps_nobody_out() -> None:
-    assert parse_profile(profile(folder=ESCAPES)).folder == ""
-    assert parse_profile(profile(folder="/data ü on disk")).folder == "/data ü on disk"
+    assert parse_hello(profile(folder=ESCAPES)).folder == ""
+    assert parse_hello(profile(folder="/data ü on disk")).folder == "/data ü on disk"

@@ -37,6 +37,6 @@ async def test_the_problem_of_a_member_that_has_moved_names_its_new_address() ->
         await moved.kill()
         for _ in range(20):
             await let_pass(0.3)
-            problem = three["a"].engine._transport.last_problem("c") or ""
+            problem = three["a"].engine._transport.last_error("c") or ""
             assert before not in problem
         assert now in problem

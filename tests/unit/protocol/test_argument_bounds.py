@@ -42,7 +42,7 @@ def client(**options: Any) -> aio.Client:
 
 
 def replica(**changes: Any) -> settings.ServerConfig:
-    return settings.checked(settings.ServerConfig(**{"name": "a", "data_dir": "/data", **changes}))
+    return settings.validate_config(settings.ServerConfig(**{"name": "a", "data_dir": "/data", **changes}))
 
 
 def members(count: int) -> dict[str, str]:

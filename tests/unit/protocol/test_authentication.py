@@ -7,7 +7,12 @@ from typing import Any
 
 import pytest
 
-from raftcoord.protocol.authentication import ClientSide, Credential, NotProven, ReplicaSide
+from raftcoord.protocol.authentication import (
+    ClientAuthExchange,
+    Credential,
+    ReplicaAuthExchange,
+    ReplicaNotAuthenticated,
+)
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
 
@@ -17,19 +22,19 @@ CERTIFICATE, ANOTHER = b"c" * 32, b"a" * 32
 
 def sides(
     *, key: bytes = KEY, keys: tuple[bytes, ...] = (KEY,), seen: bytes = CERTIFICATE
-) -> tuple[ClientSide, ReplicaSide]:
-    client = ClientSide(Credential("worker", key), b"n" * 32, seen)
-    return client, ReplicaSide("worker", keys, b"n" * 32, b"m" * 32, CERTIFICATE)
+) -> tuple[ClientAuthExchange, ReplicaAuthExchange]:
+    client = ClientAuthExchange(Credential("worker", key), b"n" * 32, seen)
+    return client, ReplicaAuthExchange("worker", keys, b"n" * 32, b"m" * 32, CERTIFICATE)
 
 
-def answer_of(replica: ReplicaSide, *, leads: bool = True) -> list[Any]:
-    return [MAGIC, PROTOCOL_VERSION, int(Code.OK), replica.answer(leads=leads)]
+def answer_of(replica: ReplicaAuthExchange, *, leads: bool = True) -> list[Any]:
+    return [MAGIC, PROTOCOL_VERSION, int(Code.OK), replica.respond(leads=leads)]
 
 
 @pytest.mark.parametrize("keys", [(KEY,), (OTHER_KEY, KEY), (KEY, OTHER_KEY)])
 def test_both_prove_that_they_know_one_of_the_keys(keys: tuple[bytes, ...]) -> None:
     client, replica = sides(keys=keys)
-    assert replica.is_proven(client.answer(answer_of(replica)))
+    assert replica.verify_proof(client.respond(answer_of(replica)))
 
 
 def test_a_client_goes_on_only_after_the_right_proof() -> None:
@@ -39,8 +44,8 @@ def test_a_client_goes_on_only_after_the_right_proof() -> None:
         ({"seen": ANOTHER}, True, None, "somebody in between"),
     ):
         client, replica = sides(**changes)
-        with pytest.raises(NotProven, match=text) as caught:
-            client.answer(answer_of(replica, leads=leads))
+        with pytest.raises(ReplicaNotAuthenticated, match=text) as caught:
+            client.respond(answer_of(replica, leads=leads))
         assert caught.value.code == code
 
 
@@ -48,24 +53,24 @@ def test_somebody_in_between_who_says_the_right_certificate_still_has_no_proof()
     client, replica = sides(seen=ANOTHER)
     answer = answer_of(replica)
     answer[3]["certificate"] = ANOTHER
-    with pytest.raises(NotProven):
-        client.answer(answer)
+    with pytest.raises(ReplicaNotAuthenticated):
+        client.respond(answer)
 
 
 def test_no_proof_of_one_side_serves_the_other() -> None:
     client, replica = sides()
-    said = replica.answer(leads=True)
-    assert not any(replica.is_proven(each) for each in (*said["proofs"], None, b"", "text", 1))
-    proof = client.answer(answer_of(replica))
+    said = replica.respond(leads=True)
+    assert not any(replica.verify_proof(each) for each in (*said["proofs"], None, b"", "text", 1))
+    proof = client.respond(answer_of(replica))
     _, later = sides()
-    assert later.is_proven(proof)
+    assert later.verify_proof(proof)
     for other in (
-        ReplicaSide("worker", (KEY,), b"n" * 32, b"another nonce", CERTIFICATE),
-        ReplicaSide("worker", (KEY,), b"n" * 32, b"m" * 32, ANOTHER),
-        ReplicaSide("admin", (KEY,), b"n" * 32, b"m" * 32, CERTIFICATE),
-        ReplicaSide("worker", (), b"n" * 32, b"m" * 32, CERTIFICATE),
+        ReplicaAuthExchange("worker", (KEY,), b"n" * 32, b"another nonce", CERTIFICATE),
+        ReplicaAuthExchange("worker", (KEY,), b"n" * 32, b"m" * 32, ANOTHER),
+        ReplicaAuthExchange("admin", (KEY,), b"n" * 32, b"m" * 32, CERTIFICATE),
+        ReplicaAuthExchange("worker", (), b"n" * 32, b"m" * 32, CERTIFICATE),
     ):
-        assert not other.is_proven(proof)
+        assert not other.verify_proof(proof)
 
 
 @pytest.mark.parametrize(
@@ -83,13 +88,13 @@ def test_no_proof_of_one_side_serves_the_other() -> None:
     ],
 )
 def test_no_other_answer_counts_as_a_proof(answer: Any) -> None:
-    with pytest.raises(NotProven):
-        sides()[0].answer(answer)
+    with pytest.raises(ReplicaNotAuthenticated):
+        sides()[0].respond(answer)
 
 
 def test_a_refusal_keeps_its_code() -> None:
-    with pytest.raises(NotProven, match="no such token") as caught:
-        sides()[0].answer([MAGIC, PROTOCOL_VERSION, int(Code.UNAUTHENTICATED), "no such token"])
+    with pytest.raises(ReplicaNotAuthenticated, match="no such token") as caught:
+        sides()[0].respond([MAGIC, PROTOCOL_VERSION, int(Code.UNAUTHENTICATED), "no such token"])
     assert caught.value.code == Code.UNAUTHENTICATED
 
 

@@ -15,27 +15,27 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.operation import Key, Name, Needs, Operation, WriteOperation
 from raftcoord.protocol.permissions import (
-    ALL_RIGHTS,
+    ALL_PERMISSIONS,
     MissingPermission,
-    Rights,
-    area_of,
-    check_grant,
-    needed_by,
+    Permissions,
+    check_pattern,
     path_of,
+    prefix_path,
+    required_permissions,
 )
 from raftcoord.protocol.values import pack_name
 
 RIGHTS = {
-    "nothing": Rights(),
-    "admin only": Rights(admin=True),
-    "read the name": Rights(reads=("a/1",)),
-    "write the name": Rights(writes=("a/1",)),
-    "read the prefix": Rights(reads=("a/",)),
-    "write the prefix": Rights(writes=("a/",)),
-    "write both": Rights(writes=("a/", "b/2")),
-    "read everything": Rights(reads=("*",)),
-    "write everything": Rights(writes=("*",)),
-    "write others": Rights(writes=("a", "a/11", "a/1/", "b/", "/", "A/")),
+    "nothing": Permissions(),
+    "admin only": Permissions(admin=True),
+    "read the name": Permissions(reads=("a/1",)),
+    "write the name": Permissions(writes=("a/1",)),
+    "read the prefix": Permissions(reads=("a/",)),
+    "write the prefix": Permissions(writes=("a/",)),
+    "write both": Permissions(writes=("a/", "b/2")),
+    "read everything": Permissions(reads=("*",)),
+    "write everything": Permissions(writes=("*",)),
+    "write others": Permissions(writes=("a", "a/11", "a/1/", "b/", "/", "A/")),
 }
 PERMITTED = {
     "own": set(RIGHTS),
@@ -56,12 +56,12 @@ def test_the_table_has_every_operation_of_clients() -> None:
 @pytest.mark.parametrize(("operation", "needed"), NEEDED, ids=repr)
 @pytest.mark.parametrize("rights", RIGHTS)
 def test_every_operation_against_every_grant(operation: Operation[Any], needed: str, rights: str) -> None:
-    lack = RIGHTS[rights].lack_for(operation)
+    lack = RIGHTS[rights].missing_permission(operation)
     assert (lack is None) == (rights in PERMITTED[needed])
     if lack is not None:  # what the refusal names is what is missing
-        grant = (lack.grant,)
-        more = Rights(grant, ()) if lack.needs is Needs.READ else Rights((), grant)
-        assert RIGHTS[rights].joined(more).lack_for(operation) != lack
+        grant = (lack.pattern,)
+        more = Permissions(grant, ()) if lack.needs is Needs.READ else Permissions((), grant)
+        assert RIGHTS[rights].union(more).missing_permission(operation) != lack
 
 
 def test_an_operation_that_does_not_state_what_it_needs_cannot_be_defined() -> None:
@@ -94,13 +94,13 @@ class Listing(WriteOperation[None], tag=9102):
     prefix: str
 
     @property
-    def area(self) -> str:
-        return area_of(self.namespace, self.prefix)
+    def name_prefix(self) -> str:
+        return prefix_path(self.namespace, self.prefix)
 
 
 def test_what_an_operation_contains_is_judged_too() -> None:
     operation = Change([Condition(A)], [variable.Delete(A), variable.Set(B, b"v")])
-    assert list(needed_by(operation)) == [
+    assert list(required_permissions(operation)) == [
         MissingPermission(Needs.READ, "a/1"),
         MissingPermission(Needs.WRITE, "a/1"),
         MissingPermission(Needs.WRITE, "b/2"),
@@ -121,10 +121,10 @@ def test_what_an_operation_contains_is_judged_too() -> None:
 )
 def test_a_listing_needs_a_grant_for_all(namespace: str | None, prefix: str, needed: str) -> None:
     operation = Listing(None if namespace is None else pack_name(namespace), prefix)
-    assert Rights(reads=(needed,)).lack_for(operation) is None
-    assert Rights(reads=("a", "team", "a/b", "team/a", "x/")).lack_for(operation) == MissingPermission(
-        Needs.READ, needed
-    )
+    assert Permissions(reads=(needed,)).missing_permission(operation) is None
+    assert Permissions(reads=("a", "team", "a/b", "team/a", "x/")).missing_permission(
+        operation
+    ) == MissingPermission(Needs.READ, needed)
 
 
 @pytest.mark.parametrize(
@@ -159,40 +159,40 @@ def test_names_are_judged_as_people_write_them(name: Any, path: str) -> None:
 def test_names_that_no_client_packs_so_are_covered_by_everything_alone(packed: bytes) -> None:
     operation = variable.Get(packed)
     assert path_of(packed) is None or packed == b"*"
-    assert Rights(writes=("jobs/", "jobs/1", "a/")).lack_for(operation) is not None
-    assert ALL_RIGHTS.lack_for(operation) is None
+    assert Permissions(writes=("jobs/", "jobs/1", "a/")).missing_permission(operation) is not None
+    assert ALL_PERMISSIONS.missing_permission(operation) is None
 
 
 @given(st.binary(min_size=1, max_size=64))
 def test_no_name_gets_past_the_grants(packed: bytes) -> None:
     """Whatever a client sends as a name: a grant for others does not cover it, and nothing crashes."""
     operation = variable.Set(packed, b"v")
-    lack = Rights(writes=("secret/",)).lack_for(operation)
+    lack = Permissions(writes=("secret/",)).missing_permission(operation)
     path = path_of(packed)
     assert (lack is None) == (path is not None and path.startswith("secret/"))
-    assert ALL_RIGHTS.lack_for(operation) is None
+    assert ALL_PERMISSIONS.missing_permission(operation) is None
     if lack is not None:
-        lack.text("worker").encode()
+        lack.message("worker").encode()
 
 
 def test_a_refusal_names_the_grant_and_the_command() -> None:
-    lack = Rights().lack_for(variable.Set(pack_name("web 1/x"), b"v"))
+    lack = Permissions().missing_permission(variable.Set(pack_name("web 1/x"), b"v"))
     assert lack is not None
-    assert lack.text("worker") == (
+    assert lack.message("worker") == (
         "the token 'worker' may not write 'web 1/x'; an administrator permits it with "
         "`raftcoord token grant worker --write 'web 1/x'`"
     )
-    assert lack.text("") == "a token is needed to write 'web 1/x': set RAFTCOORD_TOKEN, or pass token="
-    assert MissingPermission(Needs.ADMIN).text("ops") == (
+    assert lack.message("") == "a token is needed to write 'web 1/x': set RAFTCOORD_TOKEN, or pass token="
+    assert MissingPermission(Needs.ADMIN).message("ops") == (
         "the token 'ops' may not administer the cluster; an administrator permits it with "
         "`raftcoord token grant ops --admin`"
     )
-    assert len(MissingPermission(Needs.WRITE, "n" * 500).text("ops")) < 200
+    assert len(MissingPermission(Needs.WRITE, "n" * 500).message("ops")) < 200
 
 
 def test_texts_that_are_no_grants_are_refused() -> None:
     for good in ("jobs/", "jobs/1", "*", "a b", "/"):
-        assert check_grant(good) == good
+        assert check_pattern(good) == good
     for bad, hint in (
         ("jobs/*", "write 'jobs/'"),
         ("**", "stands alone"),
@@ -200,11 +200,11 @@ def test_texts_that_are_no_grants_are_refused() -> None:
         ("", "write a"),
     ):
         with pytest.raises(ValueError, match=hint):
-            check_grant(bad)
+            check_pattern(bad)
 
 
 def test_rights_are_joined_and_taken_away() -> None:
-    one, other = Rights(("a/",), ("b/",)), Rights(("a/", "c"), (), admin=True)
-    assert one.joined(other) == Rights(("a/", "c"), ("b/",), admin=True)
-    assert one.joined(other).without(one) == Rights(("c",), (), admin=True)
-    assert one.joined(other).without(other) == Rights((), ("b/",))
+    one, other = Permissions(("a/",), ("b/",)), Permissions(("a/", "c"), (), admin=True)
+    assert one.union(other) == Permissions(("a/", "c"), ("b/",), admin=True)
+    assert one.union(other).without(one) == Permissions(("c",), (), admin=True)
+    assert one.union(other).without(other) == Permissions((), ("b/",))

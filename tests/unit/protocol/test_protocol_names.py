@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftcoord.protocol.errors import ValueTooLarge
-from raftcoord.protocol.folders import folder_key, folders_of
+from raftcoord.protocol.folders import prefix_key, prefix_keys_of
 from raftcoord.protocol.values import NAME_BYTES_MAX, Name, pack_name
 
 
@@ -45,20 +45,20 @@ def test_names_that_are_too_long_too_deep_or_out_of_range_are_refused() -> None:
 @pytest.mark.parametrize("length", [1, 5, 10, 13, 25, 29, 32, 200, 253, 400])
 def test_a_name_is_in_its_folders(length: int) -> None:
     text = "a/é/" + "x" * length
-    assert list(folders_of(pack_name(text))) == [folder_key(None, "a/"), folder_key(None, "a/é/")]
+    assert list(prefix_keys_of(pack_name(text))) == [prefix_key(None, "a/"), prefix_key(None, "a/é/")]
     for namespace in ("n", "n" * 40):
         packed = pack_name(namespace)
-        folders = list(folders_of(pack_name((namespace, text))))
-        assert folders == [folder_key(packed, "a/"), folder_key(packed, "a/é/")]
+        folders = list(prefix_keys_of(pack_name((namespace, text))))
+        assert folders == [prefix_key(packed, "a/"), prefix_key(packed, "a/é/")]
 
 
 @pytest.mark.parametrize("name", ["a", 7, b"a/1", ("n", 7), ("a/", "b", "c"), ("n", ("a/1", 2))])
 def test_other_names_are_in_none(name: Any) -> None:
-    assert list(folders_of(pack_name(name))) == []
+    assert list(prefix_keys_of(pack_name(name))) == []
 
 
 def test_garbage_in_place_of_a_name_does_no_harm() -> None:
     rng = random.Random(1)
     for _ in range(20_000):
         first = rng.choice((0xC7, 0xC8, 0xD4, 0xD5, 0xD9, 0xDA, 0xA5, 0x92, 0))
-        list(folders_of(bytes((first,)) + rng.randbytes(rng.randrange(8))))
+        list(prefix_keys_of(bytes((first,)) + rng.randbytes(rng.randrange(8))))

@@ -31,12 +31,12 @@ from raftcoord.protocol.requests import (
     ReceivedRequest,
     Request,
     operation_converter,
-    refusal_of,
     request_decoder,
     tag_of,
+    validate_operation,
     version_needed,
 )
-from raftcoord.protocol.values import NAME_BYTES_MAX, NEWER, VALUE_BYTES_MAX
+from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, VERSION_MARKER
 
 # The operations of releases. A tag keeps its meaning for ever, and its fields their places: logs and clients
 # of old releases use them. A release adds what is new: an operation, or a field with a default at the end.
@@ -212,11 +212,11 @@ def test_each_field_is_checked_in_its_place_and_named(
     good, bad = edges(field.type)
     for value in good:
         plain = with_field(operation, field.name, value)
-        refusal = refusal_of(plain, ALL_OF_THEM)
+        refusal = validate_operation(plain, ALL_OF_THEM)
         # A rule about several fields may still refuse it; that is not about this field alone.
         assert refusal is None or not refusal.text.startswith(f"{name_of(operation)}: {field.name}:"), refusal
     for value in bad:
-        refusal = refusal_of(with_field(operation, field.name, value), ALL_OF_THEM)
+        refusal = validate_operation(with_field(operation, field.name, value), ALL_OF_THEM)
         assert refusal is not None, repr(value)[:60]
         assert refusal.text.startswith(f"{name_of(operation)}: {field.name}: Expected "), repr(value)[:60]
         assert len(refusal.text) < 200
@@ -227,9 +227,9 @@ def test_the_number_of_fields_is_checked(operation: type[Operation[Any]]) -> Non
     good = with_field(operation, None, None)
     required = sum(field.required for field in fields_of(operation))
     for count in range(required, len(good)):
-        assert refusal_of(good[: 1 + count], ALL_OF_THEM) is None
+        assert validate_operation(good[: 1 + count], ALL_OF_THEM) is None
     for plain in ([*good, None], *(good[: 1 + count] for count in range(required))):
-        refusal = refusal_of(plain, ALL_OF_THEM)
+        refusal = validate_operation(plain, ALL_OF_THEM)
         assert refusal.code is Code.MALFORMED
         assert refusal.text.startswith(f"{name_of(operation)}: Expected `array` of at ")
 
@@ -259,7 +259,7 @@ def test_what_fields_must_be_together_is_checked_where_an_operation_is_made_and_
         ([tag_of(queue.Get), b"q", 0, None, True], "count is above 0, or -1 for all"),
         ([tag_of(queue.Put), b"q", [b"v", b"v"], None, 0, b"key", True], "a key is for a single item"),
     ):
-        refusal = refusal_of(plain, REQUESTS)
+        refusal = validate_operation(plain, REQUESTS)
         assert refusal.text.endswith(f": {text}")
         with pytest.raises(msgspec.ValidationError, match=text):
             convert(plain)
@@ -274,7 +274,7 @@ def test_what_fields_must_be_together_is_checked_where_an_operation_is_made_and_
 @pytest.mark.parametrize("tag", [0, 99, -1, 2**64 - 1, True, 16.0, "16", b"16", None, [16], {}])
 def test_an_unknown_operation_is_named(tag: Any) -> None:
     for plain in ([tag], [tag, b"n", b"v"]):
-        refusal = refusal_of(plain, REQUESTS)
+        refusal = validate_operation(plain, REQUESTS)
         assert refusal.code is Code.UNKNOWN_OPERATION
         assert refusal.text.startswith("unknown operation ")
         assert len(refusal.text) < 80
@@ -282,14 +282,14 @@ def test_an_unknown_operation_is_named(tag: Any) -> None:
 
 def test_what_is_no_list_with_a_tag_is_an_unknown_operation() -> None:
     for plain in (None, [], {}, b"n", 16, "text", True):
-        refusal = refusal_of(plain, REQUESTS)
+        refusal = validate_operation(plain, REQUESTS)
         assert refusal.code is Code.UNKNOWN_OPERATION
 
 
 def test_a_value_over_the_limit_is_too_large_and_not_malformed() -> None:
     large = b"v" * (VALUE_BYTES_MAX + 1)
     for plain in ([tag_of(variable.Set), b"n", large], [tag_of(queue.Put), b"q", [b"v", large]]):
-        refusal = refusal_of(plain, REQUESTS)
+        refusal = validate_operation(plain, REQUESTS)
         assert refusal.code is Code.TOO_LARGE
 
 
@@ -299,7 +299,7 @@ def test_deep_nesting_in_place_of_anything_has_a_short_reason() -> None:
         deep = [deep]
     places = [deep, [tag_of(variable.Set), deep], [tag_of(variable.CompareAndSet), b"n", deep, b"v"]]
     for plain in places:
-        refusal = refusal_of(plain, REQUESTS)
+        refusal = validate_operation(plain, REQUESTS)
         assert len(refusal.text) < 120
     del places, plain
     while deep:  # taken apart level by level, so that nothing recurses when it goes
@@ -309,7 +309,7 @@ def test_deep_nesting_in_place_of_anything_has_a_short_reason() -> None:
 def test_a_refusal_costs_little() -> None:
     """A client that sends nothing but nonsense must not keep a replica from its heartbeats."""
     plain = [tag_of(lock.Acquire), [b"a", b"a"], 1, False, True]
-    refusal_of(plain, REQUESTS)
+    validate_operation(plain, REQUESTS)
     calls = 0
 
     def count(frame: object, event: str, argument: object) -> None:
@@ -318,7 +318,7 @@ def test_a_refusal_costs_little() -> None:
 
     sys.setprofile(count)
     try:
-        refusal_of(plain, REQUESTS)
+        validate_operation(plain, REQUESTS)
     finally:
         sys.setprofile(None)
     assert calls < 100
@@ -369,7 +369,7 @@ def test_what_was_granted_is_undone_by_an_operation_that_gives_back(operation: t
     assert type(undo) in REQUESTS
     assert undo.gives_back
     assert getattr(undo, "fence", 7) == 7, "that of the answer"
-    assert refusal_of(msgspec.msgpack.decode(msgspec.msgpack.encode(undo)), REQUESTS) is None
+    assert validate_operation(msgspec.msgpack.decode(msgspec.msgpack.encode(undo)), REQUESTS) is None
 
 
 @pytest.mark.parametrize("operation", [variable.Set(b"n", b"v"), lock.Release(1)], ids=repr)
@@ -384,7 +384,7 @@ def test_what_is_no_message_at_all_is_refused() -> None:
             decode(payload)
 
 
-NEW = bytes((NEWER, 3, 0x01))
+NEW = bytes((VERSION_MARKER, 3, 0x01))
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from unittest import mock
 import msgpack
 import pytest
 
-from raftcoord.objects.variable.packed import Comparison
+from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.protocol.errors import BadRequest, WrongType
 from raftcoord.protocol.values import pack_value, unpack_for_replica, unpack_value, version_of
 
@@ -70,7 +70,7 @@ def test_the_zone_itself_comes_back() -> None:
 
 def test_replicas_need_no_zones(packed_elsewhere: list[bytes]) -> None:
     for blob in packed_elsewhere:
-        assert [Comparison(3).is_same(blob, other) for other in packed_elsewhere] == [
+        assert [ValueComparator(3).equal(blob, other) for other in packed_elsewhere] == [
             other is blob for other in packed_elsewhere
         ]
         assert "ExtType(code=1" in repr(unpack_for_replica(blob))

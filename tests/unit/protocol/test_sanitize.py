@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from raftcoord.admin.observer import ObserveError, RequestRefused
-from raftcoord.cli.exits import CommandError, report
-from raftcoord.cli.output import say
-from raftcoord.cli.tables import console_for_tables, table_of
+from raftcoord.cli.exits import CommandError, report_error
+from raftcoord.cli.output import echo
+from raftcoord.cli.tables import make_table, table_console
 from raftcoord.client.logs import get_logger
 from raftcoord.client.token_source import TokenSource
 from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.errors import EXCEPTION_BY_CODE, Code, exception_for
-from raftcoord.protocol.sanitize import visible, without_tokens
+from raftcoord.protocol.sanitize import escape_controls, redact_tokens
 from raftcoord.protocol.tokens import Token, check_token_name
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -46,18 +46,18 @@ TYPED = [
 
 @pytest.mark.parametrize("text", HOSTILE)
 def test_a_terminal_obeys_no_error_table_or_line(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    shown = visible(text)
+    shown = escape_controls(text)
     assert shown.isprintable()
     for code in EXCEPTION_BY_CODE:
         assert str(exception_for(code, f"it says {text}")) == f"it says {shown}"
     assert str(RequestRefused(Code.REFUSED, text)) == f"answered REFUSED: {shown}"
     assert str(ObserveError(f"host: {text}")) == f"host: {shown}"
-    report(CommandError(f"no {text}!"))
-    report(OSError(f"no {text}!"))
-    say(f"{text}\nnext")
-    console = console_for_tables()
+    report_error(CommandError(f"no {text}!"))
+    report_error(OSError(f"no {text}!"))
+    echo(f"{text}\nnext")
+    console = table_console()
     console.print(text)
-    console.print(table_of(["name"], [[text]]))
+    console.print(make_table(["name"], [[text]]))
     found = capsys.readouterr()
     lines = (found.out + found.err).splitlines()
     assert len(lines) == 2 + 2 + 1 + 2
@@ -71,7 +71,10 @@ def test_handlers_of_a_program_get_visible_text(caplog: pytest.LogCaptureFixture
         logger.info("text=%r", "a\nb")
     record, quoted = caplog.records
     assert quoted.getMessage() == r"text='a\nb'"
-    assert record.getMessage() == f"left address={visible(HOSTILE[0])} count=3 error={visible(HOSTILE[1])}"
+    assert (
+        record.getMessage()
+        == f"left address={escape_controls(HOSTILE[0])} count=3 error={escape_controls(HOSTILE[1])}"
+    )
     assert record.msg == "left address=%s count=%d error=%s"
 
 
@@ -93,7 +96,7 @@ def test_no_error_has_a_token(typed: str, capsys: pytest.CaptureFixture[str]) ->
         texts.append(str(caught.value))
     variables = "RAFTCOORD_TOKEN", "RAFTCOORD_TOKEN_FILE"
     texts += [TokenSource(environment={name: typed}).problem() for name in variables]
-    report(CommandError(f"there is no {typed!r}"))
+    report_error(CommandError(f"there is no {typed!r}"))
     texts.append(capsys.readouterr().err)
     for text in texts:
         assert text
@@ -106,4 +109,4 @@ def test_no_error_has_a_token(typed: str, capsys: pytest.CaptureFixture[str]) ->
     ["a token begins with 'raftcoord_'", "/etc/raftcoord_worker/token.txt", "raftcoord_nightly_job is set"],
 )
 def test_other_names_stay(text: str) -> None:
-    assert without_tokens(text) == text
+    assert redact_tokens(text) == text

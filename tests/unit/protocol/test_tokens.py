@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftcoord.machine.tokens import Key
+from raftcoord.machine.tokens import SealedKey
 from raftcoord.protocol.requests import Command
-from raftcoord.protocol.tokens import SECRET_BEARER, Sealer, Token, check_token_name
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL, Sealer, Token, check_token_name
 from raftcoord.server.auth.keyring import Keyring
 
 SECRET = bytes(range(32))
@@ -46,7 +46,7 @@ def test_a_token_leaks_neither_by_repr_nor_by_pickle() -> None:
             leak(Sealer([b"secret"]))
 
 
-@pytest.mark.parametrize("name", ["", "a" * 65, "a b", "_a", "ä", "a/b", "a\n", SECRET_BEARER])
+@pytest.mark.parametrize("name", ["", "a" * 65, "a b", "_a", "ä", "a/b", "a\n", SECRET_PRINCIPAL])
 def test_names_that_no_token_can_have(name: str) -> None:
     with pytest.raises(ValueError, match="cannot be the name of a token"):
         check_token_name(name)
@@ -56,31 +56,31 @@ def test_a_seal_opens_with_its_secret_and_for_its_name_only() -> None:
     sealer = Sealer([b"a long secret"])
     (seal,) = sealer.seal("web", SECRET)
     assert SECRET not in seal
-    assert sealer.open("web", [seal]) == SECRET
-    assert sealer.open("other", [seal]) is None
-    assert Sealer([b"another secret"]).open("web", [seal]) is None
+    assert sealer.unseal("web", [seal]) == SECRET
+    assert sealer.unseal("other", [seal]) is None
+    assert Sealer([b"another secret"]).unseal("web", [seal]) is None
     assert not Sealer([]).can_seal
-    assert Sealer([]).open("web", [seal]) is None
+    assert Sealer([]).unseal("web", [seal]) is None
     for place in range(len(seal)):
         damaged = bytearray(seal)
         damaged[place] ^= 1
-        assert sealer.open("web", [bytes(damaged)]) is None
-    assert sealer.open("web", [seal[:-1], b""]) is None
+        assert sealer.unseal("web", [bytes(damaged)]) is None
+    assert sealer.unseal("web", [seal[:-1], b""]) is None
 
 
 def test_while_the_secret_changes_all_replicas_open_what_each_has_sealed() -> None:
     old, both, new = Sealer([b"old"]), Sealer([b"new", b"old"]), Sealer([b"new"])
-    assert both.open("web", old.seal("web", SECRET)) == SECRET
+    assert both.unseal("web", old.seal("web", SECRET)) == SECRET
     for replica in (old, both, new):
-        assert replica.open("web", both.seal("web", SECRET)) == SECRET
-    assert old.open("web", new.seal("web", SECRET)) is None
+        assert replica.unseal("web", both.seal("web", SECRET)) == SECRET
+    assert old.unseal("web", new.seal("web", SECRET)) is None
 
 
 def test_a_token_that_nobody_can_open_does_not_keep_the_others_from_being_sealed_anew() -> None:
     gone, old, new = (Sealer([secret * 16]) for secret in (b"g", b"o", b"n"))
     both = Sealer([b"n" * 16, b"o" * 16])
     table = {
-        name: SimpleNamespace(name=name, keys=[Key(tuple(sealer.seal(name, b"s" * 32)))])
+        name: SimpleNamespace(name=name, keys=[SealedKey(tuple(sealer.seal(name, b"s" * 32)))])
         for name, sealer in (("first", gone), ("second", old), ("third", new))
     }
     sealed: list[Command[Any]] = []

@@ -15,8 +15,8 @@ from manual_world import Message, World, body_of, kind_of
 
 from raftcoord.peers import messages as m
 from raftcoord.raft import compaction, replication
-from raftcoord.raft.compaction import ENTRY_BYTES
-from raftcoord.raft.replication import State
+from raftcoord.raft.compaction import ENTRY_OVERHEAD_BYTES
+from raftcoord.raft.replication import ProgressState
 
 
 def entries_on_the_way(running: World, sender: str, receiver: str) -> list[int]:
@@ -124,7 +124,7 @@ HOPELESS = "much more is written, and its connection ends whenever it installs"
 def test_a_follower_that_installs_for_long_does_not_begin_again() -> None:
     """The leader keeps the log behind a large snapshot for longer."""
     with (
-        mock.patch.object(replication, "RETURNS_WITHIN_S", 1.0),
+        mock.patch.object(replication, "RECONNECT_GRACE_S", 1.0),
         mock.patch.object(replication, "INSTALLED_BYTES_PER_S", 4000),
         small_stores(snapshot_chunk_bytes=10_000) as running,
     ):
@@ -216,14 +216,14 @@ def test_the_log_stays_short_though_a_follower_never_finishes_its_snapshot(disk_
         assert engine._replication.snapshot_in_use() is not None
         if not disk_has_room:
             running["A"].disk.on_operation = no_reserve
-            engine._recovered.reserves.refused(OSError(errno.ENOSPC, "no room"))
+            engine._recovered.reserves.on_disk_full(OSError(errno.ENOSPC, "no room"))
         most_bytes = 0
         for _ in range(60):
             write(running)
             most_bytes = max(most_bytes, engine._journal.log_bytes)
         assert engine._recovered.reserves.has_room == disk_has_room
         assert engine._replication.snapshot_in_use() is not None
-        held_bytes = compaction.HELD_LOGS * 20_000 if disk_has_room else 0
+        held_bytes = compaction.RETAINED_LOG_FACTOR * 20_000 if disk_has_room else 0
         assert most_bytes <= held_bytes + 2 * 20_000
 
 
@@ -306,13 +306,13 @@ def test_a_log_that_may_differ_is_sent_in_one_piece_until_it_fits() -> None:
         for _ in range(20):
             running.advance(0.11)
             running.run("A")
-            if progress.state is State.PROBE:
+            if progress.state is ProgressState.PROBE:
                 assert len(entries_on_the_way(running, "A", "B")) <= 1
             seen.add(progress.state)
             running.deliver("A", "B")
             running.run("B")
             running.deliver("B", "A")
-        assert seen == {State.PROBE, State.REPLICATE}
+        assert seen == {ProgressState.PROBE, ProgressState.REPLICATE}
         assert running["B"].applied == running["A"].applied
 
 
@@ -446,7 +446,7 @@ def test_what_is_kept_of_the_log_takes_as_much_memory_as_configured(value_bytes:
         running.write("A", *[b"w" * value_bytes] * 100)
         running.settle(0.3)
         running["A"].snapshot()
-        kept = [len(command) + ENTRY_BYTES for command, _, _ in running["A"].log[:-1]]
+        kept = [len(command) + ENTRY_OVERHEAD_BYTES for command, _, _ in running["A"].log[:-1]]
         assert sum(kept[1:]) < 5000 <= sum(kept)
 
 

@@ -283,13 +283,13 @@ def test_a_commit_takes_no_longer_if_many_entries_of_earlier_leaders_are_not_com
             calls[-1] += 1
 
         sys.setprofile(count)
-        replication.commit()
+        replication.advance_commit_index()
         sys.setprofile(None)
         assert journal.commit_index == before
     assert calls[1] < calls[0] + 20 < 500
     journal.append(b"of this term")
     replication._progress["B"].match_index = journal.last_index
-    replication.commit()
+    replication.advance_commit_index()
     assert journal.commit_index == journal.last_index
 
 
@@ -309,22 +309,22 @@ def test_a_replica_refuses_others_while_it_asks(what_happened: str, is_granted: 
     asked: list[str] = []
 
     journal: Any = SimpleNamespace(last_term=4, last_index=9, applied_index=9)
-    promise: Any = SimpleNamespace(reached=None, last=(0, 0))
+    promise: Any = SimpleNamespace(durable_mark=None, last_entry=(0, 0))
     runtime: Any = SimpleNamespace(clock=clock, rng=SeededRng("A"))
     outbox: Any = SimpleNamespace(put=lambda peer, body: asked.append(peer))
     core: Any = SimpleNamespace(
         role=Role.FOLLOWER,
         leader=None,
         term=4,
-        hurries_until=0.0,
+        fast_election_until=0.0,
         transfer_requested=False,
-        forget_transfer=lambda: None,
+        clear_transfer=lambda: None,
         set_voters=lambda voters: None,
     )
     config = EngineConfig(name="A", data_dir="/data", peers={}, client_address="", election_timeout_ms=1000)
     elections = Elections("A", config, runtime, core, journal, promise, outbox)
     elections.set_voters("ABC")
-    elections.takes_part = True
+    elections.is_active = True
     if what_happened != "it has not asked":
         assert not elections.may_campaign()
         assert asked == ["B", "C"]
@@ -333,7 +333,7 @@ def test_a_replica_refuses_others_while_it_asks(what_happened: str, is_granted: 
             clock.time_s += 1.0
         case "it asked, then heard a leader, and has lost it":
             core.leader = "C"
-            elections.leader_heard(committed=9)
+            elections.record_leader_contact(committed=9)
             core.leader = None
         case "it asked for an earlier term":
             core.term += 1
@@ -377,8 +377,10 @@ def test_after_a_restart_a_majority_by_the_own_log_or_by_that_of_a_member_is_eno
     three.crash("A")
     three.restart("A")
     engine = three["A"].engine
-    engine._participation.contacts.views.update({sender: frozenset(view) for sender, view in views.items()})
+    engine._configuration.address_book.voter_views.update(
+        {sender: frozenset(view) for sender, view in views.items()}
+    )
     for peer in knowing:
-        engine._recovered.lives.stored_by(peer)
+        engine._recovered.boot_history.record_confirmation(peer)
     three.run("A")
-    assert engine._elections.takes_part == takes_part
+    assert engine._elections.is_active == takes_part

@@ -47,13 +47,13 @@ def test_the_same_on_uvloop() -> None:
 
 async def test_who_hears_nobody_is_out_of_touch_though_all_are_connected(running: Cluster) -> None:
     leader = await running.leader()
-    await until(lambda: all(member.engine.is_in_touch for member in running.running))
+    await until(lambda: all(member.engine.has_leader_contact for member in running.running))
     for member in running.running:
         member.engine._transport.send = lambda peer, envelope: None  # type: ignore[method-assign]
-    await until(lambda: not any(member.engine.is_in_touch for member in running.running))
+    await until(lambda: not any(member.engine.has_leader_contact for member in running.running))
     assert all(len(member.engine._replication.connected) == 2 for member in running.running)
     await leader.kill()
-    assert not leader.engine.is_in_touch
+    assert not leader.engine.has_leader_contact
 
 
 async def test_followers_refuse_writes_and_reads(running: Cluster) -> None:

@@ -9,8 +9,8 @@ from hypothesis_profiles import examples
 from little_scenarios import a_world, after_run, scenario
 
 from raftcoord.server.leader.object_expiry import STAMP_EVERY_S
-from raftcoord.testing.simulation.checked_host import JudgedHost
-from raftcoord.testing.simulation.checked_world import JudgedWorld
+from raftcoord.testing.simulation.checked_host import CheckedHost
+from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Scenario, Settings, Step
 
 TIMEOUT_S = 3.0
@@ -18,11 +18,11 @@ SEEDS = examples(8)
 STEPS_PER_S_MAX = 60  # of a replica that mostly waits
 
 
-def _leader(world: JudgedWorld) -> JudgedHost | None:
+def _leader(world: CheckedWorld) -> CheckedHost | None:
     return next((host for host in world.replicas.values() if host.view and host.view.is_ready_leader), None)
 
 
-def _time_to_a_leader_s(world: JudgedWorld) -> float:
+def _time_to_a_leader_s(world: CheckedWorld) -> float:
     began = world.scheduler.now
     while _leader(world) is None:
         assert world.scheduler.now < began + 100
@@ -96,7 +96,7 @@ def test_a_value_expires_when_it_is_due(beyond_ms: int) -> None:
         heal_ms=ttl_ms + 1000,
     )
 
-    def lived_s(world: JudgedWorld) -> float:
+    def lived_s(world: CheckedWorld) -> float:
         returns = {record.kind: record.return_at for record in world.records}
         return returns["watch"] - returns["set_for_a_while"]
 

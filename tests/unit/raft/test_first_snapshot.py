@@ -23,7 +23,9 @@ async def restarted(monkeypatch: pytest.MonkeyPatch, **options: int) -> AsyncIte
         await member.engine.snapshot()
         await one.write(*(b"%d" % number for number in range(20)))
         await member.kill()
-        monkeypatch.setattr(compaction, "FIRST_BYTES_PER_S", 2000)  # so the 20 kB of the snapshot take 10 s
+        monkeypatch.setattr(
+            compaction, "STARTUP_DELAY_BYTES_PER_S", 2000
+        )  # so the 20 kB of the snapshot take 10 s
         await member.start()
         await one.leader()
         yield member
@@ -61,5 +63,5 @@ async def test_a_disk_without_room_does_not_wait(monkeypatch: pytest.MonkeyPatch
     async with restarted(monkeypatch) as member:
         reserves = member.engine._recovered.reserves
         await until(lambda: reserves.is_at_rest)  # else they may be made after that: then there is room
-        reserves.refused(OSError("no room"))
+        reserves.on_disk_full(OSError("no room"))
         assert await is_written_soon(member, 2, member.config.segment_bytes // 4)

@@ -123,10 +123,10 @@ def test_an_older_leader_is_told_and_takes_over_the_term(follower: Follower) -> 
     follower.append(1, [5])
     follower.answers()
     follower.tell({**APPEND, "term": 3}, term=3)
-    assert follower.answers(m.STALE) == [{"type": m.STALE}]
+    assert follower.answers(m.STALE_TERM) == [{"type": m.STALE_TERM}]
     assert follower.terms == [0, 5]
     other = follower.world["C"]
-    other.receive("B", {"term": TERM, "epoch": 0, "number": 1, "echo": None, "body": {"type": m.STALE}})
+    other.receive("B", {"term": TERM, "epoch": 0, "number": 1, "echo": None, "body": {"type": m.STALE_TERM}})
     assert other.term == TERM
     assert other.core.leader is None
 
@@ -134,7 +134,7 @@ def test_an_older_leader_is_told_and_takes_over_the_term(follower: Follower) -> 
 def test_votes_of_strangers_and_before_forming_count_for_nothing() -> None:
     with world(joined=False) as running:
         running.join("AB")
-        assert not running["B"].engine._recovered.bootstrap.is_formed
+        assert not running["B"].engine._recovered.bootstrap.is_bootstrapped
         lonely = Follower(running)
         request = {"type": m.VOTE_REQUEST, "term": 9, "last_log_index": 9, "last_log_term": 8}
         lonely.tell({**request, "transfer": False}, term=9)

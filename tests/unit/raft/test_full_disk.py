@@ -158,7 +158,7 @@ async def test_a_replica_waits_for_room_and_loses_nothing(tmp_path: Path) -> Non
     assert (code, status["disk_has_room"], status["ready"]) == (Code.OK, False, False)
     assert "No space left on device" in status["problem"]
     assert status["missing"] == []
-    assert made[-1].observe().is_waiting
+    assert made[-1].observe().is_waiting_for_space
 
     disk.capacity_bytes = None
     again = await RawClient.with_session(await process.serves(2), session=client.session)

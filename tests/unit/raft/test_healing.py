@@ -13,16 +13,16 @@ from engine_cluster import Cluster, Member, SlowValues, cluster, unstarted
 from msgspec.structs import replace
 from rejoin_helpers import settled
 
-from raftcoord.backup.offline_reader import read_folder
+from raftcoord.backup.offline_reader import read_data_directory
 from raftcoord.members import eligibility_actions
-from raftcoord.members.membership import expecting, removing
+from raftcoord.members.membership import add_member, remove_member
 from raftcoord.peers import messages as m
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import JournalDamaged
 from raftcoord.storage.journal.segment import HEADER_BYTES
 from raftcoord.storage.snapshot.store import SnapshotDamaged
-from raftcoord.storage.space_reserve import is_out_of_room
-from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, _journal_places, find_rot
+from raftcoord.storage.space_reserve import is_out_of_space
+from raftcoord.testing.simulation.faults.bit_rot import JOURNAL, _journal_ranges, find_bit_flip
 
 PROMISE = "/data/promise"
 
@@ -77,7 +77,7 @@ async def test_a_flipped_bit_in_the_last_write_loses_nothing(running: Cluster) -
 
 def lose_end(member: Member) -> None:
     """Have the disk forget the sectors of the last write."""
-    path, start, end = _journal_places(member.disk)[-1]
+    path, start, end = _journal_ranges(member.disk)[-1]
     for data in (member.disk.files[path].current, member.disk.files[path].durable):
         data[start:end] = bytes(end - start)
 
@@ -106,9 +106,9 @@ async def test_damage_anywhere_is_healed_while_the_others_run(running: Cluster, 
         await victim.engine.snapshot()
         await running.write(b"behind %d" % seed)
         await victim.kill()
-        rot = find_rot(victim.disk, what, random.Random(seed))
+        rot = find_bit_flip(victim.disk, what, random.Random(seed))
         assert rot is not None
-        rot.begin(victim.disk)
+        rot.inject(victim.disk)
         await victim.start()
         await running.agree()
         await until(lambda: PROMISE not in victim.disk.files)  # noqa: B023
@@ -125,9 +125,9 @@ async def test_without_enough_others_nothing_is_changed(what: str) -> None:
         await members.write(b"second")
         await members.write(b"third")
         await victim.kill()
-        rot = find_rot(victim.disk, what, random.Random(2))
+        rot = find_bit_flip(victim.disk, what, random.Random(2))
         assert rot is not None
-        rot.begin(victim.disk)
+        rot.inject(victim.disk)
         before = victim.disk.contents()
         with pytest.raises((JournalDamaged, SnapshotDamaged)):
             await victim.start()
@@ -143,7 +143,7 @@ async def test_a_leader_of_before_may_complain_late(running: Cluster) -> None:
         await member.start()
     await running.agree()
     await until(lambda: PROMISE not in damaged.disk.files)
-    older = {"term": 1, "epoch": 1, "number": 1, "echo": None, "body": {"type": m.OLDER}}
+    older = {"term": 1, "epoch": 1, "number": 1, "echo": None, "body": {"type": m.ROLLED_BACK}}
     damaged.engine.peer_message("a", older)
     absent.engine.peer_message("a", older)
     assert damaged in running.running
@@ -153,12 +153,12 @@ async def test_a_leader_of_before_may_complain_late(running: Cluster) -> None:
 async def test_what_a_damaged_replica_still_lacks_is_a_flaw_of_its_folder(running: Cluster) -> None:
     """Else `raftcoord recover` would say that every acknowledged write is there."""
     _, damaged, _ = await acknowledged_by_two(running)
-    assert read_folder(damaged.disk, "/data").flaws == ()
-    last = read_folder(damaged.disk, "/data").last[1]
+    assert read_data_directory(damaged.disk, "/data").defects == ()
+    last = read_data_directory(damaged.disk, "/data").last[1]
     flip(damaged, b"acknowledged")
     await damaged.start()
     await damaged.kill()
-    (flaw,) = read_folder(damaged.disk, "/data").flaws
+    (flaw,) = read_data_directory(damaged.disk, "/data").defects
     assert f"entries up to {last}" in flaw
 
 
@@ -169,8 +169,8 @@ async def test_a_founder_may_be_told_to_join_the_others(one: Cluster) -> None:
     founder = one["a"]
     for name in "bc":
         newcomer = await one.member(name, join=founder.address)
-        await one.change(partial(expecting, name=name, address=newcomer.address, learner=False))
-    await until(lambda: len(founder.engine._elections.others) == 2)
+        await one.change(partial(add_member, name=name, address=newcomer.address, learner=False))
+    await until(lambda: len(founder.engine._elections.other_voters) == 2)
     await one.write(b"later")
     await founder.kill()
     flip(founder, b"alone")
@@ -218,7 +218,7 @@ async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.
     """After each operation of the disk in turn, the power fails; the next start goes on."""
     monkeypatch.setattr(SlowValues, "version", 1)
     # Where a disk fails that is to be healed, a new member may take its place: see test_lost_folders.py.
-    monkeypatch.setattr(eligibility_actions, "is_at_its_place", lambda *_: False)
+    monkeypatch.setattr(eligibility_actions, "has_same_location", lambda *_: False)
     async with cluster() as members:
         await members.write(b"old")
         await members.write(b"older format")
@@ -232,9 +232,9 @@ async def test_healing_may_be_cut_short_anywhere(what: str, monkeypatch: pytest.
             await damaged.engine.snapshot()
             await first.kill()
             await damaged.kill()
-            rot = find_rot(damaged.disk, what, random.Random(1))
+            rot = find_bit_flip(damaged.disk, what, random.Random(1))
             assert rot is not None
-            rot.begin(damaged.disk)
+            rot.inject(damaged.disk)
         else:
             flip(damaged, b"old" if what == "old write" else b"acknowledged")
         before = damaged.disk.contents()
@@ -271,7 +271,7 @@ async def test_the_only_member_that_is_left_is_not_healed(what: str) -> None:
         last = await members.leader()
         await members.write(b"damaged")
         for other in await members.followers():
-            await members.change(partial(removing, name=other.name))
+            await members.change(partial(remove_member, name=other.name))
         await members.write(b"later")
         if what == "snapshot":
             await last.engine.snapshot()
@@ -295,7 +295,7 @@ async def test_a_disk_without_room_for_healing_is_no_reason_to_end(running: Clus
     damaged.disk.capacity_bytes = sum(map(len, damaged.disk.contents().values())) + 3000
     with pytest.raises(FatalError) as refused:
         await damaged.start()
-    assert is_out_of_room(refused.value)
+    assert is_out_of_space(refused.value)
     damaged.disk.capacity_bytes = None
     await damaged.start()
     assert PROMISE in damaged.disk.files
@@ -326,7 +326,7 @@ async def test_no_folder_is_given_up_if_only_the_copy_of_the_damage_has_no_room(
     damaged.disk.on_operation = refuse_copies
     with pytest.raises(FatalError) as refused:
         await damaged.start()
-    assert is_out_of_room(refused.value)
+    assert is_out_of_space(refused.value)
     damaged.disk.on_operation = None
     await damaged.start()
     assert PROMISE in damaged.disk.files

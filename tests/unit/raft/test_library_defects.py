@@ -55,7 +55,7 @@ from manual_cluster_fixtures import world
 from manual_world import Fate, World, kind_of
 
 import raftcoord
-from raftcoord.members.membership import Membership, removing
+from raftcoord.members.membership import Membership, remove_member
 from raftcoord.raft.replication import Replication
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal.journal import Journal
@@ -144,7 +144,7 @@ def test_a_follower_that_comes_back_with_less_is_counted_for_less() -> None:
 def test_a_new_connection_is_no_restart() -> None:
     with world() as running:
         running.elect("A")
-        with mock.patch.object(running["A"].engine._replication, "_restarted") as restarted:
+        with mock.patch.object(running["A"].engine._replication, "_on_peer_restarted") as restarted:
             running.cut("AB")
             running.join("AB")
             restarted.assert_not_called()
@@ -160,8 +160,8 @@ def test_a_snapshot_has_the_members_as_of_its_end() -> None:
         running.settle(1)
         running.isolate("A", noticed=False)
         leader = running["A"]
-        with mock.patch.object(Replication, "last_answer_at", return_value=float("inf")):  # just before
-            change = running.loop.create_task(leader.engine.change_members(partial(removing, name="C")))
+        with mock.patch.object(Replication, "last_response_at", return_value=float("inf")):  # just before
+            change = running.loop.create_task(leader.engine.change_members(partial(remove_member, name="C")))
             change.add_done_callback(lambda task: task.cancelled() or task.exception())
             without_time(running, "A", 2)
         assert [node.id for node in leader.core.otherNodes] == ["B"]
@@ -299,7 +299,7 @@ def test_an_idle_leader_sends_one_heartbeat_a_period_and_leaves_its_reserves_alo
         running.elect("A")
         running.settle(1)
         running.sent.clear()
-        with mock.patch.object(Reserves, "follow") as follow:
+        with mock.patch.object(Reserves, "resize") as follow:
             running.settle(2, step_s=0.01)
         follow.assert_not_called()
         sent = sum(count for (sender, _, _), count in running.sent.items() if sender == "A")

@@ -101,16 +101,16 @@ def test_an_answer_to_a_snapshot_that_nobody_sends_is_ignored(led_by_a: World, n
 
 def test_3_a_quorum_has_answered_only_what_a_majority_answered(led_by_a: World) -> None:
     replication, outbox = led_by_a["A"].engine._replication, led_by_a["A"].engine._outbox
-    assert replication.quorum_answered(outbox.number)
+    assert replication.quorum_acked(outbox.number)
     led_by_a.write("A", b"value")
     newest = outbox.number
-    assert not replication.quorum_answered(newest)
+    assert not replication.quorum_acked(newest)
     led_by_a.deliver("A", "B")
     led_by_a.deliver("B", "A")
-    assert replication.quorum_answered(newest - 1)
+    assert replication.quorum_acked(newest - 1)
     replication.reset()
-    assert not replication.quorum_answered(1)
-    assert replication.quorum_answered(0)
+    assert not replication.quorum_acked(1)
+    assert replication.quorum_acked(0)
 
 
 def test_an_answer_does_not_take_back_what_is_on_its_way(led_by_a: World) -> None:
@@ -133,12 +133,12 @@ def test_a_snapshot_is_sent_a_few_chunks_ahead_and_goes_back_when_told() -> None
     sender = SnapshotSender(reader, chunk_bytes=10)
     assert offsets(sender) == [10 * n for n in range(CHUNKS_IN_FLIGHT)]
     assert offsets(sender) == []
-    sender.on_answer(10)
-    sender.on_answer(20)
+    sender.on_ack(10)
+    sender.on_ack(20)
     assert offsets(sender) == [40, 50]
-    sender.on_answer(0)  # the follower has lost what it had
+    sender.on_ack(0)  # the follower has lost what it had
     assert offsets(sender) == [0, 10, 20, 30]
-    sender.on_answer(1000)  # more than was ever sent
+    sender.on_ack(1000)  # more than was ever sent
     assert offsets(sender) == [40, 50, 60, 70]
     sender.close()
     assert not disk.open_files
@@ -213,10 +213,10 @@ def test_a_report_is_sent_again_after_a_broken_connection() -> None:
     reports = RawReports(outbox.queue)
     reports.own = b"1"
     reports.send("A", {"A"})
-    reports.disconnected("B")
+    reports.on_peer_down("B")
     reports.send("A", {"A"})
     assert len(outbox.sent) == 1
-    reports.disconnected("A")
+    reports.on_peer_down("A")
     reports.send("A", {"A"})
     assert outbox.sent == [("A", b"1")] * 2
 
@@ -224,8 +224,8 @@ def test_a_report_is_sent_again_after_a_broken_connection() -> None:
 def test_only_connected_replicas_count() -> None:
     reports = RawReports(Outbox().queue)
     reports.own = b"mine"
-    reports.arrived("B", b"old")
-    reports.arrived("B", b"new")
-    assert reports.all_of("A") == {"A": b"mine", "B": b"new"}
-    reports.disconnected("B")
-    assert reports.all_of("A") == {"A": b"mine"}
+    reports.on_report("B", b"old")
+    reports.on_report("B", b"new")
+    assert reports.all_reports("A") == {"A": b"mine", "B": b"new"}
+    reports.on_peer_down("B")
+    assert reports.all_reports("A") == {"A": b"mine"}

@@ -13,23 +13,23 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Member, cluster
 
-from raftcoord.members.membership import expecting
+from raftcoord.members.membership import add_member
 from raftcoord.peers.messages import SNAPSHOT_REFUSED
 from raftcoord.raft import scrubber
-from raftcoord.raft.scrubber import RENEW_AGAIN_S
+from raftcoord.raft.scrubber import REWRITE_RETRY_S
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.errors import DurableMark
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.journal.segment import CHECKED_BYTES, check_segment, segment_name
-from raftcoord.testing.simulation.faults.bit_rot import Rot, find_rot
+from raftcoord.testing.simulation.faults.bit_rot import BitFlip, find_bit_flip
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 EVERY_S = 1.0
 
 
-def rot_of(member: Member, what: str, seed: int) -> Rot:
-    rot = find_rot(member.disk, what, random.Random(seed))
-    rot.begin(member.disk)
+def rot_of(member: Member, what: str, seed: int) -> BitFlip:
+    rot = find_bit_flip(member.disk, what, random.Random(seed))
+    rot.inject(member.disk)
     return rot
 
 
@@ -37,7 +37,7 @@ async def rounds(member: Member, count: int) -> None:
     """Wait for so many more rounds."""
     scrubber = member.engine._scrubber
     wanted = scrubber.rounds + count
-    await until(lambda: scrubber.rounds >= wanted and not scrubber._is_looking)
+    await until(lambda: scrubber.rounds >= wanted and not scrubber._is_scrubbing)
 
 
 @pytest.mark.parametrize("what", ["journal", "snapshot"])
@@ -50,10 +50,10 @@ async def test_damage_is_found_and_written_anew(what: str, names: str) -> None:
             await leader.engine.snapshot()
             await members.write(b"behind %d" % seed)
             rot = rot_of(leader, what, seed)
-            damages = leader.engine._scrubber.damages
+            damages = leader.engine._scrubber.corruptions
             await rounds(leader, 2)
-            assert leader.engine._scrubber.damages == damages + 1
-            assert rot.path not in leader.disk.files or not rot.is_there(leader.disk)
+            assert leader.engine._scrubber.corruptions == damages + 1
+            assert rot.path not in leader.disk.files or not rot.is_present(leader.disk)
             await members.write(b"later %d" % seed)
             await leader.kill()  # what is on its disk is whole, and has everything
             await leader.start()
@@ -66,14 +66,14 @@ async def test_small_files_are_written_anew(name: str) -> None:
         await members.write(b"value")
         a, path = members["a"], f"/data/{name}"
         if name == "promise":
-            a.engine._recovered.promise.make(DurableMark(9, 9, 9999))
+            a.engine._recovered.vote_floor.raise_to(DurableMark(9, 9, 9999))
         before = a.disk.contents()[path]
         for data in (a.disk.files[path].current, a.disk.files[path].durable):
             data[3] ^= 1
         assert a.engine.status().disk_checked_ago_s is None
         await until(lambda: a.disk.contents()[path] == before)
         await rounds(a, 1)
-        assert a.engine._scrubber.damages == 1
+        assert a.engine._scrubber.corruptions == 1
         assert a.engine.status().disk_checked_ago_s is not None
 
 
@@ -86,8 +86,8 @@ async def test_with_healing_off_damage_is_only_told(caplog: pytest.LogCaptureFix
         rot = rot_of(members["a"], "snapshot", 3)
         engine._receive("b", {"body": {"type": SNAPSHOT_REFUSED, "index": engine._compaction.snapshot_index}})
         await rounds(members["a"], 2)
-        assert rot.is_there(members["a"].disk)
-        assert engine._scrubber.damages >= 2
+        assert rot.is_present(members["a"].disk)
+        assert engine._scrubber.corruptions >= 2
     assert "snapshot_refused" in caplog.text
 
 
@@ -111,7 +111,7 @@ async def test_a_refused_snapshot_is_written_anew() -> None:
         await members["a"].engine.snapshot()
         rot_of(members["a"], "snapshot", 3)
         newcomer = await members.member("b", join=members["a"].address)
-        change = partial(expecting, name="b", address=newcomer.address, learner=True)
+        change = partial(add_member, name="b", address=newcomer.address, learner=True)
         await members.change(change)
         await members.agree()
 
@@ -124,8 +124,8 @@ async def test_a_refused_snapshot_is_written_anew_once() -> None:
         for refusals in (1, 2):
             body = {"type": SNAPSHOT_REFUSED, "index": engine._compaction.snapshot_index}
             engine._receive("b", {"body": body})
-            await let_pass(2.1 * RENEW_AGAIN_S)
-            assert engine._compaction.written == 1 + refusals
+            await let_pass(2.1 * REWRITE_RETRY_S)
+            assert engine._compaction.snapshots_written == 1 + refusals
 
 
 async def test_a_snapshot_that_is_due_meanwhile_waits() -> None:
@@ -134,7 +134,7 @@ async def test_a_snapshot_that_is_due_meanwhile_waits() -> None:
         await members.write(*(b"value %d" % number for number in range(20)))
         engine = members["a"].engine
         for turns in range(8):
-            renewal = asyncio.create_task(engine._compaction.renew())
+            renewal = asyncio.create_task(engine._compaction.rewrite_from_memory())
             for _ in range(turns):
                 await asyncio.sleep(0)
             await engine.snapshot()
@@ -147,13 +147,13 @@ def test_what_is_read_directly_is_what_was_written(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(data)
     spans = [(0, 10), (0, 400_000), (4095, 2), (131_071, 140_000), (300_000, 9), (400_000, 1)]
-    with contextlib.closing(RealDisk().open_directly(str(path))) as file:
+    with contextlib.closing(RealDisk().open_direct(str(path))) as file:
         for offset, length in spans:
             assert file.pread(length, offset) == data[offset : offset + length]
 
 
 async def test_a_renewal_without_room_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scrubber, "SOON_S", 10.0)
+    monkeypatch.setattr(scrubber, "EARLY_SCRUB_S", 10.0)
     async with cluster("a", scrub_every_s=1000) as members:
         a = members["a"]
         await members.write(*(b"%d" % number + b"." * 1000 for number in range(100)))
@@ -166,10 +166,10 @@ async def test_a_renewal_without_room_is_tried_again(monkeypatch: pytest.MonkeyP
 
         a.disk.on_operation = refuse
         await rounds(a, 1)
-        assert rot.is_there(a.disk)
+        assert rot.is_present(a.disk)
         a.disk.on_operation = None
         await rounds(a, 1)
-        assert rot.path not in a.disk.files or not rot.is_there(a.disk)
+        assert rot.path not in a.disk.files or not rot.is_present(a.disk)
 
 
 def test_a_file_with_many_batches_is_checked_in_short_steps() -> None:
@@ -179,7 +179,7 @@ def test_a_file_with_many_batches_is_checked_in_short_steps() -> None:
     for index in range(1, 401):
         journal.add(b"value", index, 1)
         journal.sync()
-    [(number, end)] = journal.places()
+    [(number, end)] = journal.segment_ends()
     data = disk.contents()[f"/j/{segment_name(number)}"]
     steps = list(check_segment(data, number, end))
     assert sum(steps) > (end or 0) / 2

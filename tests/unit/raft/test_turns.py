@@ -38,8 +38,8 @@ def run(steps: Steps) -> tuple[list[str], list[BaseException]]:
     async def work() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: raised.append(context["exception"]))
-        steps.turns.ask()
-        steps.turns.ask()
+        steps.turns.request_turn()
+        steps.turns.request_turn()
         assert not steps.seen, "a turn begins in an iteration of its own"
         for _ in range(5):
             await asyncio.sleep(0)
@@ -57,13 +57,13 @@ def test_one_turn_does_for_all_who_ask() -> None:
 
 def test_what_is_asked_for_before_the_end_of_a_turn_is_done_by_it() -> None:
     steps = Steps()
-    steps.during = {"begin": steps.turns.ask, "serve": steps.turns.ask}
+    steps.during = {"begin": steps.turns.request_turn, "serve": steps.turns.request_turn}
     assert run(steps) == (TURN, [])
 
 
 def test_what_is_asked_for_at_the_end_of_a_turn_gets_another_one() -> None:
     steps = Steps()
-    steps.during = {"end": steps.turns.ask}
+    steps.during = {"end": steps.turns.request_turn}
     assert run(steps) == (TURN * 2, [])
 
 
@@ -71,8 +71,8 @@ def test_an_engine_goes_on_when_its_user_fails() -> None:
     steps, error = Steps(), RuntimeError("a bug")
 
     def fail() -> None:
-        steps.turns.ask()
+        steps.turns.request_turn()
         raise error
 
-    steps.during = {"serve": fail, "end": steps.turns.ask}
+    steps.during = {"serve": fail, "end": steps.turns.request_turn}
     assert run(steps) == (TURN * 2, [error])

@@ -14,19 +14,19 @@ from server_harness import LoopClock, RawClient, make_config
 
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import Runtime, socket_owner
-from raftcoord.runtime.socket_owner import GONE, owner_of
+from raftcoord.runtime.socket_owner import CLOSED, peer_uid
 from raftcoord.server.auth import authorizer
-from raftcoord.server.auth.authorizer import OF_ANOTHER_USER, users_of_this_process
+from raftcoord.server.auth.authorizer import OWNED_BY_ANOTHER_USER, process_owner_uids
 from raftcoord.server.replica import ReplicaServer
 
 OTHER = 4321
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell")
 
 
-@pytest.fixture(params=["_ask", "_look_up"])
+@pytest.fixture(params=["_query_netlink", "_scan_proc_net"])
 def _way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Use either way to find out."""
-    monkeypatch.setattr(socket_owner, "_way", lambda: getattr(socket_owner, request.param))
+    monkeypatch.setattr(socket_owner, "_select_lookup", lambda: getattr(socket_owner, request.param))
 
 
 @pytest.fixture(params=["127.0.0.1", "::1", "::ffff:127.0.0.1"])
@@ -52,10 +52,10 @@ def ends(request: pytest.FixtureRequest) -> Iterator[tuple[socket.socket, socket
 def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket, socket.socket]) -> None:
     client, accepted = ends
     known = accepted.getpeername(), accepted.getsockname()
-    assert owner_of(*known) == os.geteuid()
+    assert peer_uid(*known) == os.geteuid()
     client.send(b"a request whose sender does not wait for the answer")
     client.close()
-    assert owner_of(*known) == GONE, "Linux says that it is root's"
+    assert peer_uid(*known) == CLOSED, "Linux says that it is root's"
 
 
 @on_linux
@@ -73,21 +73,21 @@ def test_a_socket_of_another_user(ends: tuple[socket.socket, socket.socket]) -> 
             client.connect((first.getpeername()[0], listening.getsockname()[1]))
             connection, address = listening.accept()
             with connection:
-                assert owner_of(address, connection.getsockname()) == OTHER
+                assert peer_uid(address, connection.getsockname()) == OTHER
 
 
 def test_whoever_uses_sudo_still_gets_in(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0, raising=False)
     monkeypatch.setenv("SUDO_UID", "1000")
-    assert users_of_this_process() == {0, 1000}
+    assert process_owner_uids() == {0, 1000}
     monkeypatch.setattr(os, "geteuid", lambda: 7)
-    assert users_of_this_process() == {0, 7}, "anybody can set this variable"
+    assert process_owner_uids() == {0, 7}, "anybody can set this variable"
 
 
 @pytest.mark.parametrize(
     ("user", "is_of_program", "is_let_in"),
     [
-        *((OTHER, True, False), (GONE, True, False), (None, True, True), (0, True, True)),
+        *((OTHER, True, False), (CLOSED, True, False), (None, True, True), (0, True, True)),
         (os.geteuid(), True, True),
         (OTHER, False, True),  # a service has programs of many users
     ],
@@ -96,7 +96,7 @@ async def test_a_cluster_of_a_program_belongs_to_its_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user: int | None, is_of_program: bool, is_let_in: bool
 ) -> None:
     tell: Callable[..., int | None] = lambda client, server: user  # noqa: E731
-    monkeypatch.setattr(authorizer, "owner_of", tell)
+    monkeypatch.setattr(authorizer, "peer_uid", tell)
     server = ReplicaServer(make_config(tmp_path), Runtime(clock=LoopClock()), ends_with_owner=is_of_program)
     await server.start()
     try:
@@ -107,6 +107,6 @@ async def test_a_cluster_of_a_program_belongs_to_its_user(
             if is_let_in:
                 assert answer[2] == Code.OK
             else:
-                assert answer[2:] == [Code.UNAUTHENTICATED, OF_ANOTHER_USER]
+                assert answer[2:] == [Code.UNAUTHENTICATED, OWNED_BY_ANOTHER_USER]
     finally:
         await server.stop()

@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 from server_harness import free_address
 
 from raftcoord.runtime import LoopNetwork, MonotonicClock
-from raftcoord.runtime.network import HANDSHAKE_S
-from raftcoord.runtime.tls import NO_FILES, Certificate, TlsError, _contexts, client_context
+from raftcoord.runtime.network import HANDSHAKE_TIMEOUT_S
+from raftcoord.runtime.tls import NO_FILES, Certificate, TlsError, _build_contexts, client_context
 from raftcoord.runtime.tls_transport import _IDLE_BYTES_MAX, TlsTransport
 
 LARGE = bytes(range(256)) * 20_000
@@ -143,7 +143,7 @@ async def test_who_speaks_no_tls_after_all_reaches_no_protocol(door: Door, said:
     writer.write(said)
     await reader.read(-1)
     writer.close()
-    await until(lambda: not door.listener._waiting)
+    await until(lambda: not door.listener._pending)
     assert all(not protocol.events for protocol in door.protocols)
 
 
@@ -201,7 +201,7 @@ async def test_a_client_gives_up_on_a_handshake_that_never_ends() -> None:
         began, protocol = jumping_loop().time(), Recorder()
         with pytest.raises(TimeoutError):
             await LoopNetwork().connect(lambda: protocol, host, int(port), tls=True)
-        assert HANDSHAKE_S <= jumping_loop().time() - began < HANDSHAKE_S + 1
+        assert HANDSHAKE_TIMEOUT_S <= jumping_loop().time() - began < HANDSHAKE_TIMEOUT_S + 1
         await closed.wait()
         assert protocol.events == []
 
@@ -242,7 +242,7 @@ async def test_a_protocol_may_pause_whenever_it_gets_data() -> None:
         assert (slow.data, slow.events) == (LARGE, ["made", "eof", "lost"])
 
 
-ACCEPTING: Final = _contexts(b"", b"", b"")[0]
+ACCEPTING: Final = _build_contexts(b"", b"", b"")[0]
 DATA, HANDSHAKE = 23, 22  # types of records
 
 

@@ -13,14 +13,14 @@ from autojump_loop import let_pass
 
 from raftcoord.server.auth import audit_file
 from raftcoord.server.auth.audit import (
+    AGGREGATES_MAX,
+    AGGREGATION_WINDOW_S,
     ARGUMENTS_LENGTH_MAX,
-    COUNTED_MAX,
-    COUNTED_S,
-    REFUSALS_MAX,
+    RECENT_DENIALS_MAX,
     Audit,
     audit_logger,
 )
-from raftcoord.server.auth.audit_file import FILE_NAME, OPERATORS_FILE_NAME, write_audit_log
+from raftcoord.server.auth.audit_file import ADMIN_FILE_NAME, FILE_NAME, configure_audit_log
 
 
 @pytest.fixture
@@ -45,8 +45,8 @@ def texts(folder: Path) -> dict[str, str]:
 async def test_refusals_of_a_host_for_a_reason_make_one_line_a_minute(written: list[Any]) -> None:
     audit = Audit()
     for port in range(1000):
-        audit.refused("", f"a name at 10.0.0.{port % 2}", "connect", "a token")
-        audit.refused("worker", f"10.0.0.1:{port}", "variable_set", "--write x")
+        audit.record_denial("", f"a name at 10.0.0.{port % 2}", "connect", "a token")
+        audit.record_denial("worker", f"10.0.0.1:{port}", "variable_set", "--write x")
         await let_pass(0.2)  # 200 s in all
     audit.close()
     counts: dict[tuple[str, str], list[int]] = {}
@@ -63,26 +63,26 @@ async def test_refusals_of_a_host_for_a_reason_make_one_line_a_minute(written: l
 async def test_few_lines_come_of_strangers_with_many_addresses_and_names(written: list[Any]) -> None:
     audit = Audit()
     for number in range(3000):
-        audit.refused("", f"a name at [2001:db8::{number:x}]", "connect", "a token")
-        audit.would_refuse("", f"n{number} at 10.0.{number // 250}.{number % 250}", "a token")
-    await let_pass(COUNTED_S + 1)
-    assert len(written) <= COUNTED_MAX + 4
+        audit.record_denial("", f"a name at [2001:db8::{number:x}]", "connect", "a token")
+        audit.record_permissive_denial("", f"n{number} at 10.0.{number // 250}.{number % 250}", "a token")
+    await let_pass(AGGREGATION_WINDOW_S + 1)
+    assert len(written) <= AGGREGATES_MAX + 4
     assert sum(entry["count"] for entry in written) == 6000
     assert {entry["event"] for entry in written if entry["peer"] == "others"} == {"refused", "would_refuse"}
-    assert len(audit.refusals) == REFUSALS_MAX
+    assert len(audit.recent_denials) == RECENT_DENIALS_MAX
 
 
 async def test_a_host_that_is_refused_again_and_again_hides_no_other_one() -> None:
     audit = Audit()
-    audit.refused("worker", "10.0.0.1:5", "queue_put", "--write jobs")
-    for number in range(3 * REFUSALS_MAX):
-        audit.refused(f"stranger-{number}", f"10.0.0.2:{number}", "connect", "a token of this cluster")
-    assert ("worker", "", "queue_put", "--write jobs") in audit.refusals
+    audit.record_denial("worker", "10.0.0.1:5", "queue_put", "--write jobs")
+    for number in range(3 * RECENT_DENIALS_MAX):
+        audit.record_denial(f"stranger-{number}", f"10.0.0.2:{number}", "connect", "a token of this cluster")
+    assert ("worker", "", "queue_put", "--write jobs") in audit.recent_denials
     audit.close()
 
 
 async def test_the_arguments_of_a_request_are_cut(written: list[Any]) -> None:
-    Audit().asked("ops", "10.0.0.1:5", "token_add", ["x" * 2 * ARGUMENTS_LENGTH_MAX], "ok")
+    Audit().record_admin_request("ops", "10.0.0.1:5", "token_add", ["x" * 2 * ARGUMENTS_LENGTH_MAX], "ok")
     [entry] = written
     assert len(str(entry)) < 1000
 
@@ -93,17 +93,17 @@ async def test_nobody_pushes_out_what_administrators_did(
     monkeypatch.setattr(audit_file, "FILE_BYTES_MAX", 2000)
     for name in ("handlers", "propagate", "level"):
         monkeypatch.setattr(audit_logger, name, getattr(audit_logger, name))
-    write_audit_log(str(tmp_path))
+    configure_audit_log(str(tmp_path))
     audit = Audit(all_writes=True)
-    audit.asked("ops", "10.0.0.1:5", "token_add", ["thief"], "ok")
+    audit.record_admin_request("ops", "10.0.0.1:5", "token_add", ["thief"], "ok")
     for number in range(1000):
-        audit.refused("", f"10.0.0.{number}", "connect", "a token")
-        await let_pass(COUNTED_S)
+        audit.record_denial("", f"10.0.0.{number}", "connect", "a token")
+        await let_pass(AGGREGATION_WINDOW_S)
     audit.close()
     for handler in audit_logger.handlers:
         handler.close()
     files = texts(tmp_path)
-    entry = json.loads(files.pop(OPERATORS_FILE_NAME))
+    entry = json.loads(files.pop(ADMIN_FILE_NAME))
     assert (entry["event"], entry["request"], entry["arguments"]) == ("operator", "token_add", ["thief"])
     assert FILE_NAME in files
     assert "thief" not in "".join(files.values())  # what the other file was made for

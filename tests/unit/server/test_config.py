@@ -18,9 +18,9 @@ from raftcoord.server.__main__ import main
 from raftcoord.server.config.settings import (
     ConfigError,
     ServerConfig,
-    checked,
-    refuse_open_beginning,
-    warnings_of,
+    check_bootstrap_secret,
+    config_warnings,
+    validate_config,
 )
 from raftcoord.server.config.sources import LoadedConfig, add_arguments, load_config
 
@@ -194,7 +194,7 @@ def test_there_is_a_warning_exactly_where_one_is_due(hosts: tuple[str, ...], cou
         name: f"[{host}]:{number}" for number, (name, host) in enumerate(zip("abc", hosts, strict=True), 1)
     }
     config = ServerConfig(name="a", data_dir="/d", secret=secret, peers=dict(list(peers.items())[:count]))
-    about = {text.partition(":")[0] for text in warnings_of(config)}
+    about = {text.partition(":")[0] for text in config_warnings(config)}
     is_open = len(secret) < 16 and any(host.startswith("10.") for host in hosts[:count])
     is_remote = any(host.startswith("10.") for host in hosts[:count])
     due = {"secret": is_open, "advertise": is_remote, "peers": count == 2}
@@ -303,11 +303,11 @@ def test_a_new_cluster_on_a_network_needs_a_secret_that_cannot_be_guessed() -> N
 
     for secret in ("", "fifteen letters"):
         with pytest.raises(ConfigError, match="at least 16 characters"):
-            refuse_open_beginning(config(secret=secret), is_new=True)
-        refuse_open_beginning(config(secret=secret), is_new=False)  # as release 0.1.0 did
-        refuse_open_beginning(config(secret=secret, join="10.0.0.2:1"), is_new=True)
-        refuse_open_beginning(config(secret=secret, peers={"a": "127.0.0.1:1"}), is_new=True)
-    refuse_open_beginning(config(secret="sixteen letters!"), is_new=True)
+            check_bootstrap_secret(config(secret=secret), is_new=True)
+        check_bootstrap_secret(config(secret=secret), is_new=False)  # as release 0.1.0 did
+        check_bootstrap_secret(config(secret=secret, join="10.0.0.2:1"), is_new=True)
+        check_bootstrap_secret(config(secret=secret, peers={"a": "127.0.0.1:1"}), is_new=True)
+    check_bootstrap_secret(config(secret="sixteen letters!"), is_new=True)
 
 
 @pytest.mark.parametrize(
@@ -334,7 +334,7 @@ def test_a_replica_that_others_reach_through_a_proxy_is_not_on_loopback(setting:
 )
 def test_files_for_tls_come_together(files: dict[str, str], missing: str) -> None:
     with pytest.raises(ConfigError, match=f"{missing}: must be set"):
-        checked(ServerConfig(name="a", data_dir="/d", **files))  # type: ignore[arg-type]
+        validate_config(ServerConfig(name="a", data_dir="/d", **files))  # type: ignore[arg-type]
 
 
 # Files as editors and people save them.
@@ -499,9 +499,9 @@ def test_the_example_of_a_manual_is_no_secret(secret: str) -> None:
         name="a", data_dir="/d", listen="10.0.0.1:1", peer_listen="10.0.0.1:2", secret=secret
     )
     with pytest.raises(ConfigError, match="example of the manual"):
-        refuse_open_beginning(on_network, is_new=True)
-    refuse_open_beginning(on_network, is_new=False)
-    assert any("example of the manual" in warning for warning in warnings_of(on_network))
+        check_bootstrap_secret(on_network, is_new=True)
+    check_bootstrap_secret(on_network, is_new=False)
+    assert any("example of the manual" in warning for warning in config_warnings(on_network))
 
 
 def test_no_page_shows_a_secret_that_works() -> None:
@@ -514,7 +514,7 @@ def test_no_page_shows_a_secret_that_works() -> None:
 
 def test_a_cluster_that_began_on_loopback_needs_a_secret_before_a_network_reaches_it() -> None:
     config = ServerConfig(name="a", data_dir="/d", peer_listen="127.0.0.1:2")
-    refuse_open_beginning(config, is_new=False, is_ours=True)
+    check_bootstrap_secret(config, is_new=False, has_bootstrapped=True)
     for change in (
         {"advertise": "example.org:7400"},
         {"listen": "10.0.0.1:1"},
@@ -522,9 +522,9 @@ def test_a_cluster_that_began_on_loopback_needs_a_secret_before_a_network_reache
     ):
         served = replace(config, join="10.0.0.2:1", **change)
         with pytest.raises(ConfigError, match="began on loopback needs one of at least 16"):
-            refuse_open_beginning(served, is_new=False, is_ours=True)
-        refuse_open_beginning(served, is_new=False)  # of an older release
-        refuse_open_beginning(replace(served, secret="s" * 16), is_new=False, is_ours=True)
+            check_bootstrap_secret(served, is_new=False, has_bootstrapped=True)
+        check_bootstrap_secret(served, is_new=False)  # of an older release
+        check_bootstrap_secret(replace(served, secret="s" * 16), is_new=False, has_bootstrapped=True)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be-marked", "utf-32"])

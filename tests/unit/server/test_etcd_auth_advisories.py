@@ -30,10 +30,10 @@ from raftcoord.objects.semaphore import operations as semaphore
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol import authentication
-from raftcoord.protocol.authentication import ReplicaSide
+from raftcoord.protocol.authentication import ReplicaAuthExchange
 from raftcoord.protocol.authorization import RevokeRights
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.permissions import Rights, needed_by
+from raftcoord.protocol.permissions import Permissions, required_permissions
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.values import pack_name
 
@@ -45,7 +45,7 @@ def test_a_transaction_needs_all_that_its_parts_need() -> None:
     parts = [replace(change, wait=False) if change.waits else change for change in changes]
     assert len({type(part) for part in parts}) == len(get_args(store.Change))
     for part in parts:
-        assert list(needed_by(store.Commit([], [part]))) == list(needed_by(part))
+        assert list(required_permissions(store.Commit([], [part]))) == list(required_permissions(part))
     assert store.Commit not in get_args(store.Change)
 
 
@@ -64,7 +64,7 @@ def test_a_transaction_needs_all_that_its_parts_need() -> None:
 )
 def test_no_area_is_larger_than_the_grant(area: Any) -> None:
     for grants in (("jobs/",), ("jobs/1",), ("j",), ("jobs",)):
-        assert Rights(grants, grants).lack_for(area) is not None
+        assert Permissions(grants, grants).missing_permission(area) is not None
 
 
 async def test_a_list_of_one_prefix_has_no_names_of_a_namespace_or_beyond_the_prefix(tmp_path: Path) -> None:
@@ -83,8 +83,8 @@ async def test_what_somebody_else_holds_is_not_released_with_its_number(tmp_path
     """The numbers can be guessed, and these operations need no grant."""
     async with serving(tmp_path, secret=SECRET) as server:
         admin = await administrator(server)
-        await asked(admin, "token_add", "worker", KEY, Rights((), ("jobs/",)))
-        await asked(admin, "token_add", "thief", KEY, Rights())
+        await asked(admin, "token_add", "worker", KEY, Permissions((), ("jobs/",)))
+        await asked(admin, "token_add", "thief", KEY, Permissions())
         worker, thief = (await connected(server, "worker"))[0], (await connected(server, "thief"))[0]
         fences = []
         for sequence, operation in enumerate(
@@ -108,7 +108,7 @@ async def test_what_somebody_else_holds_is_not_released_with_its_number(tmp_path
 
 async def test_without_a_token_nobody_learns_who_the_members_are_or_touches_a_session(tmp_path: Path) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
-        await asked(await administrator(server), "token_add", "worker", KEY, Rights())
+        await asked(await administrator(server), "token_add", "worker", KEY, Permissions())
         worker, _ = await connected(server, "worker")
         for kind, options in (
             ("observer", {}),
@@ -129,8 +129,8 @@ async def test_without_a_token_nobody_learns_who_the_members_are_or_touches_a_se
 async def test_a_read_without_its_right_is_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(tmp_path, secret=SECRET) as server:
         admin, gateway = await administrator(server), server.gateway
-        await asked(admin, "token_add", "worker", KEY, Rights(("jobs/",)))
-        await asked(admin, "token_add", "owner", KEY, Rights((), ("jobs/",)))
+        await asked(admin, "token_add", "worker", KEY, Permissions(("jobs/",)))
+        await asked(admin, "token_add", "owner", KEY, Permissions((), ("jobs/",)))
         worker, owner = (await connected(server, "worker"))[0], (await connected(server, "owner"))[0]
         add = gateway.barrier.add
 
@@ -138,7 +138,7 @@ async def test_a_read_without_its_right_is_empty(tmp_path: Path, monkeypatch: py
             """The next entry takes the right away, and then has what the worker must not see."""
             monkeypatch.undo()
             later = (
-                Command(0, 0, 0, RevokeRights("worker", Rights(("jobs/",)))),
+                Command(0, 0, 0, RevokeRights("worker", Permissions(("jobs/",)))),
                 Command(owner.session, 1, 0, variable.Set(JOB, b"\x07")),
             )
             for command in later:
@@ -151,13 +151,13 @@ async def test_a_read_without_its_right_is_empty(tmp_path: Path, monkeypatch: py
 
 
 def test_a_proof_that_was_overheard_is_worth_nothing_on_another_connection() -> None:
-    def replica(nonce: bytes) -> ReplicaSide:
-        return ReplicaSide("worker", (KEY,), b"c" * 32, nonce, b"certificate")
+    def replica(nonce: bytes) -> ReplicaAuthExchange:
+        return ReplicaAuthExchange("worker", (KEY,), b"c" * 32, nonce, b"certificate")
 
     heard = replica(b"1" * 32)
     parts = (b"worker", b"c" * 32, b"1" * 32, b"certificate")
-    said = authentication.proof(KEY, authentication._CLIENT, parts)
-    assert heard.is_proven(said)
-    assert not replica(b"2" * 32).is_proven(said)
-    for answer in heard.answer(leads=True)["proofs"]:
-        assert not heard.is_proven(answer)  # what the replica says is no proof of a client
+    said = authentication.compute_proof(KEY, authentication._CLIENT_LABEL, parts)
+    assert heard.verify_proof(said)
+    assert not replica(b"2" * 32).verify_proof(said)
+    for answer in heard.respond(leads=True)["proofs"]:
+        assert not heard.verify_proof(answer)  # what the replica says is no proof of a client

@@ -17,12 +17,12 @@ from raftcoord.protocol.addresses import parse_address
 from raftcoord.runtime import Runtime
 from raftcoord.server.host import fd_limit
 from raftcoord.server.host.fd_limit import (
+    INTERNAL_FILES,
     OPS_FILES,
-    OWN_FILES,
     PEER_FILES,
     FdBudget,
+    fit_fd_budget,
     raise_file_limit,
-    shares_within,
 )
 from raftcoord.server.replica import ReplicaServer
 
@@ -45,7 +45,7 @@ async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
 ) -> None:
     shares = FdBudget(clients=20, surplus=10, waiting=15)
     config = make_config(tmp_path, ops_listen=free_address())
-    server = ReplicaServer(config, Runtime(clock=LoopClock()), shares=shares)
+    server = ReplicaServer(config, Runtime(clock=LoopClock()), fd_budget=shares)
     await server.start()
     flood = []
     try:
@@ -58,7 +58,7 @@ async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
                 flood.append(one)
             await let_pass(0.01)
             taken = files() - before - len(flood)
-            assert taken <= shares.files - OWN_FILES
+            assert taken <= shares.files - INTERNAL_FILES
         assert taken > 20  # the test does what its name says
     finally:
         for one in flood:
@@ -69,7 +69,7 @@ async def test_a_flood_at_all_ports_takes_no_more_files_than_were_asked_for(
 @pytest.mark.parametrize("allowed", [500, 700, 1024, 4096, 10_000, 11_100, 20_000])
 def test_if_the_system_allows_fewer_files_the_shares_shrink(allowed: int) -> None:
     wanted = FdBudget(10_000)
-    shares = shares_within(allowed, wanted)
+    shares = fit_fd_budget(allowed, wanted)
     assert shares.files <= allowed
     assert (shares == wanted) == (allowed >= wanted.files)
     assert min(shares.clients, shares.surplus, shares.waiting) > 0
@@ -88,5 +88,5 @@ def test_the_system_is_asked_for_all_files_and_else_the_replica_says_what_it_doe
     )
     monkeypatch.setattr(fd_limit, "resource", system)
     shares = raise_file_limit(connections)
-    assert shares.clients < 700 - PEER_FILES - OPS_FILES - OWN_FILES
+    assert shares.clients < 700 - PEER_FILES - OPS_FILES - INTERNAL_FILES
     assert f"file_limit_low files=700 needed={FdBudget(connections).files}" in caplog.text

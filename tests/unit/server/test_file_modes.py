@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.runtime import RealDisk
-from raftcoord.server.host.file_modes import close_to_others
+from raftcoord.server.host.file_modes import restrict_file_modes
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows runs no replicas")
 
@@ -39,7 +39,7 @@ def test_new_files_and_folders_are_closed_to_others(tmp_path: Path) -> None:
 
 def test_the_folder_of_an_older_release_is_closed(tmp_path: Path) -> None:
     path = old_folder(tmp_path / "data")
-    close_to_others(str(path))
+    restrict_file_modes(str(path))
     assert {mode_of(each) for each in (path, *path.rglob("*"))} == {0o700, 0o600}
 
 
@@ -51,7 +51,7 @@ def test_what_others_have_arranged_stays(tmp_path: Path) -> None:
     (path / "notes.txt").touch()
     (path / "notes.txt").chmod(0o640)
     (path / "lock").chmod(0o660)
-    close_to_others(str(path))
+    restrict_file_modes(str(path))
     assert mode_of(path / "notes.txt") == mode_of(elsewhere) == 0o640
     assert mode_of(path / "lock") == 0o660
     assert mode_of(path) == 0o750, "whoever reads the notes still gets there"
@@ -59,6 +59,6 @@ def test_what_others_have_arranged_stays(tmp_path: Path) -> None:
 
 
 def test_a_folder_that_is_missing_or_no_folder_is_none_of_its_business(tmp_path: Path) -> None:
-    close_to_others(str(tmp_path / "missing"))
+    restrict_file_modes(str(tmp_path / "missing"))
     (tmp_path / "file").touch()
-    close_to_others(os.fspath(tmp_path / "file"))
+    restrict_file_modes(os.fspath(tmp_path / "file"))

@@ -16,7 +16,7 @@ def test_only_the_newest_syncs_count() -> None:
             now += every_s
             for _ in range(count):
                 syncs.observe(took_s)
-            pace.look(now, syncs)
+            pace.sample(now, syncs)
         return pace.sync_ms
 
     assert write(0.15, 1, 2 * SYNCS_MIN) == 0  # too few
@@ -27,4 +27,4 @@ def test_only_the_newest_syncs_count() -> None:
     assert write(0.15, 0, 3600) == 200  # nobody writes
     assert write(0.0001, 1, 3600 * SYNCS_MIN, every_s=3600) == 1  # hardly anybody
     assert write(30, 100, 2) == 5000
-    assert len(pace._seen) <= SYNCS_MIN + WINDOW_S
+    assert len(pace._samples) <= SYNCS_MIN + WINDOW_S

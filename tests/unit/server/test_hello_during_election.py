@@ -8,7 +8,7 @@ from autojump_loop import jumping_loop, until
 from server_harness import RawClient, leader_and_followers, leader_of, session_options
 
 from raftcoord.protocol.errors import Code
-from raftcoord.server.api.handshake import HELD_S
+from raftcoord.server.api.handshake import HELLO_HOLD_S
 from raftcoord.server.replica import ReplicaServer
 
 
@@ -38,9 +38,9 @@ async def test_nobody_waits_long_for_a_leader_that_cannot_come(servers: list[Rep
     asking = asyncio.ensure_future(client.hello("session", session_options()))
     await gone.close()
     assert (await asking)[2:] == [Code.NOT_LEADER, None]
-    assert HELD_S / 2 < jumping_loop().time() - began < 2 * HELD_S
+    assert HELLO_HOLD_S / 2 < jumping_loop().time() - began < 2 * HELLO_HOLD_S
     later = await RawClient.connect(last)
     await until(lambda: not last._engine.expects_leader)
     began = jumping_loop().time()
     assert (await later.hello("session", session_options()))[2:] == [Code.NOT_LEADER, None]
-    assert jumping_loop().time() - began < HELD_S / 2
+    assert jumping_loop().time() - began < HELLO_HOLD_S / 2

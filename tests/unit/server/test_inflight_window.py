@@ -11,7 +11,7 @@ from raftcoord.server.proposals.inflight_window import InflightWindow
 def after(flight_s: float, work_s: float, batches: int = 200) -> InflightWindow:
     seen = InflightWindow()
     for _ in range(batches):
-        seen.note(flight_s, work_s)
+        seen.observe(flight_s, work_s)
     return seen
 
 
@@ -38,6 +38,6 @@ def test_the_further_away_the_followers_the_more(flight_ms: float, work_ms: floa
 
 def test_one_long_pause_changes_little() -> None:
     seen = after(0.0012, 0.0008)
-    seen.note(0.010, 0.0008)
+    seen.observe(0.010, 0.0008)
     assert seen.width == 1
     assert seen.width <= inflight_window.BATCHES_IN_FLIGHT_MAX

@@ -13,7 +13,7 @@ from autojump_loop import LoopClock, let_pass, until
 from server_harness import RawClient, free_address, leader_of, make_config
 
 from raftcoord import Admin
-from raftcoord.admin.member_list import members_of
+from raftcoord.admin.member_list import list_members
 from raftcoord.admin.observer import ObserveError, RequestRefused
 from raftcoord.aio import Client
 from raftcoord.cli.app import run as run_command
@@ -21,7 +21,7 @@ from raftcoord.protocol.errors import Code, NotConnected, RequestImpossible
 from raftcoord.runtime import Runtime
 from raftcoord.server.ops.status import unready_reason
 from raftcoord.server.replica import ReplicaServer
-from raftcoord.server.startup_log import tell_what_is_missing, while_it_runs
+from raftcoord.server.startup_log import report_startup_progress, weak_getter
 
 FAST = {"heartbeat_ms": 50, "election_timeout_ms": 300}
 
@@ -137,7 +137,7 @@ async def test_a_client_that_knows_one_machine_finds_those_that_came_later(machi
 
 def test_nobody_to_ask_is_told() -> None:
     with pytest.raises(NotConnected, match="refused"):
-        members_of({"h:1": ObserveError("h:1: refused")})
+        list_members({"h:1": ObserveError("h:1: refused")})
 
 
 async def test_members_are_told_also_by_a_follower(machines: Machines) -> None:
@@ -158,7 +158,7 @@ async def test_what_is_missing_is_said_until_it_has_come(
     peers = {name: free_address() for name in ("r1", "r2")}
     first = await machines.start("r1", peers=peers)
     telling = asyncio.create_task(
-        tell_what_is_missing(while_it_runs(first, ReplicaServer.engine_status), said.append)
+        report_startup_progress(weak_getter(first, ReplicaServer.engine_status), said.append)
     )
     await until(lambda: len(said) > 1)
     assert said[0].startswith(f"waiting for r2 ({peers['r2']}): ")
@@ -183,7 +183,7 @@ async def test_who_begins_a_cluster_alone_says_so_before_and_after(machines: Mac
     said: list[str] = []
     first = await machines.start("r1", found=False)
     telling = asyncio.create_task(
-        tell_what_is_missing(while_it_runs(first, ReplicaServer.engine_status), said.append)
+        report_startup_progress(weak_getter(first, ReplicaServer.engine_status), said.append)
     )
     await until(lambda: bool(said))
     assert unready_reason(first.engine_status()) == said[0]
@@ -198,9 +198,9 @@ async def test_who_begins_a_cluster_alone_says_so_before_and_after(machines: Mac
 
 async def test_who_tells_what_is_missing_keeps_no_replica_in_memory(machines: Machines) -> None:
     await machines.start("r1")
-    status = while_it_runs(machines.servers["r1"], ReplicaServer.engine_status)
+    status = weak_getter(machines.servers["r1"], ReplicaServer.engine_status)
     assert status() is not None
-    telling = asyncio.create_task(tell_what_is_missing(status, print))
+    telling = asyncio.create_task(report_startup_progress(status, print))
     await let_pass(20)
     await machines.servers["r1"].stop(graceful=False)
     machines.servers.clear()

@@ -16,8 +16,8 @@ from prometheus_client import generate_latest
 from server_harness import RawClient, serving
 
 from raftcoord.protocol.errors import Code
-from raftcoord.runtime.certificate_expiry import ends_of
-from raftcoord.runtime.tls import FileEnd
+from raftcoord.runtime.certificate_expiry import expiry_times
+from raftcoord.runtime.tls import CertificateExpiry
 from raftcoord.server.health import operator_warnings
 from raftcoord.server.health.operator_warnings import DAY_S, OperatorWarnings, log_warnings
 from raftcoord.server.ops.prometheus import make_registry
@@ -72,16 +72,16 @@ def test_the_authorities_that_count_are_those_of_the_own_certificate() -> None:
     root = sign("root", 700)
     renewed, between = sign("root", 900, key=root.key), sign("between", 300, root)
     own, another = sign("r1", 90, between), sign("another", 3)
-    assert days(*ends_of(own.pem, b"")) == (90, None)
-    assert days(*ends_of(own.pem + between.pem, another.pem + root.pem)) == (90, 700)
-    assert days(*ends_of(own.pem, between.pem + root.pem)) == (90, 300)
-    assert days(*ends_of(own.pem + between.pem, root.pem + renewed.pem)) == (90, 900)
+    assert days(*expiry_times(own.pem, b"")) == (90, None)
+    assert days(*expiry_times(own.pem + between.pem, another.pem + root.pem)) == (90, 700)
+    assert days(*expiry_times(own.pem, between.pem + root.pem)) == (90, 300)
+    assert days(*expiry_times(own.pem + between.pem, root.pem + renewed.pem)) == (90, 900)
     short = sign("between", 20, root)
-    assert days(*ends_of(sign("r1", 90, short).pem + short.pem, root.pem)) == (20, 700)
-    assert days(*ends_of(another.pem, another.pem)) == (3, 3)
-    assert days(*ends_of(own.pem, another.pem + b"\n# comment\n" + sign("b", 5).pem)) == (90, 5)
+    assert days(*expiry_times(sign("r1", 90, short).pem + short.pem, root.pem)) == (20, 700)
+    assert days(*expiry_times(another.pem, another.pem)) == (3, 3)
+    assert days(*expiry_times(own.pem, another.pem + b"\n# comment\n" + sign("b", 5).pem)) == (90, 5)
     broken = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
-    assert days(*ends_of(own.pem, broken + root.pem)) == (90, 700)
+    assert days(*expiry_times(own.pem, broken + root.pem)) == (90, 700)
 
 
 async def warnings_of(server: ReplicaServer) -> list[str]:
@@ -151,7 +151,10 @@ async def test_the_log_has_each_warning_at_once_and_then_once_a_day(caplog: pyte
 
     def facts() -> OperatorWarnings | None:
         now_s = loop.time() - began
-        certificates = (FileEnd("tls_cert", "cert", 32.5 * DAY_S), FileEnd("tls_ca", "ca", 900 * DAY_S))
+        certificates = (
+            CertificateExpiry("tls_cert", "cert", 32.5 * DAY_S),
+            CertificateExpiry("tls_ca", "ca", 900 * DAY_S),
+        )
         return OperatorWarnings(now_s=now_s, certificates=certificates) if now_s < 35 * DAY_S else None
 
     await log_warnings(facts)
@@ -164,7 +167,9 @@ async def test_the_log_has_each_warning_at_once_and_then_once_a_day(caplog: pyte
 
 @pytest.fixture
 def _backups_are_soon_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operator_warnings, "BACKUP_S", 180)  # each day of a cluster takes seconds here
+    monkeypatch.setattr(
+        operator_warnings, "BACKUP_WARNING_S", 180
+    )  # each day of a cluster takes seconds here
 
 
 @pytest.mark.usefixtures("_backups_are_soon_old")

@@ -19,14 +19,14 @@ from server_harness import RawClient, free_address, serving, session_options
 
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import LoopNetwork, MonotonicClock, listener
-from raftcoord.runtime.listener import WAIT_S, Bounds, Listener
+from raftcoord.runtime.listener import PENDING_TIMEOUT_S, Listener, ListenerLimits
 from raftcoord.runtime.tls import (
     NO_FILES,
     Certificate,
     TlsError,
     TlsFiles,
-    _own_certificate,
-    certificate_of,
+    _generate_self_signed,
+    channel_binding,
     client_context,
 )
 from raftcoord.server.net import connection_table
@@ -46,7 +46,7 @@ async def listening(
 ) -> AsyncIterator[tuple[Listener, str, int]]:
     host, _, port = free_address().rpartition(":")
     certificate = certificate or Certificate(NO_FILES, MonotonicClock())
-    server = await LoopNetwork().listen(make, host, int(port), certificate, Bounds(**bounds))
+    server = await LoopNetwork().listen(make, host, int(port), certificate, ListenerLimits(**bounds))
     yield server, host, int(port)
     server.close()
     await server.wait_closed()
@@ -83,13 +83,17 @@ def threads_take_no_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_a_listener_rests_between_the_connections_of_a_flood() -> None:
     """Also if it drops some, which makes room for others."""
-    async with listening(waiting_max=2, accepted_of_turn=2, patience_s=0.0, rest_s=0.1) as (_, host, port):
+    async with listening(pending_max=2, accepts_per_turn=2, grace_s=0.0, accept_pause_s=0.1) as (
+        _,
+        host,
+        port,
+    ):
         with contextlib.ExitStack() as flood:
             for _ in range(20):
                 flood.enter_context(socket.create_connection((host, port)))
             began = jumping_loop().time()
             assert await is_served(host, port)
-            assert 0.99 < jumping_loop().time() - began < listener.WAIT_S
+            assert 0.99 < jumping_loop().time() - began < listener.PENDING_TIMEOUT_S
 
 
 async def test_a_listener_without_files_waits_until_there_are_some(caplog: pytest.LogCaptureFixture) -> None:
@@ -115,22 +119,22 @@ async def test_handshakes_of_one_address_that_fail_leave_time_for_others() -> No
     begun = 0
 
     class Counting(Certificate):
-        def to_accept(self) -> Any:
+        def server_context(self) -> Any:
             nonlocal begun
             begun += 1
-            return super().to_accept()
+            return super().server_context()
 
     said = client_hello()
     async with listening(certificate=Counting(NO_FILES, MonotonicClock())) as (_, host, port):
         began = jumping_loop().time()
-        for _ in range(4 * listener.GREETED_LATER_MAX):
+        for _ in range(4 * listener.AWAITING_HELLO_MAX):
             reader, writer = await asyncio.open_connection(host, port)
             writer.write(said)
-            if begun < listener.GREETED_LATER_MAX:
+            if begun < listener.AWAITING_HELLO_MAX:
                 await reader.read(10)
             writer.close()
-        assert jumping_loop().time() - began < listener.PATIENCE_S
-        assert begun == listener.GREETED_LATER_MAX
+        assert jumping_loop().time() - began < listener.GRACE_S
+        assert begun == listener.AWAITING_HELLO_MAX
         assert await is_served(host, port, source="127.0.0.2", tls=True)
 
 
@@ -145,7 +149,7 @@ async def test_an_address_whose_handshakes_stall_does_not_block_the_line() -> No
                 writer.write(said)
                 await reader.read()
 
-    async with listening(waiting_max=32, accepted_of_turn=1) as (server, host, port):
+    async with listening(pending_max=32, accepts_per_turn=1) as (server, host, port):
         flood = [asyncio.ensure_future(stall(host, port)) for _ in range(300)]
         await let_pass(3)
         began = jumping_loop().time()
@@ -155,8 +159,8 @@ async def test_an_address_whose_handshakes_stall_does_not_block_the_line() -> No
         for task in flood:
             task.cancel()
         await asyncio.wait(flood)
-        await let_pass(3 * WAIT_S)
-        assert (server._stalls, server._queues, server._waiting) == ({}, {}, {})
+        await let_pass(3 * PENDING_TIMEOUT_S)
+        assert (server._stalls, server._queues, server._pending) == ({}, {}, {})
 
 
 class Stalling(Certificate):
@@ -167,7 +171,7 @@ class Stalling(Certificate):
         self.go_on, self.begun = threading.Event(), 0
         self.is_computing = asyncio.Event()
 
-    def to_accept(self) -> ssl.SSLContext:
+    def server_context(self) -> ssl.SSLContext:
         loop, stalling = asyncio.get_running_loop(), self
 
         class Stalled(ssl.SSLObject):
@@ -178,7 +182,7 @@ class Stalling(Certificate):
                 super().do_handshake()
 
         self.begun += 1
-        context = super().to_accept()
+        context = super().server_context()
         context.sslobject_class = Stalled
         return context
 
@@ -193,7 +197,7 @@ def stalling() -> Iterator[Stalling]:
 async def test_others_are_served_while_handshakes_are_computed(stalling: Stalling) -> None:
     async with listening(certificate=stalling) as (_, host, port):
         first = asyncio.ensure_future(is_served(host, port, tls=True))
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(PENDING_TIMEOUT_S):
             await stalling.is_computing.wait()
         more = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(24)]
         for _ in range(20):
@@ -206,7 +210,7 @@ async def test_others_are_served_while_handshakes_are_computed(stalling: Stallin
 async def test_a_listener_closes_while_a_handshake_is_computed(stalling: Stalling) -> None:
     async with listening(certificate=stalling) as (server, host, port):
         dialling = [asyncio.ensure_future(is_served(host, port, tls=True)) for _ in range(4)]
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(PENDING_TIMEOUT_S):
             await stalling.is_computing.wait()
     for outcome in await asyncio.gather(*dialling, return_exceptions=True):
         assert isinstance(outcome, ConnectionError)
@@ -252,8 +256,8 @@ async def test_whoever_does_not_go_on_is_cut_off(said: bytes) -> None:
         writer.write(said)
         with contextlib.suppress(ConnectionError):
             assert await reader.read(100) == b""
-        assert WAIT_S <= jumping_loop().time() - began < WAIT_S + 1
-        await until(lambda: not server._waiting)
+        assert PENDING_TIMEOUT_S <= jumping_loop().time() - began < PENDING_TIMEOUT_S + 1
+        await until(lambda: not server._pending)
         writer.close()
 
 
@@ -261,19 +265,19 @@ async def test_a_connection_that_is_made_stays_though_the_replica_stood_still() 
     class Late(Echo):
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)
-            jumping_loop().stall(2 * WAIT_S)
-            server._end_late()
+            jumping_loop().stall(2 * PENDING_TIMEOUT_S)
+            server._drop_timed_out()
 
     async with listening(Late) as (server, host, port):
         assert await is_served(host, port)
 
 
 async def test_the_address_with_most_unfinished_connections_loses_its_places() -> None:
-    async with listening(waiting_max=4) as (server, host, port):
+    async with listening(pending_max=4) as (server, host, port):
         patient = await asyncio.open_connection(host, port, local_addr=("127.0.0.3", 0))
         flood = [await asyncio.open_connection(host, port, local_addr=("127.0.0.2", 0)) for _ in range(20)]
         assert await is_served(host, port, tls=True)
-        assert len(server._waiting) <= 4
+        assert len(server._pending) <= 4
         patient[1].write(b"\0still here")
         assert await patient[0].read(100) == b"\0still here"
         for _, writer in (patient, *flood):
@@ -281,7 +285,7 @@ async def test_the_address_with_most_unfinished_connections_loses_its_places() -
 
 
 async def test_who_has_spoken_keeps_his_place_though_the_replica_was_slow_to_listen() -> None:
-    async with listening(waiting_max=2, patience_s=0) as (_, host, port):
+    async with listening(pending_max=2, grace_s=0) as (_, host, port):
         clients = [socket.create_connection((host, port)) for _ in range(6)]  # in one turn of the loop
         for client in clients:
             client.sendall(b"hello")
@@ -295,8 +299,8 @@ async def test_who_has_spoken_keeps_his_place_though_the_replica_was_slow_to_lis
 async def test_a_client_is_greeted_before_others_of_its_address_get_their_handshake(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(listener, "GREETED_LATER_MAX", 2)
-    monkeypatch.setattr(listener, "PATIENCE_S", 20.0)
+    monkeypatch.setattr(listener, "AWAITING_HELLO_MAX", 2)
+    monkeypatch.setattr(listener, "GRACE_S", 20.0)
     made: list[Greeting] = []
 
     class Greeting(Echo):
@@ -341,7 +345,7 @@ async def test_certificates_are_read_anew_while_connections_stay(tmp_path: Path)
     files = TlsFiles(str(tmp_path / "cert"), str(tmp_path / "key"))
 
     def renew() -> None:
-        for name, data in zip(("cert", "key"), _own_certificate(), strict=True):
+        for name, data in zip(("cert", "key"), _generate_self_signed(), strict=True):
             (tmp_path / name).write_bytes(data)
 
     renew()
@@ -351,7 +355,7 @@ async def test_certificates_are_read_anew_while_connections_stay(tmp_path: Path)
             change()
             await let_pass(2)
             transport, _ = await LoopNetwork().connect(Echo, host, port, tls=True)
-            seen.append(certificate_of(transport))
+            seen.append(channel_binding(transport))
             open_ones.append(transport)
         assert seen[0] == seen[1] != seen[2] == seen[3]
         assert not any(transport.is_closing() for transport in open_ones)
@@ -371,7 +375,7 @@ async def test_connections_without_a_hello_keep_no_place(tmp_path: Path) -> None
         for each in held:
             each.send_bytes(b"\0")
         await until(lambda: len(server.gateway.connections) == 3)
-        await let_pass(connection_table.HELLO_PATIENCE_S)
+        await let_pass(connection_table.HELLO_GRACE_S)
         assert (await RawClient.with_session(server)).session > 0
         assert server.metrics.rejected == {"no_hello": 1}
         surplus = [await RawClient.connect(server) for _ in range(2)]

@@ -15,7 +15,7 @@ def test_work_that_is_collected_together_asks_for_one_turn() -> None:
     turns: list[str] = []
     done: list[int] = []
     queue = ReadBarrier(lambda: turns.append("asked"))
-    connection: Any = SimpleNamespace(bearer="", is_turn_full=False)
+    connection: Any = SimpleNamespace(principal="", is_turn_full=False)
 
     def add(number: int) -> None:
         assert queue.add(lambda _, argument: done.append(argument), connection, number)
@@ -40,14 +40,14 @@ def test_work_that_is_collected_together_asks_for_one_turn() -> None:
 def test_what_does_not_fit_into_a_turn_waits_for_the_next_one_in_order() -> None:
     done: list[int] = []
     queue = ReadBarrier(lambda: None)
-    connection: Any = SimpleNamespace(bearer="", is_turn_full=True)
+    connection: Any = SimpleNamespace(principal="", is_turn_full=True)
     for number in (1, 2, 3, 4):
         queue.add(lambda _, argument: done.append(argument), connection, number, is_read=number != 3)
     first = queue.take()
     queue.add(lambda _, argument: done.append(argument), connection, 5, is_read=True)
     queue.run(first)
     assert done == [1, 3], "only reads have to wait"
-    while queue.collected:
+    while queue.queued:
         queue.run(queue.take())
     assert done == [1, 3, 2, 4, 5]
     assert queue.is_at_rest
@@ -59,12 +59,12 @@ def test_a_token_that_floods_leaves_room_and_turns_for_others(monkeypatch: pytes
     done: list[tuple[str, int]] = []
     queue = ReadBarrier(lambda: None)
 
-    def add(bearer: str, *, is_read: bool = True) -> int:
+    def add(principal: str, *, is_read: bool = True) -> int:
         """Add as much as is taken, at most 1000."""
-        connection: Any = SimpleNamespace(bearer=bearer, is_turn_full=True)
+        connection: Any = SimpleNamespace(principal=principal, is_turn_full=True)
 
         def note(connection: Any, number: int) -> None:
-            done.append((bearer, number))
+            done.append((principal, number))
 
         return next(n for n in range(1000) if not queue.add(note, connection, n, is_read=is_read))
 
@@ -75,8 +75,8 @@ def test_a_token_that_floods_leaves_room_and_turns_for_others(monkeypatch: pytes
     queue.run(queue.take())
     assert done[:2] == [("flood", 0), ("other", 0)]
     assert done[2:] == [("third", number) for number in range(50)]
-    while queue.collected:
+    while queue.queued:
         queue.run(queue.take())
     assert queue.is_at_rest
-    assert [number for bearer, number in done if bearer == "flood"] == list(range(50))
+    assert [number for principal, number in done if principal == "flood"] == list(range(50))
     assert add("flood") == 50

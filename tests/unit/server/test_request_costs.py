@@ -22,12 +22,12 @@ from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.store import operations as store
 from raftcoord.objects.topic import operations as topic
 from raftcoord.objects.variable import operations as variable
-from raftcoord.objects.variable.packed import PARTS_MAX, Comparison
+from raftcoord.objects.variable.packed import PARTS_MAX, ValueComparator
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import FrameError, TooManyParts, decode_payload
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX
-from raftcoord.protocol.requests import Unreadable, request_decoder, tag_of
+from raftcoord.protocol.requests import UndecodedRequest, request_decoder, tag_of
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX, pack_value
 
 PARTS = 900_000
@@ -95,9 +95,9 @@ def test_a_large_request_that_is_refused_has_its_reason() -> None:
     ]
     for message, code, text in cases:
         found = decode(msgspec.msgpack.encode(message))
-        assert type(found) is Unreadable
-        assert (found.number, found.refusal.code) == (message[0], code)
-        assert found.refusal.text.startswith(text)
+        assert type(found) is UndecodedRequest
+        assert (found.number, found.rejection.code) == (message[0], code)
+        assert found.rejection.text.startswith(text)
 
 
 def test_the_largest_requests_about_a_replica_are_read() -> None:
@@ -161,7 +161,7 @@ def test_a_large_value_is_compared_in_few_steps() -> None:
     answers = {}
 
     def compare() -> None:
-        answers[version] = Comparison(version).is_same(one, other)
+        answers[version] = ValueComparator(version).equal(one, other)
 
     steps = {}
     for version in (2, 3):
@@ -188,7 +188,7 @@ def test_what_has_too_many_parts_is_equal_only_as_it_is_packed(part: bytes) -> N
     packed = b"\xdd" + count.to_bytes(4, "big") + part * count
     other = packed[: -len(part)] + b"\xc3"
     values = Values(3)
-    assert steps_of(lambda: Comparison(3).is_same(packed, other)) < 2 * PARTS_MAX
+    assert steps_of(lambda: ValueComparator(3).equal(packed, other)) < 2 * PARTS_MAX
     assert values.compare(b"n", packed, other) is Code.CONFLICT
     assert values.compare(b"n", packed, packed) is Code.OK
 
@@ -221,7 +221,7 @@ def test_messages_are_not_copied_for_each_reader_that_waits() -> None:
 
 
 def test_one_command_serves_only_so_many_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(context, "SERVED_AT_ONCE_MAX", 3)
+    monkeypatch.setattr(context, "WAIT_QUEUE_LENGTH_MAX", 3)
     for version, waiting in ((2, 10), (3, 3)):
         client = Values(version).client
         codes = [client.send(variable.Get(b"unset"))[0] for _ in range(10)]
@@ -238,8 +238,8 @@ CROWDED = {
 
 @pytest.mark.parametrize("kind", CROWDED)
 def test_one_transaction_answers_only_so_many_calls(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    monkeypatch.setattr(context, "FREE_IN_LINE", 2)
-    monkeypatch.setattr(context, "CROWD_MAX", 5)
+    monkeypatch.setattr(context, "BROADCAST_EXEMPT_WAITERS", 2)
+    monkeypatch.setattr(context, "BROADCAST_WAITERS_MAX", 5)
     wait, change = CROWDED[kind]
     values = Values(3)
     client, names = values.client, [b"1", b"2", b"3", b"4"]
@@ -276,6 +276,6 @@ def test_a_transaction_puts_no_more_values_than_one_command(version: int) -> Non
 def test_a_short_value_is_not_compared_with_a_long_one_part_by_part() -> None:
     """Else a thousand small commands in one entry of the log could each cost as much as a large one."""
     large = records(20_000, 1)
-    assert steps_of(lambda: Comparison(3).is_same(large, b"\x91\x01")) < 20
+    assert steps_of(lambda: ValueComparator(3).equal(large, b"\x91\x01")) < 20
     ints, floats = pack_value([1] * 10_000), pack_value([1.0] * 10_000)
-    assert Comparison(3).is_same(ints, floats)
+    assert ValueComparator(3).equal(ints, floats)

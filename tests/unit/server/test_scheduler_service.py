@@ -27,7 +27,7 @@ from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
 from raftcoord.protocol.values import unpack_value
 from raftcoord.server.health.reports import Report
-from raftcoord.server.leader.scheduler import LOOK_EVERY_S, Agenda, Scheduler
+from raftcoord.server.leader.scheduler import POLL_EVERY_S, ScheduleHeap, Scheduler
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"
 BEGIN_S = 1_790_000_000
@@ -76,13 +76,13 @@ class Replica:
 
     def apply(self, operation: Any) -> Any:
         applied = self.machine.apply(self.now_ms(), [Command(0, 0, 0, operation)])
-        self.schedules.look(applied.planned)
+        self.schedules.on_schedules_changed(applied.changed_schedules)
         return applied.results[0]
 
     def send(self, operation: Any) -> Any:
         self.sequence += 1
         applied = self.machine.apply(self.now_ms(), [Command(self.session, self.sequence, 0, operation)])
-        self.schedules.look(applied.planned)
+        self.schedules.on_schedules_changed(applied.changed_schedules)
         return applied.results[0]
 
     def keep(self, times: str = "every 1000", missed: int = ALL, **more: Any) -> None:
@@ -132,8 +132,8 @@ async def test_a_clock_that_was_ahead_stops_nothing_for_long() -> None:
     await asyncio.sleep(2.5)
     assert len(replica.take()) == 2
     replica.off_s = 0.0
-    await asyncio.sleep(LOOK_EVERY_S + 3)
-    assert 2 <= len(replica.take()) <= LOOK_EVERY_S + 3
+    await asyncio.sleep(POLL_EVERY_S + 3)
+    assert 2 <= len(replica.take()) <= POLL_EVERY_S + 3
 
 
 async def test_one_clock_of_three_that_differs_does_not_count() -> None:
@@ -202,7 +202,7 @@ async def test_the_leader_knows_what_is_late_and_for_how_long() -> None:
 
 
 def test_an_agenda_forgets_times_that_do_not_count_any_more() -> None:
-    agenda = Agenda()
+    agenda = ScheduleHeap()
     for time_ms in range(10_000, 0, -1):
         agenda.set(NAME, time_ms)
     assert (len(agenda), agenda.next_ms()) == (1, 1)

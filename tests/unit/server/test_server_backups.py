@@ -16,7 +16,13 @@ from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.runtime import ReadOnlyDisk
-from raftcoord.server.admin.backup import BACKUPS_MAX, IDLE_S, PIECE_BYTES, RETURNS_WITHIN_S, YIELDS_AFTER_S
+from raftcoord.server.admin.backup import (
+    BACKUPS_MAX,
+    IDLE_TIMEOUT_S,
+    PIECE_BYTES,
+    PREEMPT_AFTER_S,
+    RECONNECT_GRACE_S,
+)
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.snapshot.file_format import read_chunks
 
@@ -95,9 +101,9 @@ async def test_a_file_is_closed_when_it_is_not_needed_any_more(server: ReplicaSe
     assert (code, text) == (Code.REFUSED, "this replica has closed the backup: begin a new one")
     await begin(operator)
     for _ in range(3):  # reading keeps it open
-        await let_pass(0.9 * IDLE_S)
+        await let_pass(0.9 * IDLE_TIMEOUT_S)
         assert (await operator.ask([-1, "backup_read", KEY, 0]))[1] == Code.OK
-    await let_pass(1.1 * IDLE_S)
+    await let_pass(1.1 * IDLE_TIMEOUT_S)
     assert is_at_rest(server)
 
 
@@ -123,11 +129,11 @@ async def test_a_backup_that_nobody_fetches_any_more_makes_room_for_the_next_one
     for number in range(BACKUPS_MAX):
         await begin(operator, key(number))
     for _ in range(3):  # as long as it is fetched, it stays
-        await let_pass(0.9 * YIELDS_AFTER_S)
+        await let_pass(0.9 * PREEMPT_AFTER_S)
         assert (await operator.ask([-1, "backup_begin", KEY]))[1] == Code.REFUSED
         for number in range(BACKUPS_MAX):
             assert (await operator.ask([-1, "backup_read", key(number), 0]))[1] == Code.OK
-    await let_pass(1.1 * YIELDS_AFTER_S)
+    await let_pass(1.1 * PREEMPT_AFTER_S)
     await begin(operator)
     assert (await operator.ask([-1, "backup_read", key(0), 0]))[1] == Code.REFUSED
     await operator.ask([-1, "backup_end", KEY])
@@ -143,14 +149,14 @@ async def test_after_a_killed_command_the_next_backup_begins_at_once(server: Rep
         await operator.close()
         began = asyncio.get_running_loop().time()
         await begin(await RawClient.observer(server), KEY)
-        assert asyncio.get_running_loop().time() - began < 2 * RETURNS_WITHIN_S
+        assert asyncio.get_running_loop().time() - began < 2 * RECONNECT_GRACE_S
         await (await RawClient.observer(server)).ask([-1, "backup_end", KEY])
     # Release 0.1.0 begins on one connection and reads on the next: another command must wait.
     operator = await RawClient.observer(server)
     await begin(operator, key(9))
     await operator.close()
     other = asyncio.create_task((await RawClient.observer(server)).ask([-1, "backup_begin", KEY]))
-    await let_pass(RETURNS_WITHIN_S / 2)
+    await let_pass(RECONNECT_GRACE_S / 2)
     operator = await RawClient.observer(server)
     assert (await operator.ask([-1, "backup_read", key(9), 0]))[1] == Code.OK
     assert (await other)[1] == Code.REFUSED

@@ -23,7 +23,7 @@ from raftcoord.server.host.fd_limit import FdBudget
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net import connection as connection_module
 from raftcoord.server.net import connection_table as connections_module
-from raftcoord.server.net.connection import HELLO_TIMEOUT_S, OBSERVER_SILENCE_S, Connection
+from raftcoord.server.net.connection import HELLO_TIMEOUT_S, OBSERVER_IDLE_TIMEOUT_S, Connection
 from raftcoord.server.net.connection_table import Connections
 from raftcoord.server.replica import ReplicaServer
 
@@ -52,7 +52,7 @@ async def test_half_a_frame_and_silence_ends_with_the_session(server: ReplicaSer
 async def test_a_silent_connection_ends_even_if_its_session_cannot(server: ReplicaServer) -> None:
     before = jumping_loop().time()
     client = await RawClient.with_session(server, ttl_ms=8000)
-    server.gateway.session_clock.demote()
+    server.gateway.session_expirer.demote()
     assert await client.rest() == []
     assert jumping_loop().time() - before >= 9.0
     assert server.metrics.rejected == {"silence": 1}
@@ -62,7 +62,7 @@ async def test_a_silent_observer_is_cut_off_late(server: ReplicaServer) -> None:
     started = jumping_loop().time()
     observer = await RawClient.observer(server)
     assert await observer.rest() == []
-    assert jumping_loop().time() - started >= OBSERVER_SILENCE_S
+    assert jumping_loop().time() - started >= OBSERVER_IDLE_TIMEOUT_S
 
 
 async def test_a_frame_over_the_limit_closes_only_its_connection(server: ReplicaServer) -> None:
@@ -94,7 +94,7 @@ async def test_far_too_many_connections_are_cut_off_without_a_word(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The loop's time moves on whenever the system delivers something late: none of it counts here.
-    monkeypatch.setattr(connections_module, "HELLO_PATIENCE_S", 3600.0)
+    monkeypatch.setattr(connections_module, "HELLO_GRACE_S", 3600.0)
     monkeypatch.setattr(connection_module, "HELLO_TIMEOUT_S", 3600.0)
     async with serving(tmp_path, limits={"connections_max": 1}) as server:
         client = await RawClient.with_session(server, ttl_ms=server.config.limits.session_ttl_ms_max)
@@ -133,7 +133,7 @@ async def test_too_many_requests_in_flight_are_put_off_and_none_is_lost(tmp_path
 async def test_slow_requests_of_operators_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, of_a_client: int, of_all: int
 ) -> None:
-    monkeypatch.setattr(control, "TASKS_MAX", of_all)
+    monkeypatch.setattr(control, "ADMIN_TASKS_MAX", of_all)
     goes_on = asyncio.Event()
 
     async def snapshot() -> int:
@@ -314,10 +314,10 @@ async def test_a_client_whose_address_the_system_does_not_know_is_cut_off_like_a
     connections = Connections(
         clock=LoopClock(),
         limits=Limits(),
-        shares=FdBudget(1),
+        fd_budget=FdBudget(1),
         metrics=Metrics(),
         wake=lambda: None,
-        closed=lambda _: None,
+        on_closed=lambda _: None,
     )
     connection, transport = Connection(connections.shared, lambda *_: None), Nameless()
     connection.connection_made(transport)

@@ -29,7 +29,7 @@ from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.values import pack_name
 from raftcoord.raft.applier import Applier
-from raftcoord.raft.leadership import PATIENCE_S
+from raftcoord.raft.leadership import TRANSFEREE_WAIT_S
 from raftcoord.runtime import RealDisk, Runtime
 from raftcoord.runtime.disk import RealFile
 from raftcoord.server.replica import ReplicaServer
@@ -101,7 +101,7 @@ async def test_without_a_majority_nothing_is_answered_ok(servers: list[ReplicaSe
 async def test_an_entry_that_cannot_be_applied_stops_the_replica(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server)
     server._engine.propose([b"this is no batch"], None)
-    server.gateway.turns.ask()
+    server.gateway.turns.request_turn()
     error = await server.wait_fatal()
     assert isinstance(error.__cause__ or error, MachineError) or "apply" in str(error)
     assert await client.rest() == [[0, Code.NOT_LEADER, None]]
@@ -182,7 +182,7 @@ async def test_patience_has_an_end(tmp_path: Path) -> None:
         began = asyncio.get_running_loop().time()
         operator = await RawClient.observer(leader)
         assert (await operator.ask([-1, "transfer", None]))[1:] == [Code.OK, False]
-        assert PATIENCE_S <= asyncio.get_running_loop().time() - began < PATIENCE_S + 1
+        assert TRANSFEREE_WAIT_S <= asyncio.get_running_loop().time() - began < TRANSFEREE_WAIT_S + 1
         assert leader.gateway.is_serving
 
 

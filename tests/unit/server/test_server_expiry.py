@@ -112,25 +112,25 @@ async def test_a_proposal_comes_at_its_time_and_is_repeated_while_it_has_no_effe
     clock = ObjectExpirer(
         batcher=batcher, next_deadline_ms=lambda: deadline[0], machine_now_ms=lambda: start_ms - 1000
     )
-    clock.look()
+    clock.poll()
     await let_pass(max(delay_ms, 0) / 1000 + 0.5)
     assert batcher.proposed_at == []  # not a leader
     deadline[0] = start_ms = batcher.now_ms() + delay_ms
     clock.promote()
     for _ in range(3):
-        clock.look()
+        clock.poll()
     await let_pass(max(delay_ms, 0) / 1000 + 0.5)
     assert len(batcher.proposed_at) == 1
     assert 0 <= batcher.proposed_at[0] - start_ms < 500 - min(delay_ms, 0)
-    clock.look()
+    clock.poll()
     await let_pass(2.2 * RETRY_S)
     assert len(batcher.proposed_at) == 3
     deadline[0] = None
-    clock.look()
+    clock.poll()
     await let_pass(5 * RETRY_S)
     assert len(batcher.proposed_at) == 3
     deadline[0] = batcher.now_ms() + 1000
-    clock.look()
+    clock.poll()
     clock.demote()
     await let_pass(5)
     assert len(batcher.proposed_at) == 3
@@ -180,5 +180,5 @@ def test_the_time_of_the_cluster_goes_on_under_every_leader() -> None:
             leader.submit_time()
             leader.propose()
             assert log.times_ms[-1] == led_ms
-            leader.answer(Batch(), [])
+            leader.deliver_results(Batch(), [])
         leader.demote()

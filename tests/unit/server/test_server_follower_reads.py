@@ -52,7 +52,7 @@ async def test_a_follower_sees_every_write_that_was_answered_before(servers: lis
             answer = await reader.ask([number, client.session, GET])
             assert answer[:2] == [number, Code.OK]
             assert answer[2][0] == value
-    assert all(server.gateway.reads.waiting.is_at_rest for server in servers)
+    assert all(server.gateway.reads.follower_barrier.is_at_rest for server in servers)
 
 
 async def test_many_reads_share_few_questions(
@@ -80,16 +80,16 @@ async def test_a_read_is_not_answered_by_an_older_question(
     reader.send([1, session, GET])
     await until(lambda: len(held) == 1)
     reader.send([2, session, GET])
-    await until(lambda: follower.gateway.reads.waiting._pending == 2)
-    follower.gateway.turns.ask()
-    await until(lambda: follower._engine._questions.arrived)
+    await until(lambda: follower.gateway.reads.follower_barrier._pending == 2)
+    follower.gateway.turns.request_turn()
+    await until(lambda: follower._engine._follower_reads.queued)
     handle(*held[0])
-    leader.gateway.turns.ask()
+    leader.gateway.turns.request_turn()
     assert (await reader.receive())[:2] == [1, Code.UNSET]
     await until(lambda: len(held) == 2)
-    assert not follower.gateway.reads.waiting.is_at_rest
+    assert not follower.gateway.reads.follower_barrier.is_at_rest
     handle(*held[1])
-    leader.gateway.turns.ask()
+    leader.gateway.turns.request_turn()
     assert (await reader.receive())[:2] == [2, Code.UNSET]
 
 
@@ -123,14 +123,14 @@ async def test_reads_end_when_the_leader_is_lost(
     reader = await RawClient.observer(follower)
     monkeypatch.setitem(leader._engine._handlers, m.READ_INDEX, lambda *_: None)
     reader.send([1, client.session, GET])
-    await until(lambda: follower._engine._questions.under_way)
+    await until(lambda: follower._engine._follower_reads.in_flight)
     reader.send([2, client.session, GET])
-    await until(lambda: follower.gateway.reads.waiting._pending == 2)
+    await until(lambda: follower.gateway.reads.follower_barrier._pending == 2)
     await leader.stop(graceful=False)
     await other.stop(graceful=False)
     assert [(await reader.receive())[:2] for _ in "12"] == [[1, Code.NOT_LEADER], [2, Code.NOT_LEADER]]
     assert (await reader.ask([3, client.session, GET]))[:2] == [3, Code.NOT_LEADER]
-    assert follower.gateway.reads.waiting.is_at_rest
+    assert follower.gateway.reads.follower_barrier.is_at_rest
 
 
 async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
@@ -143,19 +143,23 @@ async def test_a_leader_that_does_not_answer_holds_nobody_up_for_long(
         monkeypatch.setitem(leader._engine._handlers, m.READ_INDEX, lambda *given: late.append(given))
         began_at = jumping_loop().time()
         assert (await reader.ask([1, session, GET]))[:2] == [1, Code.NOT_LEADER]
-        assert read_index.ANSWER_LIMIT_S <= jumping_loop().time() - began_at < read_index.ANSWER_LIMIT_S + 0.2
+        assert (
+            read_index.RESPONSE_TIMEOUT_S
+            <= jumping_loop().time() - began_at
+            < read_index.RESPONSE_TIMEOUT_S + 0.2
+        )
         reader.send([2, session, GET])
         await until(lambda: len(late) == 2)
         handle(*late[0])  # the answer to this one comes too late for anybody
         await let_pass(0.1)
-        assert not follower.gateway.reads.waiting.is_at_rest
+        assert not follower.gateway.reads.follower_barrier.is_at_rest
         handle(*late[1])
         assert (await reader.receive())[:2] == [2, Code.UNSET]
 
 
 async def test_a_follower_asks_only_who_knows_the_question(servers: list[ReplicaServer]) -> None:
     _, follower, session, reader = await reading(servers)
-    follower._engine._participation.contacts.witnesses.clear()  # as if all had release 0.1.0
+    follower._engine._configuration.address_book.relay_capable.clear()  # as if all had release 0.1.0
     assert (await reader.ask([1, session, GET]))[:2] == [1, Code.NOT_LEADER]
 
 
@@ -169,11 +173,11 @@ def hold(server: ReplicaServer, kind: str, monkeypatch: pytest.MonkeyPatch) -> l
 async def test_among_three_the_question_completes_the_majority(servers: list[ReplicaServer]) -> None:
     leader, (follower, _) = await leader_and_followers(servers)
     client, reader = await RawClient.with_session(leader), await RawClient.observer(follower)
-    rounds, began_at = leader._engine._reads.begun, jumping_loop().time()
+    rounds, began_at = leader._engine._leader_reads.started_count, jumping_loop().time()
     for number in range(1, 20):  # the follower holds each write, and has not heard that it is committed
         await client.ask([number, number - 1, variable.Set(NAME, bytes((number,)))])
         assert (await reader.ask([number, client.session, GET]))[2][0] == bytes((number,))
-    assert leader._engine._reads.begun == rounds
+    assert leader._engine._leader_reads.started_count == rounds
     assert jumping_loop().time() - began_at < leader.config.heartbeat_ms / 1000
 
 
@@ -181,14 +185,14 @@ async def test_a_leader_answers_at_once_only_when_ready_and_asked_in_its_term(
     servers: list[ReplicaServer],
 ) -> None:
     leader, (follower, _) = await leader_and_followers(servers)
-    reads, outbox, status = leader._engine._reads, leader._engine._outbox, follower.engine_status()
-    reads.on_question(status.id, status.term, 1, is_ready=False)
-    reads.on_question(status.id, status.term + 1, 2, is_ready=True)
-    reads.on_question("a learner", status.term, 3, is_ready=True)
+    reads, outbox, status = leader._engine._leader_reads, leader._engine._outbox, follower.engine_status()
+    reads.on_read_index_request(status.id, status.term, 1, is_ready=False)
+    reads.on_read_index_request(status.id, status.term + 1, 2, is_ready=True)
+    reads.on_read_index_request("a learner", status.term, 3, is_ready=True)
     assert [each["body"] for _, each in outbox.waiting] == [
         {"type": m.READ_INDEX_REPLY, "number": 1, "index": 0}
     ]
-    assert [question.number for question in reads.arrived] == [2, 3]
+    assert [question.number for question in reads.queued] == [2, 3]
 
 
 @pytest.mark.parametrize(("takes_s", "at_once"), [(0.0, 1), (0.4, read_index.ROUNDS_MAX)])
@@ -203,27 +207,27 @@ async def test_reads_have_rounds_of_their_own_if_the_others_are_far(
     await until(lambda: held)
     await let_pass(takes_s)
     handle(*held.pop())
-    leader.gateway.turns.ask()
+    leader.gateway.turns.request_turn()
     await reader.receive()
     for sequence in range(2, 22):
         reader.send([sequence, session, GET])
         await let_pass(0.001)
     assert len(held) == at_once
     handle(*held[0])
-    leader.gateway.turns.ask()
+    leader.gateway.turns.request_turn()
     assert (await reader.receive())[0] == 2
-    assert follower.gateway.reads.waiting._pending == 19, "the answer says nothing of later reads"
+    assert follower.gateway.reads.follower_barrier._pending == 19, "the answer says nothing of later reads"
 
 
 async def test_reads_share_rounds_while_these_are_late(servers: list[ReplicaServer]) -> None:
     leader, *_ = await leader_and_followers(servers)
-    rounds = leader._engine._reads
-    rounds.forget_distance()
+    rounds = leader._engine._leader_reads
+    rounds.reset_rtt()
 
     def width_after(*took_s: float) -> int:
         for each in took_s:
-            rounds._note(each)
-        return rounds._width
+            rounds._record_rtt(each)
+        return rounds._window
 
     assert width_after(0.005) == read_index.ROUNDS_MAX
     assert width_after(60.0) > read_index.ROUNDS_MAX // 2, "one stall"
@@ -233,4 +237,4 @@ async def test_reads_share_rounds_while_these_are_late(servers: list[ReplicaServ
 
 async def test_questions_of_another_start_have_other_numbers(servers: list[ReplicaServer]) -> None:
     await leader_and_followers(servers)
-    assert len({server._engine._questions._first_number for server in servers}) == len(servers)
+    assert len({server._engine._follower_reads._first_number for server in servers}) == len(servers)

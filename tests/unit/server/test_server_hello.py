@@ -145,7 +145,7 @@ async def test_a_request_before_the_answer_to_the_hello_closes_the_connection(se
 async def test_a_stopping_replica_says_so(server: ReplicaServer) -> None:
     client = await RawClient.connect(server)
     observer = await RawClient.observer(server)
-    server.gateway.enter(Phase.STOPPING)
+    server.gateway.set_phase(Phase.STOPPING)
     answer = await client.hello("session", session_options())
     assert answer[2] == Code.SHUTTING_DOWN
     assert await client.rest() == []

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcoord.runtime.redaction import describe, is_out_of_memory
+from raftcoord.runtime.redaction import describe_error, is_out_of_memory
 from raftcoord.server.logs import configure_logging
 from raftcoord.storage.errors import FatalError
 
@@ -99,5 +99,5 @@ def test_out_of_memory_is_found_among_the_causes() -> None:
     assert is_out_of_memory(failed(OSError(errno.ENOMEM, "no memory")))
     assert not is_out_of_memory(failed(OSError(errno.ENOSPC, "no room")))
     assert not is_out_of_memory(None)
-    assert describe(failed(KeyError(VALUE))) == "the snapshot failed"
-    assert describe(KeyError(VALUE)) == "unexpected KeyError"
+    assert describe_error(failed(KeyError(VALUE))) == "the snapshot failed"
+    assert describe_error(KeyError(VALUE)) == "unexpected KeyError"

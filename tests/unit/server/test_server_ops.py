@@ -142,7 +142,7 @@ async def test_a_request_in_pieces_is_read_and_half_a_request_is_cut_off(server:
     began = jumping_loop().time()
     writer.write(b"GET /heal")
     assert await said(reader) == b""
-    assert http_server.REQUEST_S <= jumping_loop().time() - began < http_server.REQUEST_S + 1
+    assert http_server.REQUEST_TIMEOUT_S <= jumping_loop().time() - began < http_server.REQUEST_TIMEOUT_S + 1
 
 
 async def test_a_flood_of_half_requests_keeps_out_only_its_own_address(server: ReplicaServer) -> None:
@@ -159,7 +159,7 @@ async def test_a_flood_of_half_requests_keeps_out_only_its_own_address(server: R
 
 
 async def test_silent_connections_keep_no_probe_waiting(server: ReplicaServer) -> None:
-    for _ in range(3 * OPS_BOUNDS.waiting_max):
+    for _ in range(3 * OPS_BOUNDS.pending_max):
         await open_http(server, source="127.0.0.2")
     began = jumping_loop().time()
     assert (await get(server, "healthz"))[0] == 200
@@ -174,7 +174,7 @@ async def test_metrics_are_made_at_most_once_a_second(
     for _ in range(20):
         assert (await get(server, "metrics"))[0] == 200
     assert len(made) == 1
-    await let_pass(http_server.METRICS_KEPT_S)
+    await let_pass(http_server.METRICS_CACHE_S)
     await get(server, "metrics")
     assert len(made) == 2
 

@@ -11,14 +11,14 @@ from autojump_loop import until
 from server_harness import RawClient, serving, session_options
 
 from raftcoord.protocol import authentication
-from raftcoord.protocol.authentication import PROVE, ClientSide, Credential
+from raftcoord.protocol.authentication import PROVE, ClientAuthExchange, Credential
 from raftcoord.protocol.authorization import AddToken
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION
-from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.requests import Command
-from raftcoord.protocol.tokens import SECRET_BEARER, Sealer
-from raftcoord.runtime.tls import seen_by
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL, Sealer
+from raftcoord.runtime.tls import peer_fingerprint
 from raftcoord.server.replica import ReplicaServer
 
 SECRET: Final = "a secret of replicas"
@@ -26,7 +26,9 @@ KEY: Final = bytes(range(32))
 ATTEMPTS: Final = 80
 NONCE: Final = b"w" * 16  # of the session of somebody who does know it
 TOKENS: Final = (
-    ["worker"] * 6 + [SECRET_BEARER] * 3 + ["", "nobody", "worker\0", "w" * 65, b"worker", None, ["worker"]]
+    ["worker"] * 6
+    + [SECRET_PRINCIPAL] * 3
+    + ["", "nobody", "worker\0", "w" * 65, b"worker", None, ["worker"]]
 )
 KINDS: Final = ["session", "session", "observer", PROVE, "", None, []]
 
@@ -36,7 +38,7 @@ class Stranger:
 
     def __init__(self, client: RawClient, rng: random.Random, overheard: bytes) -> None:
         self._client, self._rng, self._overheard = client, rng, overheard
-        self._certificate = seen_by(client.writer.get_extra_info("ssl_object"))
+        self._certificate = peer_fingerprint(client.writer.get_extra_info("ssl_object"))
 
     async def greet(self, number: int, session: int) -> Any:
         """Return the answer to the hello; None if the replica has closed the connection.
@@ -46,7 +48,7 @@ class Stranger:
         """
         choose = self._rng.choice
         is_odd = number % 4 == 0
-        token = choose(TOKENS) if is_odd else ("worker", SECRET_BEARER)[number % 2]
+        token = choose(TOKENS) if is_odd else ("worker", SECRET_PRINCIPAL)[number % 2]
         nonce = choose([b"", b"n" * 31, "n" * 32, None]) if is_odd else self._rng.randbytes(32)
         answer = await self._client.ask([MAGIC, PROTOCOL_VERSION, PROVE, {"token": token, "nonce": nonce}])
         if answer is None or answer[2] != Code.OK:
@@ -61,15 +63,17 @@ class Stranger:
         """Return what looks like the proof that the replica waits for."""
         parts = [token.encode(), nonce, said["nonce"], self._certificate]
         wrong = [
-            authentication.proof(key, authentication._CLIENT, parts)
+            authentication.compute_proof(key, authentication._CLIENT_LABEL, parts)
             for key in (b"", b"k" * 32, said["nonce"], token.encode())
         ]
-        real = SECRET.encode() if token == SECRET_BEARER else KEY
+        real = SECRET.encode() if token == SECRET_PRINCIPAL else KEY
         wrong += [  # which others have made with the secret, for something else
-            authentication.proof(real, authentication._REPLICA, parts),
-            authentication.proof(real, authentication._CLIENT, [*parts[:3], b"c" * 32]),
-            authentication.proof(real, authentication._CLIENT, [*parts[:2], b"n" * 32, parts[3]]),
-            authentication.proof(real, authentication._CLIENT, [b"other", *parts[1:]]),
+            authentication.compute_proof(real, authentication._REPLICA_LABEL, parts),
+            authentication.compute_proof(real, authentication._CLIENT_LABEL, [*parts[:3], b"c" * 32]),
+            authentication.compute_proof(
+                real, authentication._CLIENT_LABEL, [*parts[:2], b"n" * 32, parts[3]]
+            ),
+            authentication.compute_proof(real, authentication._CLIENT_LABEL, [b"other", *parts[1:]]),
         ]
         return [
             *wrong,
@@ -87,9 +91,9 @@ class Stranger:
 async def proven(server: ReplicaServer) -> tuple[bytes, Any]:
     """Return the proof of somebody who knows the token, and the answer to his hello."""
     client = await RawClient.connect(server)
-    certificate = seen_by(client.writer.get_extra_info("ssl_object"))
-    side = ClientSide(Credential("worker", KEY), b"n" * 32, certificate)
-    proof = side.answer(await client.ask(side.question))
+    certificate = peer_fingerprint(client.writer.get_extra_info("ssl_object"))
+    side = ClientAuthExchange(Credential("worker", KEY), b"n" * 32, certificate)
+    proof = side.respond(await client.ask(side.challenge))
     return proof, await client.hello("session", {**session_options(NONCE), "proof": proof})
 
 
@@ -98,7 +102,7 @@ async def test_no_stranger_gets_in(seed: int, tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(RawClient, "speaks_tls", True)
     async with serving(tmp_path, secret=SECRET) as server:
         seals = Sealer([SECRET.encode()]).seal("worker", KEY)
-        command = Command(0, 0, 0, AddToken("worker", Rights(("jobs/",)), seals))
+        command = Command(0, 0, 0, AddToken("worker", Permissions(("jobs/",)), seals))
         assert server.gateway.batcher.submit(lambda *answer: None, command)
         await until(lambda: server._machine.tokens.find("worker"))
         overheard, (_, _, code, welcome) = await proven(server)

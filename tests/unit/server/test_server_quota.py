@@ -19,7 +19,7 @@ from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import Fullness
+from raftcoord.protocol.fullness import QuotaState
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import PeerStatus
 from raftcoord.runtime import Runtime
@@ -82,7 +82,7 @@ async def test_a_majority_without_room_on_its_disks_makes_the_store_full(server:
     caller = Caller(await RawClient.with_session(server))
     reserves = server._engine._recovered.reserves
     await until(lambda: reserves.is_at_rest)  # else what is being made would tell that there is room
-    reserves.refused(OSError("no room"))
+    reserves.on_disk_full(OSError("no room"))
     reserves._retry_at = float("inf")
     await until(lambda: server.status()["fullness"] == "full")
     assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.STORE_FULL
@@ -94,21 +94,23 @@ async def test_a_majority_without_room_on_its_disks_makes_the_store_full(server:
 @pytest.mark.parametrize(
     ("percent", "before", "now"),
     [
-        (99, Fullness.HAS_ROOM, Fullness.HAS_ROOM),
-        (100, Fullness.HAS_ROOM, Fullness.FULL),
-        (90, Fullness.FULL, Fullness.FULL),
-        (89, Fullness.FULL, Fullness.HAS_ROOM),
-        (124, Fullness.FULL, Fullness.FULL),
-        (125, Fullness.FULL, Fullness.OVERFULL),
-        (125, Fullness.HAS_ROOM, Fullness.OVERFULL),
-        (110, Fullness.OVERFULL, Fullness.OVERFULL),
-        (109, Fullness.OVERFULL, Fullness.FULL),
-        (10, Fullness.OVERFULL, Fullness.HAS_ROOM),
+        (99, QuotaState.HAS_ROOM, QuotaState.HAS_ROOM),
+        (100, QuotaState.HAS_ROOM, QuotaState.FULL),
+        (90, QuotaState.FULL, QuotaState.FULL),
+        (89, QuotaState.FULL, QuotaState.HAS_ROOM),
+        (124, QuotaState.FULL, QuotaState.FULL),
+        (125, QuotaState.FULL, QuotaState.OVERFULL),
+        (125, QuotaState.HAS_ROOM, QuotaState.OVERFULL),
+        (110, QuotaState.OVERFULL, QuotaState.OVERFULL),
+        (109, QuotaState.OVERFULL, QuotaState.FULL),
+        (10, QuotaState.OVERFULL, QuotaState.HAS_ROOM),
     ],
 )
-def test_fullness_has_some_distance_between_its_ends(percent: int, before: Fullness, now: Fullness) -> None:
+def test_fullness_has_some_distance_between_its_ends(
+    percent: int, before: QuotaState, now: QuotaState
+) -> None:
     assert fullness_of(percent * 10, 1000, before) is now
-    assert fullness_of(percent * 10, 0, before) is Fullness.HAS_ROOM
+    assert fullness_of(percent * 10, 0, before) is QuotaState.HAS_ROOM
 
 
 FULL, HAS_ROOM = (msgspec.msgpack.encode(Report(has_room=has_room)) for has_room in (False, True))
@@ -120,7 +122,7 @@ def told(server: ReplicaServer) -> Iterator[Callable[[dict[str, bytes]], bool]]:
 
     That returns whether a majority has room, as the leader sees it then.
     """
-    capacity, engine = server.gateway.capacity, server._engine
+    capacity, engine = server.gateway.quota, server._engine
     peers = [PeerStatus(name, "", True, id=name) for name in ("r2", "r3")]
     peers += [PeerStatus(name, "", True, id=name, standing="learner") for name in ("l1", "l2")]
     status = msgspec.structs.replace(engine.status(), peers=tuple(peers))
@@ -128,7 +130,7 @@ def told(server: ReplicaServer) -> Iterator[Callable[[dict[str, bytes]], bool]]:
 
     def tell(reports: dict[str, bytes]) -> bool:
         engine.reports = lambda: {"r1": HAS_ROOM, **reports}
-        capacity._look_at_disks()
+        capacity._check_disks()
         return capacity._disks_have_room
 
     try:
@@ -150,12 +152,12 @@ async def test_voters_that_stopped_without_room_still_count_and_learners_do_not(
 async def test_a_new_leader_keeps_a_store_full_until_a_majority_has_reported_room(tmp_path: Path) -> None:
     async with serving(tmp_path, limits={"store_bytes_max": LIMIT_BYTES}) as server:
         with told(server) as tell:
-            server.gateway.capacity.promote()
+            server.gateway.quota.promote()
             assert tell({})  # it had room before: silence says nothing
             caller = Caller(await RawClient.with_session(server))
             while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
                 pass
-            server.gateway.capacity.promote()
+            server.gateway.quota.promote()
             assert not tell({})
             assert not tell({"r2": FULL})
             assert tell({"r2": HAS_ROOM})  # r3 may be down
@@ -166,7 +168,7 @@ async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_
         reports = {"r2": Report(store_bytes_max=LIMIT_BYTES), "r3": Report(), "l1": Report(store_bytes_max=1)}
         with told(server) as tell:
             tell({name: msgspec.msgpack.encode(report) for name, report in reports.items()})
-            capacity = server.gateway.capacity
+            capacity = server.gateway.quota
             capacity.promote()
             caller = Caller(await RawClient.with_session(server))
             while (await caller.call(variable.Set(b"%d" % caller.sequence, VALUE)))[0] == Code.OK:
@@ -175,7 +177,7 @@ async def test_the_smallest_limit_of_all_voters_counts_and_status_says_whose_it_
             assert server.status()["store_bytes_max"] == LIMIT_BYTES
             assert server.status()["store_limit_of"] == ["r2"]
             tell({})  # it is down, and will hold the whole store again
-            capacity._look_at_limits()
+            capacity._update_limit()
             assert server.status()["store_limit_of"] == ["r2"]
 
 
@@ -184,10 +186,10 @@ async def test_the_next_leader_knows_the_limit_of_a_voter_that_is_down(tmp_path:
         with told(server) as tell:
             tell({"r2": msgspec.msgpack.encode(Report(store_bytes_max=LIMIT_BYTES)), "r3": HAS_ROOM})
             await until(lambda: server._machine.store_limit == LIMIT_BYTES)
-            capacity = server.gateway.capacity
-            capacity._voters_heard.clear()  # as if another replica led now
+            capacity = server.gateway.quota
+            capacity._voter_reports.clear()  # as if another replica led now
             tell({"r3": HAS_ROOM})
-            capacity._look_at_limits()
+            capacity._update_limit()
             assert server.status()["store_bytes_max"] == LIMIT_BYTES
 
 
@@ -212,12 +214,12 @@ async def test_a_detected_limit_fills_the_store_of_a_cluster_that_began_with_it(
 async def test_a_detected_limit_does_not_fill_a_store_when_the_version_rises(tmp_path: Path) -> None:
     runtime = Runtime(clock=LoopClock())
     server = ReplicaServer(make_config(tmp_path), runtime, store_bytes_fit=(LIMIT_BYTES, 2**30))
-    with mock.patch.object(Bootstrapper, "_version", return_value=1):
+    with mock.patch.object(Bootstrapper, "_common_version", return_value=1):
         await server.start()
         await until(lambda: server.gateway.is_serving)
     caller = Caller(await RawClient.with_session(server))
     assert (await caller.call(variable.Set(NAME, b"v" * LIMIT_BYTES)))[0] == Code.OK
-    assert (await server.gateway.admin.requests["upgrade"](False))["after"] == THIS_RELEASE.newest
+    assert (await server.gateway.admin.requests["upgrade"](False))["after"] == THIS_RELEASE.max_version
     await until(lambda: server._machine.store_limit == 2**30)
     assert (await caller.call(variable.Set(b"x", VALUE)))[0] == Code.OK
     await server.stop()

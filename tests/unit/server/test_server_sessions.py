@@ -71,7 +71,7 @@ async def test_a_client_that_has_come_back_keeps_its_session_however_long_the_ba
         await let_pass(0.8)
     for token in tokens:
         barrier(token)
-    server.gateway.turns.ask()
+    server.gateway.turns.request_turn()
     assert await coming == Code.OK
 
 
@@ -94,7 +94,7 @@ async def test_closing_a_session_answers_before_the_connection_ends(server: Repl
 
 async def test_once_its_expiry_is_proposed_a_session_is_not_said_to_live(server: ReplicaServer) -> None:
     client = await RawClient.with_session(server, ttl_ms=1000)
-    entry = server.gateway.session_clock.entries[client.session]
+    entry = server.gateway.session_expirer.entries[client.session]
     newcomer = await RawClient.connect(server)
     entry.expiring = True
     assert (await client.ask([-1, "keep_alive"]))[:2] == [-1, Code.SESSION_LOST]
@@ -109,7 +109,7 @@ async def test_a_keep_alive_that_waited_out_a_stall_counts(server: ReplicaServer
     jumping_loop().stall(30.0)  # the bytes are in the socket, every timer is overdue
     assert await client.receive() == [-1, Code.OK, None]
     await let_pass(0.5)
-    assert set(server.gateway.session_clock.entries) == {client.session}
+    assert set(server.gateway.session_expirer.entries) == {client.session}
     assert await silent.rest() == []
 
 
@@ -123,7 +123,7 @@ async def test_a_client_that_was_not_read_from_has_its_time_to_live_anew_and_no_
         await let_pass(5)
         assert server.counts()["sessions"] == 1
         monkeypatch.undo()
-        server.gateway.turns.ask()
+        server.gateway.turns.request_turn()
         assert (await client.receive())[:2] == [1, Code.OK]
         answered = jumping_loop().time()
         assert await client.rest() == [[0, Code.SESSION_LOST, "the session has expired"]]
@@ -162,7 +162,7 @@ async def test_many_sessions_expire_together(server: ReplicaServer) -> None:
     before = server.engine_status().last_index
     await let_pass(65)
     assert server.counts()["sessions"] == 0
-    assert not server.gateway.session_clock.entries
+    assert not server.gateway.session_expirer.entries
     assert server.engine_status().last_index - before == 1
 
 

@@ -8,7 +8,7 @@ from server_harness import NAME, VALUE, RawClient, leader_and_followers
 
 from raftcoord.objects.topic import operations as topic
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.requests import FOLLOW_HOLD_S, tag_of
+from raftcoord.protocol.requests import LONG_POLL_S, tag_of
 from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import TurnEvents
 from raftcoord.server.api import reads
@@ -67,19 +67,19 @@ async def test_a_wait_ends_with_nothing_after_a_while(server: ReplicaServer) -> 
     subscriber = await RawClient.observer(server)
     began_at = jumping_loop().time()
     assert await subscriber.ask([-1, "follow", read(offset + 1)]) == [-1, Code.EMPTY, None]
-    assert FOLLOW_HOLD_S <= jumping_loop().time() - began_at < FOLLOW_HOLD_S + 1
+    assert LONG_POLL_S <= jumping_loop().time() - began_at < LONG_POLL_S + 1
     assert repr(server.gateway.subscribers) == "<Subscribers waiting=0 topics=0>"
 
 
 async def test_each_of_many_waits_ends_after_its_own_while(server: ReplicaServer) -> None:
     subscriber, began = await RawClient.observer(server), {}
-    for identifier, after_s in ((-1, 0), (-2, 0), (-3, 3), (-4, 0), (-5, FOLLOW_HOLD_S / 2)):
+    for identifier, after_s in ((-1, 0), (-2, 0), (-3, 3), (-4, 0), (-5, LONG_POLL_S / 2)):
         await let_pass(after_s)
         subscriber.send([identifier, "follow", read(99)])
         began[identifier] = jumping_loop().time()
     for identifier, at in began.items():
         assert (await subscriber.receive())[0] == identifier
-        assert FOLLOW_HOLD_S <= jumping_loop().time() - at < FOLLOW_HOLD_S + 1
+        assert LONG_POLL_S <= jumping_loop().time() - at < LONG_POLL_S + 1
 
 
 async def test_a_replica_out_of_touch_turns_subscribers_away(servers: list[ReplicaServer]) -> None:

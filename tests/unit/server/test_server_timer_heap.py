@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from autojump_loop import LoopClock, jumping_loop, let_pass
 
-from raftcoord.server.timer_heap import REVISIT_S, SharedTimer
+from raftcoord.server.timer_heap import REVISIT_S, TimerHeap
 
 
 @dataclass(slots=True)
@@ -21,7 +21,7 @@ class Watch:
     def __init__(self) -> None:
         self.clock = LoopClock()
         self.reported: list[tuple[str, float]] = []
-        self.deadlines: SharedTimer[Item] = SharedTimer(self.clock, lambda item: item.deadline, self._due)
+        self.deadlines: TimerHeap[Item] = TimerHeap(self.clock, lambda item: item.deadline, self._due)
         self.start = self.clock.now()
 
     def _due(self, items: list[Item]) -> None:

@@ -42,9 +42,9 @@ from raftcoord.protocol.authentication import NONCE_BYTES, PROVE
 from raftcoord.protocol.authorization import Access
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, encode_frame
-from raftcoord.protocol.permissions import Rights
+from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.requests import Command
-from raftcoord.protocol.tokens import SECRET_BEARER
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 from raftcoord.protocol.values import pack_name
 from raftcoord.raft.interface import TurnEvents
 from raftcoord.runtime import Runtime
@@ -54,7 +54,7 @@ from raftcoord.server.config.settings import ServerConfig
 from raftcoord.server.leader import session_expiry
 from raftcoord.server.metrics import Metrics
 from raftcoord.server.net import connection
-from raftcoord.server.net.connection_table import PLACES_OF_TOKEN
+from raftcoord.server.net.connection_table import RESERVED_SLOTS_PER_TOKEN
 from raftcoord.server.proposals.batcher import Batch, Batcher
 from raftcoord.server.replica import ReplicaServer
 
@@ -68,7 +68,7 @@ def server(tmp_path: Path) -> AbstractAsyncContextManager[ReplicaServer]:
 
 async def test_what_a_token_permits(server: ReplicaServer) -> None:
     admin = await administrator(server)
-    await asked(admin, "token_add", "worker", KEY, Rights(("config/",), ("jobs/",)))
+    await asked(admin, "token_add", "worker", KEY, Permissions(("config/",), ("jobs/",)))
     client, _ = await connected(server, "worker")
     assert (await client.ask([1, 0, variable.Set(JOB, b"\x01")]))[1] == Code.OK
     assert (await client.ask([2, 0, variable.Get(CONFIG, wait=False)]))[1] == Code.UNSET
@@ -83,7 +83,7 @@ async def test_what_a_token_permits(server: ReplicaServer) -> None:
     assert (await client.ask([-5, "follow", read]))[1] == Code.DENIED
     _, code, text = await client.ask([-6, "snapshot"])
     assert (code, "--admin" in text) == (Code.DENIED, True)
-    await asked(admin, "token_grant", "worker", Rights((), ("config/x",)))
+    await asked(admin, "token_grant", "worker", Permissions((), ("config/x",)))
     assert (await client.ask([7, 0, variable.Set(CONFIG, b"\x01")]))[1] == Code.OK
     assert await asked(admin, "token_list") == [
         {
@@ -99,7 +99,7 @@ async def test_what_a_token_permits(server: ReplicaServer) -> None:
 
 async def test_a_token_shows_what_it_may_read(server: ReplicaServer) -> None:
     admin = await administrator(server)
-    await asked(admin, "token_add", "worker", KEY, Rights(("config/",), ("jobs/1",)))
+    await asked(admin, "token_add", "worker", KEY, Permissions(("config/",), ("jobs/1",)))
     worker = await administrator(server, "worker")
     assert await asked(worker, "rights") == [["config/"], ["jobs/1"], False]
     assert (await asked(worker, "look", List(None, "config/", None, "", 9)))[1][2] == []
@@ -123,7 +123,7 @@ async def test_a_token_that_is_removed_loses_its_lock_its_session_and_all_its_co
         leader = next(server for server in servers if server.gateway.is_serving)
         admin = await administrator(leader)
         for name in ("worker", "other"):
-            await asked(admin, "token_add", name, KEY, Rights((), ("*",)))
+            await asked(admin, "token_add", name, KEY, Permissions((), ("*",)))
         thief, other = (await connected(leader, "worker"))[0], (await connected(leader, "other"))[0]
         assert (await thief.ask([1, 0, lock.Acquire([JOB])]))[1] == Code.OK
         assert (await other.ask([1, 0, lock.Acquire([JOB])]))[1] == Code.WAITING
@@ -143,7 +143,7 @@ async def test_a_token_that_is_removed_loses_its_lock_its_session_and_all_its_co
 async def test_only_its_own_token_attaches_to_a_session(server: ReplicaServer) -> None:
     admin = await administrator(server)
     for name in ("worker", "other"):
-        await asked(admin, "token_add", name, KEY, Rights((), ("*",)))
+        await asked(admin, "token_add", name, KEY, Permissions((), ("*",)))
     client, _ = await connected(server, "worker", nonce=b"n" * 16)
     for session in (client.session, 0):
         _, answer = await connected(server, "other", nonce=b"n" * 16, session=session)
@@ -155,8 +155,8 @@ async def test_only_its_own_token_attaches_to_a_session(server: ReplicaServer) -
 async def test_another_secret_has_clients_prove_themselves_again_and_keeps_their_sessions(
     server: ReplicaServer,
 ) -> None:
-    admin, keys_of = await administrator(server), server.gateway._token_keys.keys_of
-    await asked(admin, "token_add", "worker", KEY, Rights((), ("*",)))
+    admin, keys_of = await administrator(server), server.gateway._keyring.keys_of
+    await asked(admin, "token_add", "worker", KEY, Permissions((), ("*",)))
     client, _ = await connected(server, "worker")
     await asked(admin, "token_rotate", "worker", b"2" * 32, 60_000)
     assert keys_of("worker") == (b"2" * 32, KEY)
@@ -173,12 +173,12 @@ async def test_a_loopback_cluster_is_open_until_it_has_a_token(server: ReplicaSe
     assert (await client.ask([1, 0, variable.Set(NAME, b"\x01")]))[1] == Code.OK
     stranger = await administrator(server, "")
     await asked(stranger, "snapshot")
-    _, code, text = await stranger.ask([-2, "token_add", "mine", KEY, Rights((), (), admin=True)])
+    _, code, text = await stranger.ask([-2, "token_add", "mine", KEY, Permissions((), (), admin=True)])
     assert code == Code.DENIED
     assert text.startswith("a token is needed to administer the cluster")
     assert "`raftcoord token add NAME --admin --config FILE` makes the first one" in text
     assert len(text) <= 190  # clients cut off what is longer
-    await asked(await administrator(server), "token_add", "worker", KEY, Rights())
+    await asked(await administrator(server), "token_add", "worker", KEY, Permissions())
     assert (await client.receive())[1] == Code.SESSION_LOST
     assert await stranger.receive() is None
     _, answer = await connected(server, "")
@@ -188,7 +188,7 @@ async def test_a_loopback_cluster_is_open_until_it_has_a_token(server: ReplicaSe
 
 async def test_without_a_secret_there_are_no_tokens(tmp_path: Path) -> None:
     async with serving(tmp_path) as server:
-        request = [-1, "token_add", "worker", KEY, Rights()]
+        request = [-1, "token_add", "worker", KEY, Permissions()]
         _, code, text = await (await administrator(server)).ask(request)
         assert (code, "`secret`" in text) == (Code.REFUSED, True)
 
@@ -200,7 +200,7 @@ async def test_while_it_observes_nobody_is_refused_and_all_who_would_be_are_note
     earlier = await RawClient.connect(server)  # it may never connect again
     await earlier.hello("session", {**session_options(), "name": "earlier", "as": ""})
     assert await asked(admin, "access", "observe") == "observed"
-    await asked(admin, "token_add", "worker", KEY, Rights((), ("jobs/",)))
+    await asked(admin, "token_add", "worker", KEY, Permissions((), ("jobs/",)))
     for bearer in ("", "worker"):
         client, _ = await connected(server, bearer)
         for sequence, name in ((1, JOB), (2, CONFIG)):
@@ -223,12 +223,12 @@ async def test_the_audit_log_has_refusals_and_changes_but_no_secret(
     caplog.set_level(logging.DEBUG)
     async with serving(tmp_path, secret=SECRET) as server:
         admin = await administrator(server)
-        await asked(admin, "token_add", "worker", KEY, Rights(("a/",) * 100))
+        await asked(admin, "token_add", "worker", KEY, Permissions(("a/",) * 100))
         client, _ = await connected(server, "worker")
         await client.ask([1, 0, variable.Set(NAME, b"\x01")])
     entries = [record.args for record in caplog.records if record.name == "raftcoord.audit"]
     events = [(entry["event"], entry["token"], entry.get("request", entry.get("what"))) for entry in entries]
-    assert events == [("operator", SECRET_BEARER, "token_add"), ("refused", "worker", "variable_set")]
+    assert events == [("operator", SECRET_PRINCIPAL, "token_add"), ("refused", "worker", "variable_set")]
     assert entries[0]["arguments"] == ["worker", "<32 bytes>", [["a/"] * 100, [], False]]
     for secret in (SECRET, repr(KEY), KEY.hex(), repr(KEY)[2:20]):
         assert secret not in caplog.text
@@ -263,10 +263,10 @@ async def test_a_token_that_takes_all_places_does_not_keep_others_out(tmp_path: 
         assert {answer[2] for _, answer in crowd} == {Code.OK}
         _, refused = await connected(server, "greedy", nonce=b"g" * 16)
         assert refused[2] == Code.LIMIT
-        for number in range(PLACES_OF_TOKEN + 1):
+        for number in range(RESERVED_SLOTS_PER_TOKEN + 1):
             client, answer = await connected(server, "modest", nonce=bytes([100 + number]) * 16)
             crowd.append((client, answer))
-            assert answer[2] == (Code.OK if number < PLACES_OF_TOKEN else Code.LIMIT)
+            assert answer[2] == (Code.OK if number < RESERVED_SLOTS_PER_TOKEN else Code.LIMIT)
         await administrator(server)
 
 
@@ -291,7 +291,7 @@ def test_one_token_does_not_take_the_room_of_others() -> None:
 
     def fill(bearer: str) -> int:
         before = batcher.pending_bytes
-        while batcher.submit(lambda sequence, code, payload: None, command, bearer=bearer):
+        while batcher.submit(lambda sequence, code, payload: None, command, principal=bearer):
             pass
         return batcher.pending_bytes - before
 
@@ -300,7 +300,7 @@ def test_one_token_does_not_take_the_room_of_others() -> None:
     assert fill("") > room / 4 - 2200  # who has no token is in a cluster that nobody shares
     while batcher.pending_bytes:
         batcher.propose()
-        batcher.answer(proposed[-1], [(0, 1)] * len(proposed[-1].submitted))
+        batcher.deliver_results(proposed[-1], [(0, 1)] * len(proposed[-1].submitted))
     assert batcher.is_at_rest
     assert room / 2 - 1100 < fill("late") <= room / 2
 
@@ -310,7 +310,7 @@ def test_a_large_command_of_a_token_gets_in_beside_others() -> None:
 
     def submit(bearer: str, size_bytes: int) -> bool:
         command = Command(1, 1, 0, variable.Set(JOB, bytes(size_bytes)))
-        return batcher.submit(lambda sequence, code, payload: None, command, bearer=bearer)
+        return batcher.submit(lambda sequence, code, payload: None, command, principal=bearer)
 
     assert submit("one", 10_000)
     assert submit("other", 60_000)
@@ -327,7 +327,7 @@ def test_a_token_that_floods_the_log_lets_others_in_between() -> None:
             answered.append((bearer, sequence))
 
         command: Command[Any] = Command(1, sequence, 0, variable.Set(JOB, bytes(size_bytes)))
-        assert batcher.submit(answer, command, bearer=bearer)
+        assert batcher.submit(answer, command, principal=bearer)
 
     for sequence in range(30):
         submit("flood", sequence, 500_000)
@@ -337,7 +337,7 @@ def test_a_token_that_floods_the_log_lets_others_in_between() -> None:
     while not batcher.is_at_rest:
         batcher.propose()
         batch = proposed.pop()
-        batcher.answer(batch, [(0, None)] * len(batch.submitted))
+        batcher.deliver_results(batch, [(0, None)] * len(batch.submitted))
     for bearer, count in (("flood", 30), ("other", 8), ("third", 8)):
         assert [sequence for each, sequence in answered if each == bearer] == list(range(count))
     assert max(answered.index(("third", number)) for number in range(8)) < 12
@@ -353,7 +353,7 @@ async def test_a_new_cluster_beyond_loopback_begins_closed(
             client = await RawClient.connect(server)
             answer = await client.hello(kind, {**session_options(), "as": ""})
             assert answer[2] == Code.UNAUTHENTICATED
-        await asked(await administrator(server), "token_add", "worker", KEY, Rights())
+        await asked(await administrator(server), "token_add", "worker", KEY, Permissions())
         _, answer = await connected(server, "worker")
         assert answer[2] == Code.OK
 
@@ -363,8 +363,12 @@ def test_a_replica_that_knows_no_tokens_yet_sends_clients_elsewhere(
 ) -> None:
     monkeypatch.setattr(ServerConfig, "is_on_loopback", False)
     judge = Authorizer(Machine(KINDS), make_config(tmp_path, secret=SECRET))
-    assert [judge.is_ignorant(bearer) for bearer in ("", "worker", SECRET_BEARER)] == [True, True, False]
-    assert not Authorizer(Machine(KINDS), make_config(tmp_path)).is_ignorant("")  # it was always open
+    assert [judge.lacks_auth_state(bearer) for bearer in ("", "worker", SECRET_PRINCIPAL)] == [
+        True,
+        True,
+        False,
+    ]
+    assert not Authorizer(Machine(KINDS), make_config(tmp_path)).lacks_auth_state("")  # it was always open
 
 
 # No token keeps others from what all share: sessions, waiting subscribers, and memory for their requests.
@@ -373,7 +377,7 @@ def test_a_replica_that_knows_no_tokens_yet_sends_clients_elsewhere(
 async def give_tokens(server: ReplicaServer) -> None:
     admin = await administrator(server)
     for name in ("greedy", "modest"):
-        await asked(admin, "token_add", name, KEY, Rights((), ("*",)))
+        await asked(admin, "token_add", name, KEY, Permissions((), ("*",)))
 
 
 async def test_a_token_leaves_room_for_the_sessions_of_others(
@@ -444,7 +448,7 @@ async def test_a_snapshot_that_closes_the_cluster_ends_the_waits_of_those_withou
     machine = server._machine
     while_open = list(machine.begin_snapshot())
     admin = await administrator(server)
-    await asked(admin, "token_add", "worker", KEY, Rights((), ("*",)))
+    await asked(admin, "token_add", "worker", KEY, Permissions((), ("*",)))
     worker, _ = await connected(server, "worker")
     _, code, payload = await worker.ask([1, 0, topic.Publish(TOPIC, 9, 10**9, 0, [b"\x01"])])
     assert code == Code.OK
@@ -461,7 +465,7 @@ async def test_a_snapshot_that_closes_the_cluster_ends_the_waits_of_those_withou
 async def test_after_a_snapshot_every_token_must_be_proved_again(server: ReplicaServer) -> None:
     """Nobody knows which tokens it has removed."""
     admin = await administrator(server)
-    await asked(admin, "token_add", "viewer", KEY, Rights(("*",), ()))
+    await asked(admin, "token_add", "viewer", KEY, Permissions(("*",), ()))
     viewer = await administrator(server, "viewer")
     server.gateway.serve(TurnEvents(restored=True))
     assert await viewer.rest() == []
@@ -473,7 +477,7 @@ async def test_who_reads_which_topic_is_no_reason_to_note_a_missing_grant(server
     admin = await administrator(server)
     assert await asked(admin, "access", "observe") == "observed"
     for name in ("worker", "viewer"):
-        await asked(admin, "token_add", name, KEY, Rights((), (f"{name}/",)))
+        await asked(admin, "token_add", name, KEY, Permissions((), (f"{name}/",)))
     (worker, _), viewer = await connected(server, "worker"), await administrator(server, "viewer")
     name = pack_name("worker/topic")
     for sequence, operation in enumerate(
@@ -488,14 +492,14 @@ async def test_who_reads_which_topic_is_no_reason_to_note_a_missing_grant(server
     ("request_", "arguments", "answer"),
     [
         ("token_remove", (), True),
-        ("token_revoke", (Rights(admin=True),), True),
+        ("token_revoke", (Permissions(admin=True),), True),
         ("token_rotate", (b"2" * 32, 0), None),
     ],
 )
 async def test_whoever_takes_his_own_rights_away_is_told_that_it_worked(
     request_: str, arguments: tuple[Any, ...], answer: Any, server: ReplicaServer
 ) -> None:
-    await asked(await administrator(server), "token_add", "ops", KEY, Rights(("*",), admin=True))
+    await asked(await administrator(server), "token_add", "ops", KEY, Permissions(("*",), admin=True))
     ops = await administrator(server, "ops")
     ops.send([-2, "follow", topic.Read(TOPIC, 99, 1)])
     assert await asked(ops, request_, "ops", *arguments) == answer
@@ -510,7 +514,7 @@ async def test_a_replica_without_a_leader_since_its_start_shows_values_only_to_w
     async with serving_three(tmp_path, secret=SECRET) as servers:
         leader, followers = await leader_and_followers(servers)
         admin = await administrator(leader)
-        await asked(admin, "token_add", "worker", KEY, Rights((), ("*",)))
+        await asked(admin, "token_add", "worker", KEY, Permissions((), ("*",)))
         await until(lambda: followers[0]._machine.tokens.find("worker") is not None)
         shown = await (await administrator(followers[0], "worker")).ask([-1, "look", variable.Get(JOB)])
         assert shown[1] == Code.EMPTY
@@ -521,7 +525,7 @@ async def test_a_replica_without_a_leader_since_its_start_shows_values_only_to_w
         await alone.start()
         try:
             assert alone._machine.tokens.find("worker") is not None
-            for bearer, code in (("worker", Code.BUSY), (SECRET_BEARER, Code.EMPTY)):
+            for bearer, code in (("worker", Code.BUSY), (SECRET_PRINCIPAL, Code.EMPTY)):
                 observer = await administrator(alone, bearer)
                 assert (await observer.ask([-1, "look", variable.Get(JOB)]))[1] == code
         finally:
@@ -530,14 +534,14 @@ async def test_a_replica_without_a_leader_since_its_start_shows_values_only_to_w
 
 async def test_what_a_token_still_reaches_as_dead_letters(server: ReplicaServer) -> None:
     admin = await administrator(server)
-    await asked(admin, "token_add", "worker", KEY, Rights((), ("jobs/", "failed/")))
-    client, _ = await connected(server, SECRET_BEARER)
+    await asked(admin, "token_add", "worker", KEY, Permissions((), ("jobs/", "failed/")))
+    client, _ = await connected(server, SECRET_PRINCIPAL)
     named = ("jobs/a", "failed/a"), ("jobs/b", "jobs/c"), ("other/a", "failed/a")
     for number, (name, letters) in enumerate(named, start=1):
         options = queue.Options(deliveries_max=3, dead_letters=pack_name(letters))
         put = queue.Configure(pack_name(name), options)
         assert (await client.ask([number, 0, put]))[1] == Code.OK
     assert await asked(admin, "token_buries", "worker") == []
-    await asked(admin, "token_revoke", "worker", Rights((), ("failed/",)))
+    await asked(admin, "token_revoke", "worker", Permissions((), ("failed/",)))
     assert await asked(admin, "token_buries", "worker") == [["jobs/a", "failed/a"]]
     assert await asked(admin, "token_buries", "unknown") == []

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from server_harness import NAME, VALUE, RawClient, leader_of, serving, serving_three, session_options
 
 from raftcoord.machine import Machine
-from raftcoord.machine.outcome import Frozen
+from raftcoord.machine.outcome import HashCheckStarted
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.cluster import BeginCluster, RaiseVersion
@@ -25,7 +25,7 @@ from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import EngineStatus, PeerStatus
 from raftcoord.raft.reports import RawReports
 from raftcoord.runtime import Runtime
-from raftcoord.server.health.quarantine import record_that_it_differs, refuse_if_differed
+from raftcoord.server.health.quarantine import check_not_diverged, record_divergence
 from raftcoord.server.health.reports import Report
 from raftcoord.server.leader.bootstrap import Bootstrapper
 from raftcoord.server.replica import ReplicaServer
@@ -33,9 +33,9 @@ from raftcoord.storage.errors import FatalError
 from raftcoord.storage.space_reserve import Reserve
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
-FIRST = Release("0.1.0", THIS_RELEASE.brought[:1])
-NEXT = Release("7.0.0", (*THIS_RELEASE.brought, "7.0.0"))
-THIS = THIS_RELEASE.newest
+FIRST = Release("0.1.0", THIS_RELEASE.first_releases[:1])
+NEXT = Release("7.0.0", (*THIS_RELEASE.first_releases, "7.0.0"))
+THIS = THIS_RELEASE.max_version
 
 
 async def ask(server: ReplicaServer, request: str, *arguments: Any) -> Any:
@@ -62,10 +62,10 @@ async def write(server: ReplicaServer, count: int = 1) -> None:
 class Newer(LeaderOperation[None], tag=9001):
     """An operation of the next release."""
 
-    since: ClassVar[int] = NEXT.newest
+    since: ClassVar[int] = NEXT.max_version
 
 
-@pytest.mark.parametrize(("founders", "version"), [([NEXT] * 3, NEXT.newest), ([NEXT, FIRST, NEXT], 1)])
+@pytest.mark.parametrize(("founders", "version"), [([NEXT] * 3, NEXT.max_version), ([NEXT, FIRST, NEXT], 1)])
 async def test_a_new_cluster_has_the_newest_version_that_all_its_founders_know(
     tmp_path: Path, founders: list[Release], version: int
 ) -> None:
@@ -74,7 +74,7 @@ async def test_a_new_cluster_has_the_newest_version_that_all_its_founders_know(
         assert leader_of(servers)._machine.version == version
 
 
-@pytest.mark.parametrize(("releases", "version"), [([NEXT] * 3, NEXT.newest), ([NEXT, FIRST, FIRST], 1)])
+@pytest.mark.parametrize(("releases", "version"), [([NEXT] * 3, NEXT.max_version), ([NEXT, FIRST, FIRST], 1)])
 async def test_a_busy_founder_is_waited_for(tmp_path: Path, releases: list[Release], version: int) -> None:
     send = RawReports.send
     busy_until = LoopClock().now() + 8
@@ -123,19 +123,22 @@ async def test_the_version_rises_once_all_releases_know_it(tmp_path: Path) -> No
         [follower, _] = [server for server in servers if server is not leader]
         await until(lambda: follower._engine.leader_hint() is not None)
         assert await ask(follower, "upgrade", False) == [Code.NOT_LEADER, leader.config.listen]
-        assert await ask(leader, "upgrade", True) == [Code.OK, {"before": THIS, "after": NEXT.newest}]
-        code, text = await leader.gateway.leader_log.apply(Newer())
+        assert await ask(leader, "upgrade", True) == [Code.OK, {"before": THIS, "after": NEXT.max_version}]
+        code, text = await leader.gateway.proposer.apply(Newer())
         assert code == Code.UPGRADE_NEEDED
-        assert f"needs version {NEXT.newest} of the cluster, which has {THIS}" in text
+        assert f"needs version {NEXT.max_version} of the cluster, which has {THIS}" in text
         assert "`raftcoord upgrade`" in text
         client = await RawClient.connect(leader)
         assert (await client.hello("session", session_options()))[3]["version"] == THIS
-        assert await ask(leader, "upgrade", False) == [Code.OK, {"before": THIS, "after": NEXT.newest}]
-        assert await client.receive() == [0, Code.OK, {"version": NEXT.newest}]
-        assert await ask(leader, "upgrade", False) == [Code.OK, {"before": NEXT.newest, "after": NEXT.newest}]
-        await until(lambda: all(server._machine.version == NEXT.newest for server in servers))
+        assert await ask(leader, "upgrade", False) == [Code.OK, {"before": THIS, "after": NEXT.max_version}]
+        assert await client.receive() == [0, Code.OK, {"version": NEXT.max_version}]
+        assert await ask(leader, "upgrade", False) == [
+            Code.OK,
+            {"before": NEXT.max_version, "after": NEXT.max_version},
+        ]
+        await until(lambda: all(server._machine.version == NEXT.max_version for server in servers))
         status = follower.status()
-        assert (status["cluster_version"], status["cluster_version_max"]) == (NEXT.newest,) * 2
+        assert (status["cluster_version"], status["cluster_version_max"]) == (NEXT.max_version,) * 2
 
 
 @pytest.mark.parametrize("request_", [("upgrade", True), ("verify",)])
@@ -159,7 +162,10 @@ async def test_an_old_release_holds_the_version_back(tmp_path: Path) -> None:
         for check in (True, False):
             code, text = await ask(leader_of(servers), "upgrade", check)
             assert code == Code.REFUSED
-            assert f"r2 runs raftcoord {THIS_RELEASE.name}, which does not know version {NEXT.newest}" in text
+            assert (
+                f"r2 runs raftcoord {THIS_RELEASE.name}, which does not know version {NEXT.max_version}"
+                in text
+            )
         await until(lambda: {server._machine.version for server in servers} == {THIS})
 
 
@@ -290,7 +296,7 @@ async def test_a_replica_that_stops_gives_up_what_it_compares(server: ReplicaSer
         finally:
             given_up.append(True)
 
-    server.gateway.state_hasher.handle([Frozen(1, slices())])
+    server.gateway.state_hasher.handle([HashCheckStarted(1, slices())])
     await let_pass(0.01)
     assert server.gateway.state_hasher in server.gateway.at_work()
     await server.stop()
@@ -313,15 +319,15 @@ async def test_a_replica_that_writes_a_snapshot_skips_the_comparison(servers: li
 def test_a_replica_that_differs_says_so_in_its_folder_also_if_the_disk_is_full(tmp_path: Path) -> None:
     disk, path = FaultyDisk(), str(tmp_path)
     disk.make_directory(path)
-    Reserve(disk, f"{path}/journal.reserve").hold(2**20)
+    Reserve(disk, f"{path}/journal.reserve").allocate(2**20)
     disk.capacity_bytes = 2**20
-    record_that_it_differs(disk, path, "r3", "h3:1", 7)
+    record_divergence(disk, path, "r3", "h3:1", 7)
     with pytest.raises(FatalError, match="the state of r3 differs"):
-        refuse_if_differed(disk, path, "r3", "h3:1")
+        check_not_diverged(disk, path, "r3", "h3:1")
 
 
 def test_a_replica_that_differs_stops_also_if_it_can_write_nothing(tmp_path: Path) -> None:
     disk = FaultyDisk()
     disk.make_directory(str(tmp_path))
     disk.fail_with(5, after=0)
-    assert "Do not start it again" in str(record_that_it_differs(disk, str(tmp_path), "r3", "h3:1", 7))
+    assert "Do not start it again" in str(record_divergence(disk, str(tmp_path), "r3", "h3:1", 7))

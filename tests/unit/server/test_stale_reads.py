@@ -11,7 +11,7 @@ from server_harness import NAME, VALUE, RawClient, leader_and_followers, serving
 
 from raftcoord import aio
 from raftcoord.objects.lock import operations as lock
-from raftcoord.objects.store.names_handle import Names
+from raftcoord.objects.store.names_handle import NameListing
 from raftcoord.objects.store.operations import Entry, Find, List
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import CallTimeout, Code
@@ -75,7 +75,7 @@ async def test_a_list_says_who_holds_and_who_waits(tmp_path: Path) -> None:
             queue = aio.Queue("a/2", client=holder, deliveries_max=3, dead_letter="a/failed")
             await queue.put_many([1, 2])
             await until(lambda: server._machine.counts()["waiters"] == 1)
-            names = Names(other, from_any=True)
+            names = NameListing(other, allow_stale=True)
             found: list[Any] = [info async for info in names]
             assert [(one.name, one.kind, one.length, one.dead_letters) for one in found] == [
                 ("a/1", "lock", None, None),
@@ -83,11 +83,11 @@ async def test_a_list_says_who_holds_and_who_waits(tmp_path: Path) -> None:
             ]
             assert [client.name for client in found[0].holders + found[0].waiters] == ["holder", "next"]
             assert (found[0].waiting, names.age_s) == (1, 0)
-            waited_for = Names(other, waited_for=True, from_any=True)
+            waited_for = NameListing(other, waited_for=True, allow_stale=True)
             assert [info.name async for info in waited_for] == ["a/1"]
             await aio.Variable("a/0", client=holder).set("free")
             await aio.Variable("a/3", client=holder).set("bound", ephemeral=True)
-            held = Names(other, held=True, from_any=True)
+            held = NameListing(other, held=True, allow_stale=True)
             assert [info.name async for info in held] == ["a/1", "a/3"]
             waiting.cancel()
 
@@ -95,5 +95,5 @@ async def test_a_list_says_who_holds_and_who_waits(tmp_path: Path) -> None:
 async def test_a_look_ends_in_time_if_no_replica_answers(nobody: str) -> None:
     client = aio.Client(nobody, set_as_default=False)
     with pytest.raises(CallTimeout):
-        await Names(client, timeout=2, from_any=True).next_page()
+        await NameListing(client, timeout=2, allow_stale=True).next_page()
     await client.close()

@@ -11,8 +11,8 @@ import pytest
 
 from raftcoord.server.health.reports import Report
 from raftcoord.server.host import store_limit
-from raftcoord.server.host.memory_limit import group_limits, machine_memory_bytes, memory_bytes
-from raftcoord.server.host.store_limit import STORE_BYTES_MIN, fitting_store_bytes, limit_in_force
+from raftcoord.server.host.memory_limit import cgroup_limits, machine_memory_bytes, memory_bytes
+from raftcoord.server.host.store_limit import STORE_BYTES_MIN, detect_store_limits, effective_store_limit
 
 V2 = "30 23 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate"
 V1 = "36 32 0:33 / /sys/fs/cgroup/memory rw shared:9 - cgroup cgroup rw,memory"
@@ -82,7 +82,7 @@ MACHINES: dict[str, tuple[str, list[str], dict[str, Any], int | None]] = {
 def test_the_smallest_limit_of_all_groups_is_found(tmp_path: Path, name: str) -> None:
     *seen, smallest = MACHINES[name]
     root = machine(tmp_path, *seen)
-    assert min(group_limits(root), default=None) == smallest
+    assert min(cgroup_limits(root), default=None) == smallest
     if smallest is not None:
         assert memory_bytes(root) == smallest
 
@@ -113,10 +113,10 @@ def test_a_python_that_does_not_know_the_memory_asks_the_system(
 
 def test_a_quarter_of_what_there_is_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_limit, "memory_bytes", lambda: 400 * 2**20)
-    small, large = fitting_store_bytes(str(tmp_path / "not" / "there"))
+    small, large = detect_store_limits(str(tmp_path / "not" / "there"))
     assert small == 100 * 2**20 < large < 2**50
     monkeypatch.setattr(store_limit, "memory_bytes", lambda: 1)
-    assert fitting_store_bytes(str(tmp_path))[0] == STORE_BYTES_MIN
+    assert detect_store_limits(str(tmp_path))[0] == STORE_BYTES_MIN
 
 
 def fits(*sizes: int) -> Report:
@@ -139,5 +139,5 @@ def fits(*sizes: int) -> Report:
 def test_whose_limit_counts(
     voters: dict[str, Report], is_detected_in_force: bool, bytes_max: int, owners: tuple[str, ...]
 ) -> None:
-    found = limit_in_force(voters, is_detected_in_force=is_detected_in_force)
+    found = effective_store_limit(voters, enforce_detected=is_detected_in_force)
     assert (found.bytes_max, found.owners) == (bytes_max, owners)

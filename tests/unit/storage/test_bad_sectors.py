@@ -6,7 +6,7 @@ import pytest
 from autojump_loop import let_pass, until
 from engine_cluster import Member, cluster
 
-from raftcoord.storage.bad_sectors import WhatIsLeft
+from raftcoord.storage.bad_sectors import BadSectorReader
 from raftcoord.storage.journal import journal as journals
 from raftcoord.storage.journal.journal import JournalFailed
 from raftcoord.storage.journal.segment import HEADER_BYTES
@@ -80,12 +80,12 @@ def test_what_can_be_read_stays_as_it_is() -> None:
     data = bytes(range(256)) * (4 * PAGE_BYTES // 256) + b"end"
     disk.put({"/f": data})
     lose(disk, "/f", PAGE_BYTES)
-    left = WhatIsLeft(disk.open("/f"))
+    left = BadSectorReader(disk.open("/f"))
     found = left.pread(len(data), 10)
     assert len(found) == len(data) - 10
     assert [at for at, byte in enumerate(found, 10) if byte != data[at]] == [
         at for at in range(PAGE_BYTES, 2 * PAGE_BYTES) if data[at] != 0xFF
     ]
     assert left.pread(100, HEADER_BYTES) == b"\xff" * 100
-    assert left.has_lost(2 * PAGE_BYTES - 1)
-    assert not left.has_lost(2 * PAGE_BYTES)
+    assert left.has_bad_pages_from(2 * PAGE_BYTES - 1)
+    assert not left.has_bad_pages_from(2 * PAGE_BYTES)

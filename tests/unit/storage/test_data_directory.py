@@ -13,7 +13,7 @@ import pytest
 from hypothesis_profiles import examples
 from manual_replica import SeededRng
 
-from raftcoord.storage.data_directory import DataDirectory, DataFolderError
+from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError
 from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.metadata_file import read_fields, write_fields
@@ -64,7 +64,7 @@ def test_the_folders_for_data_are_durable_before_anything_is_written_to_them(lac
     folder = open_folder(disk)
     if lacks != "nothing":  # somebody has deleted it, or did not copy it, because it was empty
         disk.kill()
-        disk.folders.remove(f"{PATH}/{lacks}")
+        disk.directories.remove(f"{PATH}/{lacks}")
         disk.operations.clear()
         folder = open_folder(disk)
     for path in (folder.journal_directory, folder.snapshot_directory):
@@ -91,7 +91,7 @@ def test_a_folder_may_be_in_one_that_cannot_be_synced_if_others_made_it(number: 
             super().sync_directory(path)
 
     disk = Mounts()
-    with pytest.raises(DataFolderError, match=errno.errorcode[number]):
+    with pytest.raises(DataDirectoryError, match=errno.errorcode[number]):
         open_folder(disk)
     disk = Mounts()
     disk.make_directory(PATH)
@@ -110,7 +110,7 @@ def test_a_slash_at_the_end_names_the_same_folder() -> None:
 def test_a_folder_is_used_by_one_process() -> None:
     disk = FaultyDisk()
     folder = open_folder(disk)
-    with pytest.raises(DataFolderError, match="in use by another process") as raised:
+    with pytest.raises(DataDirectoryError, match="in use by another process") as raised:
         open_folder(disk)
     assert isinstance(raised.value, FatalError)
     folder.close()
@@ -122,7 +122,7 @@ def test_a_folder_is_used_by_one_process() -> None:
 def test_a_folder_that_was_refused_is_not_left_locked() -> None:
     disk = FaultyDisk()
     open_folder(disk, "a").close()
-    with pytest.raises(DataFolderError, match="belongs to replica 'a', not to 'b'"):
+    with pytest.raises(DataDirectoryError, match="belongs to replica 'a', not to 'b'"):
         open_folder(disk, "b")
     open_folder(disk, "a")
 
@@ -140,12 +140,12 @@ def test_members_are_recorded_once() -> None:
     folder.record_members(members)
     folder.record_members(dict(reversed(members.items())))
     assert folder.members == members
-    with pytest.raises(DataFolderError, match="contradict"):
+    with pytest.raises(DataDirectoryError, match="contradict"):
         folder.record_members({**members, "b": "4" * 32})
     disk.lose_power(random.Random(SEED))
     again = open_folder(disk)
     assert (again.members, again.identity) == (members, folder.identity)
-    with pytest.raises(DataFolderError, match="contradict"):
+    with pytest.raises(DataDirectoryError, match="contradict"):
         again.record_members({"a": folder.identity})
     assert again.members == members
 
@@ -182,7 +182,7 @@ def test_data_without_an_identity_is_refused(left: str) -> None:
         disk.open(f"{folder.snapshot_directory}/snapshot-{1:020d}-{1:010d}.snap", create=True)
     folder.close()
     disk.remove(FILE)
-    with pytest.raises(DataFolderError, match="damaged or mixed"):
+    with pytest.raises(DataDirectoryError, match="damaged or mixed"):
         open_folder(disk)
     assert FILE not in disk.files
 
@@ -214,7 +214,7 @@ def test_every_flipped_bit_and_every_other_length_is_found() -> None:
         broken.append(bytes(flipped))
     for data in broken:
         disk.put({**contents, FILE: data})
-        with pytest.raises(DataFolderError, match=FILE):
+        with pytest.raises(DataDirectoryError, match=FILE):
             open_folder(disk)
         assert disk.contents()[FILE] == data, f"seed {SEED}"
 
@@ -236,7 +236,7 @@ def test_files_of_other_shapes_are_refused(fields: dict[str, object], complaint:
     contents = disk.contents()
     text = json.dumps({**json.loads(contents[FILE].split(b"\n")[0]), **fields}).encode()
     disk.put({**contents, FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
-    with pytest.raises(DataFolderError, match=complaint):
+    with pytest.raises(DataDirectoryError, match=complaint):
         open_folder(disk)
 
 
@@ -245,7 +245,7 @@ def test_json_that_is_no_object_is_refused() -> None:
     open_folder(disk)
     for text in (b"[]", b"null", b"{", b"\xff"):
         disk.put({FILE: b"%s\n%08x\n" % (text, zlib.crc32(text))})
-        with pytest.raises(DataFolderError, match=FILE):
+        with pytest.raises(DataDirectoryError, match=FILE):
             open_folder(disk)
 
 
@@ -262,7 +262,7 @@ def test_a_folder_that_cannot_be_written_is_refused_at_once(number: int) -> None
             disk.fail_with(number, after=after)
             try:
                 open_folder(disk, seed=2)
-            except DataFolderError as error:
+            except DataDirectoryError as error:
                 if errno.errorcode[number] not in str(error) or PATH not in str(error):
                     pytest.fail(f"unclear: {error}")
             else:
@@ -331,7 +331,7 @@ def test_a_folder_of_which_nobody_knows_how_it_began_is_not_begun_in_two_ways() 
         fields = read_fields(disk, FILE)
         del fields["fresh"]  # release 0.1.0 does not store it
         write_fields(disk, FILE, fields)
-        with pytest.raises(DataFolderError, match="was made"):
+        with pytest.raises(DataDirectoryError, match="was made"):
             DataDirectory.open(disk=disk, rng=SeededRng("x"), path=PATH, name="a", joins=not joins)
 
 
@@ -340,7 +340,7 @@ def test_who_was_removed_stays_out() -> None:
     folder = open_folder(disk)
     folder.record_exclusion("")
     disk.lose_power(random.Random(SEED))
-    with pytest.raises(DataFolderError, match="removed from its cluster"):
+    with pytest.raises(DataDirectoryError, match="removed from its cluster"):
         open_folder(disk)
 
 

@@ -10,21 +10,21 @@ from raftcoord.storage.eligibility import Action, Condition, Diagnosis
 
 TROUBLES = (
     *(
-        Condition.DAMAGED,
-        Condition.OLDER,
+        Condition.CORRUPT,
+        Condition.ROLLED_BACK,
         Condition.REMOVED,
-        Condition.DIFFERS,
-        Condition.EXPECTED,
-        Condition.COPIED,
-        Condition.ASTRAY,
+        Condition.DIVERGED,
+        Condition.EXPECTED_ELSEWHERE,
+        Condition.PREDECESSOR_RUNNING,
+        Condition.WRONG_CLUSTER,
     ),
 )
 OTHERS = [fact for fact in Condition if fact not in TROUBLES]
 
 
 def steps(facts: Condition) -> list[Action]:
-    found = Diagnosis(facts=facts, name="a", path="/my data", address="h:1", others="b", join=("h:2",))
-    return [step for step, _ in found.what_follows()]
+    found = Diagnosis(conditions=facts, name="a", path="/my data", address="h:1", others="b", join=("h:2",))
+    return [step for step, _ in found.actions()]
 
 
 def all_of(trouble: Condition) -> list[Condition]:
@@ -39,30 +39,30 @@ def test_there_is_an_answer_to_all_that_can_be_found(trouble: Condition) -> None
 
 
 def test_a_damaged_replica_goes_on_only_with_what_it_has_promised() -> None:
-    for facts in all_of(Condition.DAMAGED):
+    for facts in all_of(Condition.CORRUPT):
         step = steps(facts)[0]
-        if step is Action.SET_ASIDE:
-            assert Condition.IS_MOVING in facts or Condition.REACH_KNOWN in facts
+        if step is Action.REPAIR_LOG:
+            assert Condition.REPAIR_IN_PROGRESS in facts or Condition.DURABLE_MARK_KNOWN in facts
         elif step is Action.ACCEPT_LOSS:
-            assert Condition.FEW_VOTERS | Condition.END_LOST in facts
+            assert Condition.FEW_VOTERS | Condition.TAIL_LOST in facts
         else:
-            assert step in (Action.JOIN_ANEW, Action.STOP)
-        assert Condition.HEALS in facts or step is Action.STOP
+            assert step in (Action.REJOIN, Action.STOP)
+        assert Condition.HEAL_ENABLED in facts or step is Action.STOP
 
 
 def test_an_older_folder_never_goes_on_with_its_identity_unless_damage_explains_it() -> None:
-    for facts in all_of(Condition.OLDER):
-        assert (steps(facts)[0] is Action.GO_ON) == (Condition.CATCHES_UP in facts)
+    for facts in all_of(Condition.ROLLED_BACK):
+        assert (steps(facts)[0] is Action.CONTINUE) == (Condition.CATCHING_UP in facts)
 
 
 def test_advice_can_be_typed() -> None:
     found = Diagnosis(
-        facts=Condition.DAMAGED | Condition.FEW_VOTERS, name="a", path="/my data", address="h:1"
+        conditions=Condition.CORRUPT | Condition.FEW_VOTERS, name="a", path="/my data", address="h:1"
     )
     assert found.advice.endswith("raftcoord recover --data-dir '/my data'")
 
 
-@pytest.mark.parametrize("trouble", [Condition.REMOVED, Condition.DIFFERS, Condition.ASTRAY])
+@pytest.mark.parametrize("trouble", [Condition.REMOVED, Condition.DIVERGED, Condition.WRONG_CLUSTER])
 def test_nothing_lets_a_replica_go_on_that_must_stop(trouble: Condition) -> None:
     ends = {step for facts in all_of(trouble) for step in steps(facts)}
-    assert ends <= {Action.STOP, Action.STOP_FOR_GOOD, Action.STAY_OUT}
+    assert ends <= {Action.STOP, Action.STOP_PERMANENTLY, Action.EXCLUDE}

@@ -63,7 +63,7 @@ def test_one_sync_is_one_write_and_one_sync() -> None:
     add(journal, 1, 1)
     disk.operations.clear()
     add(journal, 2, 9, sync=False)
-    journal.set_term(2, "a")
+    journal.set_hard_state(2, "a")
     journal.truncate(5)
     journal.sync()
     assert [kind for kind, _ in disk.operations] == ["pwrite", "sync"]
@@ -84,7 +84,7 @@ def test_what_the_format_cannot_hold_is_refused() -> None:
     with pytest.raises(ValueError, match="can be stored"):
         journal.add(bytes(COMMAND_BYTES_MAX + 1), 1, 1)
     with pytest.raises(ValueError, match="vote"):
-        journal.set_term(1, "x" * 2000)
+        journal.set_hard_state(1, "x" * 2000)
     assert (bool(journal.pending), journal.term, len(journal)) == (False, 0, 0)
 
 
@@ -113,7 +113,7 @@ def test_more_than_a_batch_can_hold_is_split(monkeypatch: pytest.MonkeyPatch) ->
 def test_compaction_removes_whole_segments_and_keeps_the_index() -> None:
     disk = new_disk()
     journal = open_journal(disk)
-    journal.set_term(3, "a")
+    journal.set_hard_state(3, "a")
     add(journal, 1, 40, size=900)
     journal.compact_to(25)
     assert (journal.first_index, journal[0][1], len(journal), journal.log_bytes) == (25, 25, 16, 16 * 900)
@@ -213,7 +213,7 @@ class TestAlignment:
     def test_a_log_that_ends_before_it_or_differs_is_reset_durably(self, snapshot: tuple[int, int]) -> None:
         disk = new_disk()
         journal = open_journal(disk)
-        journal.set_term(4, "b")
+        journal.set_hard_state(4, "b")
         add(journal, 1, 9, term=2)
         for journal in (reopen(disk, snapshot), reopen(disk, snapshot)):
             assert journal[:] == [(STUB, *snapshot)]
@@ -327,9 +327,9 @@ def test_a_closed_journal_refuses_changes() -> None:
     journal.close()
     changes = [
         lambda: journal.add(b"", 3, 1),
-        lambda: journal.set_term(2, None),
+        lambda: journal.set_hard_state(2, None),
         lambda: journal.truncate(0),
-        lambda: journal.forget_before(1),
+        lambda: journal.discard_before(1),
         journal.clear,
         journal.sync,
     ]
@@ -355,7 +355,7 @@ DOINGS = {"recovering from", "writing to", "preparing a file in", "removing a fi
 
 def _work(journal: Journal) -> tuple[int, int]:
     """Have the journal do all that it does with a disk; return the snapshot that it needs from then on."""
-    journal.set_term(1, "a")
+    journal.set_hard_state(1, "a")
     for _ in range(3):
         first = journal.last_index + 1
         add(journal, first, first + 3, size=900)

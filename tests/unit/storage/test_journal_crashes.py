@@ -91,7 +91,7 @@ class Run:
         self.state = replace(
             self.state, term=self.state.term + 1, vote=self.rng.choice((None, "a", "replica-é"))
         )
-        self.journal.set_term(self.state.term, self.state.vote)
+        self.journal.set_hard_state(self.state.term, self.state.vote)
 
     def do_truncate(self) -> None:
         lowest = self.snapshot[0] + 1 if self.snapshot else 1

@@ -40,7 +40,7 @@ class Scene:
         self.disk = FaultyDisk()
         self.disk.make_directory(FOLDER)
         journal = open_journal(self.disk)
-        journal.set_term(2, "b")
+        journal.set_hard_state(2, "b")
         self.states = [state(journal)]
         self.ends: dict[int, list[int]] = {}
         for index in range(1, 13):
@@ -238,7 +238,7 @@ def test_damage_before_a_log_that_was_written_anew_does_not_matter() -> None:
     for index in range(1, 9):
         journal.add(b"value %d" % index, index, 1)
         journal.sync()
-    journal.give_up_file()
+    journal.abandon_active_segment()
     journal.prepare_segment()
     assert journal.rewrite()
     journal.sync()

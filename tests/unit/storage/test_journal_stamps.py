@@ -15,7 +15,7 @@ from raftcoord.storage.errors import DurableMark, IntactPrefix
 from raftcoord.storage.journal.batch_format import LAYOUTS, STAMPED
 from raftcoord.storage.journal.journal import Journal, JournalDamaged
 from raftcoord.storage.journal.segment import HEADER_BYTES, create_segment
-from raftcoord.storage.repair import find_reached
+from raftcoord.storage.repair import find_durable_mark
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 PATH = f"{FOLDER}/{1:020d}.log"
@@ -29,7 +29,7 @@ def stamped_journal(disk: FaultyDisk) -> Journal:
         disk=disk, directory=FOLDER, number=1, size_bytes=16384, salt=b"salt", format_=STAMPED
     ).close()
     journal = reopened(disk)
-    journal.set_term(3, "b")
+    journal.set_hard_state(3, "b")
     for index in range(1, 4):
         journal.add(b"\0" * 40 * index, index, 2)
         journal.sync()
@@ -74,10 +74,10 @@ def test_each_flipped_bit_in_the_last_batch_is_damage_and_what_was_reached_is_kn
             with pytest.raises(JournalDamaged) as raised:
                 reopened(damaged)
             assert damaged.contents() == {PATH: bytes(data)}
-            left = raised.value.left
+            left = raised.value.intact_prefix
             assert left is not None
             assert left[:2] == (1, start), f"byte {offset} bit {bit}"
-            reached = find_reached(damaged, "/data", IntactPrefix(1, start, None))
+            reached = find_durable_mark(damaged, "/data", IntactPrefix(1, start, None))
             assert reached == DurableMark(3, 3, 4), f"byte {offset} bit {bit}"
 
 
@@ -131,20 +131,20 @@ def test_a_batch_is_read_as_it_was_written_wherever_it_stands(body: bytes, offse
     batch, head = layout.batch_at(data, 99, at), layout.head_at(data, 99, at)
     assert batch == (7, body, at + len(raw))
     assert head is not None
-    assert (head.reached, layout.end_of(head, at)) == (reached, at + len(raw))
+    assert (head.durable_mark, layout.end_of(head, at)) == (reached, at + len(raw))
     assert len(raw) <= layout.batch_bytes(len(body))
-    assert layout.room_bytes(len(raw)) <= len(body)
+    assert layout.body_bytes_max(len(raw)) <= len(body)
     assert layout.batch_at(data, 98, at) is None
 
 
 def test_files_change_their_format_when_the_version_rises() -> None:
     disk = new_disk()
     journal = reopened(disk)
-    journal.follow_version(1)
+    journal.set_cluster_version(1)
     journal.add(b"one", 1, 1)
     journal.sync()
     needed_before = journal.needs_segment
-    journal.follow_version(2)
+    journal.set_cluster_version(2)
     assert (needed_before, journal.needs_segment) == (False, True)
     journal.add(b"two", 2, 1)
     journal.sync()  # the next file is not there yet
@@ -165,7 +165,7 @@ def test_a_next_file_of_the_old_format_is_made_anew() -> None:
     journal.add(b"x" * 9000, 1, 1)
     journal.sync()
     journal.prepare_segment()
-    journal.follow_version(2)
+    journal.set_cluster_version(2)
     journal.prepare_segment()
     journal.add(b"y", 2, 1)
     journal.sync()

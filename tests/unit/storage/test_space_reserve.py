@@ -15,7 +15,7 @@ from autojump_loop import LoopClock, let_pass
 from raftcoord.runtime import RealDisk
 from raftcoord.storage import space_reserve
 from raftcoord.storage.errors import FatalError
-from raftcoord.storage.space_reserve import Reserve, ReservedDisk, Reserves, is_out_of_room, wait_for_room
+from raftcoord.storage.space_reserve import Reserve, ReservedDisk, Reserves, is_out_of_space, wait_for_space
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 
 SEGMENT_BYTES = 8000
@@ -44,7 +44,7 @@ def full_disk(held_bytes: int) -> tuple[FaultyDisk, Reserve]:
     disk = FaultyDisk()
     disk.make_directory("/data")
     held = Reserve(disk, "/data/reserve")
-    held.hold(held_bytes)
+    held.allocate(held_bytes)
     disk.capacity_bytes = held_bytes
     return disk, held
 
@@ -81,41 +81,41 @@ def test_nothing_else_is_tried_again(kind: str, number: int) -> None:
 def test_a_reserve_that_cannot_grow_stays_as_it_is() -> None:
     _, held = full_disk(1000)
     with pytest.raises(OSError, match="No space left"):
-        held.hold(1001)
+        held.allocate(1001)
     assert held.size_bytes == 1000
 
 
 async def test_reserves_follow_the_store_and_tell_when_there_is_no_room(
     disk: FaultyDisk, reserves: Reserves
 ) -> None:
-    assert reserves.needs_work(1000)
-    await reserves.follow(1000)
+    assert reserves.needs_resize(1000)
+    await reserves.resize(1000)
     assert reserves.journal.size_bytes == 2 * SEGMENT_BYTES
     assert reserves.snapshot.size_bytes > 1000
     assert reserves.is_at_rest
-    assert not reserves.needs_work(1000)
+    assert not reserves.needs_resize(1000)
     disk.capacity_bytes = sum(map(len, disk.contents().values()))
-    assert reserves.needs_work(100_000)
-    await reserves.follow(100_000)
+    assert reserves.needs_resize(100_000)
+    await reserves.resize(100_000)
     assert not reserves.has_room
     disk.capacity_bytes = None
     await let_pass(0.002)
-    assert reserves.needs_work(100_000)
-    await reserves.follow(100_000)
+    assert reserves.needs_resize(100_000)
+    await reserves.resize(100_000)
     assert reserves.is_at_rest
-    assert reserves.needs_work(1000)  # it is far too large now
+    assert reserves.needs_resize(1000)  # it is far too large now
 
 
 @pytest.mark.parametrize("used", ["journal", "snapshot"])
 async def test_a_reserve_that_was_used_is_made_anew(used: str, disk: FaultyDisk, reserves: Reserves) -> None:
-    await reserves.follow(1000)
+    await reserves.resize(1000)
     whole = disk.contents()
-    assert getattr(reserves, used).give_up(2500)
+    assert getattr(reserves, used).release(2500)
     assert disk.contents() != whole
-    assert reserves.needs_work(1000)
-    await reserves.follow(1000)
+    assert reserves.needs_resize(1000)
+    await reserves.resize(1000)
     assert disk.contents() == whole
-    assert not reserves.needs_work(1000)
+    assert not reserves.needs_resize(1000)
 
 
 async def test_a_disk_that_fails_otherwise_is_not_taken_for_a_full_one(
@@ -123,12 +123,12 @@ async def test_a_disk_that_fails_otherwise_is_not_taken_for_a_full_one(
 ) -> None:
     disk.fail_with(errno.EIO)
     with pytest.raises(OSError, match="Input/output"):
-        await reserves.follow(1000)
+        await reserves.resize(1000)
 
 
 async def test_waiting_ends_when_there_is_room() -> None:
     disk, _ = full_disk(100)
-    waiting = asyncio.ensure_future(wait_for_room(disk, "/data", SEGMENT_BYTES))
+    waiting = asyncio.ensure_future(wait_for_space(disk, "/data", SEGMENT_BYTES))
     await let_pass(0.01)
     assert not waiting.done()
     disk.capacity_bytes = 2 * SEGMENT_BYTES + 200
@@ -145,10 +145,10 @@ def test_the_cause_of_a_failure_tells_whether_room_is_missing() -> None:
         except FatalError as error:
             return error
 
-    assert is_out_of_room(failed(errno.ENOSPC))
-    assert is_out_of_room(failed(errno.EDQUOT))
-    assert not is_out_of_room(failed(errno.EIO))
-    assert not is_out_of_room(None)
+    assert is_out_of_space(failed(errno.ENOSPC))
+    assert is_out_of_space(failed(errno.EDQUOT))
+    assert not is_out_of_space(failed(errno.EIO))
+    assert not is_out_of_space(None)
 
 
 @pytest.mark.parametrize("left_bytes", [0, 1_000_000, 2_000_000])
@@ -163,12 +163,12 @@ def test_a_file_system_that_only_pretends_to_reserve_gets_bytes_that_take_their_
     path.touch()
     os.truncate(path, left_bytes)
     held = Reserve(RealDisk(), str(path))
-    held.hold(1_000_000)
+    held.allocate(1_000_000)
     assert held.is_written
     assert path.stat().st_blocks * 512 >= 1_000_000 == path.stat().st_size
     contents = path.read_bytes()
     assert len(zlib.compress(contents)) > 990_000
-    held.hold(1_500_000)
+    held.allocate(1_500_000)
     assert path.read_bytes()[:1_000_000] == contents  # what takes its place is not written again
     assert path.stat().st_blocks * 512 >= 1_500_000
 
@@ -176,20 +176,20 @@ def test_a_file_system_that_only_pretends_to_reserve_gets_bytes_that_take_their_
 async def test_a_log_says_what_cannot_be_checked(
     reserves: Reserves, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await reserves.follow(1000)
+    await reserves.resize(1000)
     assert not caplog.messages
     reserves.journal.is_written = True
-    await reserves.follow(2000)
-    await reserves.follow(3000)
+    await reserves.resize(2000)
+    await reserves.resize(3000)
     assert [text.split()[0] for text in caplog.messages] == ["reserve_written"]
 
 
 def test_a_real_file_has_its_room_and_gives_it_back(tmp_path: Path) -> None:
     held = Reserve(RealDisk(), str(tmp_path / "reserve"))
-    held.hold(1_000_000)
+    held.allocate(1_000_000)
     assert (tmp_path / "reserve").stat().st_blocks * 512 >= 1_000_000
-    assert held.give_up(300_000)
+    assert held.release(300_000)
     assert (tmp_path / "reserve").stat().st_size == 700_000
     with pytest.raises(OSError):  # the text depends on the file system
-        held.hold(2**62)
+        held.allocate(2**62)
     assert (tmp_path / "reserve").stat().st_size == 700_000

@@ -14,7 +14,7 @@ import pytest
 from benchmarks import generator, path_of_a_set, report
 from benchmarks.failover import longest_pause_s
 from benchmarks.figures import Figure, Load, Series, percentile
-from benchmarks.notification_latency import Audience
+from benchmarks.notification_latency import NotificationProbe
 from benchmarks.systems.protobuf import decode, encode
 
 
@@ -75,7 +75,7 @@ class _Radio:
         self.told: list[bytes] = []
         self.fails = asyncio.Event()
 
-    async def tell(self, measure: str, key: str, value: bytes) -> None:
+    async def notify(self, measure: str, key: str, value: bytes) -> None:
         self.told.append(value)
         for heard in self.listeners:
             asyncio.get_running_loop().call_soon(heard, value)
@@ -88,14 +88,14 @@ class _Radio:
 
 async def test_news_take_until_all_have_heard_them() -> None:
     radio: Any = _Radio()
-    audience = Audience(radio, [radio, radio], "publish", "news", 4)
+    audience = NotificationProbe(radio, [radio, radio], "publish", "news", 4)
     await asyncio.sleep(0)  # else the first news would come before the listeners
     await audience.begin()
     assert radio.told == [b"0001"]
     assert len(radio.listeners) == 2
     first, second = radio.listeners
     radio.listeners = [first]
-    telling = asyncio.ensure_future(audience.tell())
+    telling = asyncio.ensure_future(audience.notify())
     for _ in range(5):
         await asyncio.sleep(0)
     assert not telling.done()
@@ -105,7 +105,7 @@ async def test_news_take_until_all_have_heard_them() -> None:
     await telling
     radio.fails.set()
     with pytest.raises(RuntimeError, match="a listener has stopped"):
-        await audience.tell()
+        await audience.notify()
     await audience.end()
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import page, plot, report, targets
-from benchmarks.cases import CASES, REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, apart
+from benchmarks.cases import CASES, REAL_ROUND_TRIP, ROUND_TRIPS_MS, SYNC, distance_title
 from benchmarks.figures import Figure, Series
 
 
@@ -25,7 +25,7 @@ def zones(*, times_etcd: float, median_ms: float) -> list[Figure]:
         if case.section == "zones"
         for what, unit, _ in case.readings
     ]
-    times = {apart(each, REAL_ROUND_TRIP): each for each in ROUND_TRIPS_MS} | {SYNC: 0.5}
+    times = {distance_title(each, REAL_ROUND_TRIP): each for each in ROUND_TRIPS_MS} | {SYNC: 0.5}
     return figures + [
         Figure(name=name, unit="ms", section="zones", values=(ms,)) for name, ms in times.items()
     ]

@@ -14,7 +14,7 @@ import yaml
 
 import raftcoord
 from raftcoord.protocol.addresses import parse_address
-from raftcoord.server.config.settings import ConfigError, ServerConfig, refuse_open_beginning
+from raftcoord.server.config.settings import ConfigError, ServerConfig, check_bootstrap_secret
 from raftcoord.server.config.sources import add_arguments, load_config
 
 CLUSTER = Path(__file__).resolve().parents[3] / "cluster"
@@ -189,4 +189,4 @@ def test_nobody_begins_with_the_secret_of_the_example(monkeypatch: pytest.Monkey
     config = load_config(parser.parse_args(["--config", str(CLUSTER / "replica.example.toml")]), {}).config
     assert (config.name, config.client_address) == ("r2", "host2.example.org:7400")
     with pytest.raises(ConfigError, match="secret: a new cluster on a network needs one"):
-        refuse_open_beginning(config, is_new=True)
+        check_bootstrap_secret(config, is_new=True)

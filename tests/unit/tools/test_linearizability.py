@@ -52,7 +52,7 @@ from raftcoord.testing.queue_model import (
     Take,
     TakeBatch,
     check_queue,
-    settled,
+    resolve_unknown_puts,
 )
 
 HISTORIES_DIRECTORY = os.environ.get("RAFTCOORD_TEST_HISTORIES", "")
@@ -550,25 +550,25 @@ def test_every_operation_is_answered_and_of_unknown_outcome_somewhere() -> None:
 def test_puts_of_unknown_outcome_are_settled_by_what_others_took() -> None:
     put, many = lost(0, Put(1)), lost(1, PutMany((2, 3)))
     takes = [done(2, 9, Take(), 1), done(4, 8, Take(), 2)]
-    assert settled([put, many, *takes]) == [
+    assert resolve_unknown_puts([put, many, *takes]) == [
         done(0, 9, Put(1), None),
         done(1, 8, PutMany((2, 3)), None),
         *takes,
     ]
-    assert settled([put, many]) == []
+    assert resolve_unknown_puts([put, many]) == []
     size = done(2, 3, Size(), 1)
-    assert settled([put, many, size]) == [put, many, size]
+    assert resolve_unknown_puts([put, many, size]) == [put, many, size]
     again = done(3, 4, Put(1), None)
-    assert settled([put, again, *takes]) == [put, again, *takes]
+    assert resolve_unknown_puts([put, again, *takes]) == [put, again, *takes]
     for call_at, is_like_a_put in ((9, True), (9.5, False)):
         back = lost(call_at, GiveBack((1,)))
-        assert settled([put, back, *takes]) == [
+        assert resolve_unknown_puts([put, back, *takes]) == [
             put if is_like_a_put else done(0, 9, Put(1), None),
             back,
             *takes,
         ]
     too_late = lost(10, Put(1))
-    assert settled([too_late, *takes]) == [too_late, *takes]
+    assert resolve_unknown_puts([too_late, *takes]) == [too_late, *takes]
 
 
 def test_the_order_of_overlapping_puts_is_open_until_it_shows() -> None:

@@ -15,13 +15,13 @@ from typing import Final
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.violation import Violation
 
-ASIDE: Final = ("/data/damaged/", "/data/given_up/")
+QUARANTINE_PREFIXES: Final = ("/data/damaged/", "/data/given_up/")
 LOCK: Final = "/data/lock"
 SNAPSHOTS: Final = "/data/snapshots/"
 TEMPORARY: Final = ".tmp"
 
 
-def check_ends(name: str, disk: FaultyDisk, ends: Mapping[str, int]) -> None:
+def check_no_torn_tail(name: str, disk: FaultyDisk, ends: Mapping[str, int]) -> None:
     """Look behind the ends of files, given by path.
 
     Raises:
@@ -30,11 +30,11 @@ def check_ends(name: str, disk: FaultyDisk, ends: Mapping[str, int]) -> None:
     for path, end in ends.items():
         inode = disk.files[path]
         for what, data in (("is seen", inode.current), ("is durable", inode.durable)):
-            left = bytes(data[end:]).strip(b"\0")
-            if left:
+            leftovers = bytes(data[end:]).strip(b"\0")
+            if leftovers:
                 raise Violation(
                     "a torn tail is cut",
-                    f"{name} goes on at byte {end} of {path}, behind which {left!r:.80} {what}",
+                    f"{name} goes on at byte {end} of {path}, behind which {leftovers!r:.80} {what}",
                 )
 
 
@@ -49,24 +49,26 @@ def check_files(name: str, disk: FaultyDisk, needed: set[str], written: Iterable
         Violation: there is more, or less.
     """
     opened = sorted(file.path for file in disk.open_files)
-    there = {path for path in disk.files if path.count("/") > 2 and not path.startswith(ASIDE)}
+    present = {
+        path for path in disk.files if path.count("/") > 2 and not path.startswith(QUARANTINE_PREFIXES)
+    }
     # A snapshot that the disk refused to remove stays until the next one is written.
-    there -= {path for path in disk.not_removed - needed if "/snapshots/" in path}
-    if there != needed:
-        raise Violation("at rest", f"{name} has the files {sorted(there)}, and needs {sorted(needed)}")
+    present -= {path for path in disk.not_removed - needed if "/snapshots/" in path}
+    if present != needed:
+        raise Violation("at rest", f"{name} has the files {sorted(present)}, and needs {sorted(needed)}")
     if opened != sorted((LOCK, *written)):
         raise Violation("at rest", f"{name} has these files open: {opened}")
 
 
-def left_half(disk: FaultyDisk) -> list[str]:
+def orphaned_snapshot_files(disk: FaultyDisk) -> list[str]:
     """Return the unfinished snapshots that nobody works on; the disk did not refuse to remove them."""
     opened = [file.path for file in disk.open_files if file.path.endswith(TEMPORARY)]
-    half = {path for path in disk.files if path.startswith(SNAPSHOTS) and path.endswith(TEMPORARY)}
-    left = half - {*opened} - disk.not_removed
+    partial_files = {path for path in disk.files if path.startswith(SNAPSHOTS) and path.endswith(TEMPORARY)}
+    leftovers = partial_files - {*opened} - disk.not_removed
     for purpose in ("write", "receive"):  # the newest one is worked on
         same = sorted((path for path in opened if f"/{purpose}-" in path), key=_number)
-        left.update(same[:-1])
-    return sorted(left)
+        leftovers.update(same[:-1])
+    return sorted(leftovers)
 
 
 def _number(path: str) -> int:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftcoord.protocol.errors import Rejected, ValueTooLarge
-from raftcoord.protocol.operation import ANSWER_BYTES_MAX
+from raftcoord.protocol.operation import RESULT_BYTES_MAX
 from raftcoord.testing.linearizability import Verdict, check
 from raftcoord.testing.simulation.checks.mutual_exclusion import check_holds
 from raftcoord.testing.simulation.kinds import KINDS
@@ -52,7 +52,7 @@ def _check_refusals(records: list[Record]) -> None:
     for record in records:
         if not isinstance(record.result, Rejected):
             continue
-        if isinstance(record.result, ValueTooLarge) and limits.GET_BYTES_MAX < ANSWER_BYTES_MAX:
+        if isinstance(record.result, ValueTooLarge) and limits.GET_BYTES_MAX < RESULT_BYTES_MAX:
             continue  # only then can "all items" be too much for one answer
         names = record.argument if record.kind == "claim_many" else [record.name]
         if not any((_CLOSED_BY.get(type(record.result)), name) in closes for name in names):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-PROMISES: Final[dict[str, str]] = {
+INVARIANTS: Final[dict[str, str]] = {
     # Elections and members.
     "election safety": "at most one replica leads in a term",
     "elected by a majority": (

@@ -22,21 +22,21 @@ from typing import Any, NamedTuple, Protocol
 
 from raftcoord.protocol.errors import NotHolder, OutcomeUnknown, RaftcoordError
 from raftcoord.testing.simulation.caller import Caller
-from raftcoord.testing.simulation.objects import Belief
-from raftcoord.testing.simulation.records import Outcome, Record, took
+from raftcoord.testing.simulation.objects import BelievedGrant
+from raftcoord.testing.simulation.records import Outcome, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 # Calls.
 
 
-async def hold(
+async def hold_and_release(
     caller: Caller,
     step: Step,
     granted: Record,
     handle: Any,
     release: str,
-    told: Callable[[Any], Any] = attrgetter("fence"),
+    grant_of: Callable[[Any], Any] = attrgetter("fence"),
 ) -> None:
     """Hold for a while what a call was granted, if it was, and give it back.
 
@@ -44,26 +44,26 @@ async def hold(
         release: the call that gives it back.
         told: returns what belongs to the grant, its fence first.
     """
-    if took(granted) and granted.result:
-        note_grant(granted, handle, told)
+    if succeeded(granted) and granted.result:
+        record_grant(granted, handle, grant_of)
         await asyncio.sleep(step.hold_ms / 1000)
-        ended = await caller.call(step, release, granted.result, give_back(caller, handle))
-        check_end(caller, ended, handle)
-    caller.objects.forget(handle)
+        release_record = await caller.call(step, release, granted.result, release_grant(caller, handle))
+        check_release(caller, release_record, handle)
+    caller.objects.return_handle(handle)
 
 
-def note_grant(granted: Record, handle: Any, told: Callable[[Any], Any] = attrgetter("fence")) -> None:
+def record_grant(granted: Record, handle: Any, grant_of: Callable[[Any], Any] = attrgetter("fence")) -> None:
     """Make what belongs to a grant the result of its call."""
     try:
-        granted.result = told(handle)
+        granted.result = grant_of(handle)
     except RaftcoordError:  # lost before it could be looked at
         granted.outcome, granted.return_at = Outcome.UNKNOWN, float("inf")
 
 
-async def give_back(caller: Caller, handle: Any) -> None:
+async def release_grant(caller: Caller, handle: Any) -> None:
     """Release what a handle holds, which must work; if it was lost, the handle must have said so."""
     is_lost = any(held.session.lost for held in handle._holdings)
-    if is_lost and not caller.objects.was_told_of_loss(handle):
+    if is_lost and not caller.objects.was_notified_of_loss(handle):
         caller.fail("told in time", f"{handle!r} was lost, and its holder was not told")
     try:
         released = await handle.release()
@@ -74,30 +74,30 @@ async def give_back(caller: Caller, handle: Any) -> None:
         raise OutcomeUnknown("a release was not answered in time")
 
 
-def check_end(caller: Caller, ended: Record, handle: Any) -> None:
+def check_release(caller: Caller, release_record: Record, handle: Any) -> None:
     """What was given back had not been lost, as far as its holder was told."""
-    if took(ended) and caller.objects.was_told_of_loss(handle):
-        caller.fail("one holder", f"{ended} worked although the loss was told")
+    if succeeded(release_record) and caller.objects.was_notified_of_loss(handle):
+        caller.fail("one holder", f"{release_record} worked although the loss was told")
 
 
-async def ask(caller: Caller, step: Step, kind: str, handle: Any, work: Awaitable[Any]) -> None:
+async def query_handle(caller: Caller, step: Step, kind: str, handle: Any, work: Awaitable[Any]) -> None:
     """Make a call on a handle that holds nothing."""
     await caller.call(step, kind, None, work)
-    caller.objects.forget(handle)
+    caller.objects.return_handle(handle)
 
 
 # By the log, and in the belief of the clients.
 
 
-class Believer(Protocol):
+class GrantHolder(Protocol):
     """A client, as far as this file knows it."""
 
     name: str
 
-    def beliefs(self) -> Iterable[Belief]: ...
+    def believed_grants(self) -> Iterable[BelievedGrant]: ...
 
 
-def check_beliefs(clients: Iterable[Believer], held: set[int], why: str) -> None:
+def check_believed_grants(clients: Iterable[GrantHolder], held: set[int], reason: str) -> None:
     """Check that each client that takes itself for a holder is one by the log.
 
     As the log never has two holders of what only one may hold, no two clients believe it at a time then.
@@ -110,11 +110,11 @@ def check_beliefs(clients: Iterable[Believer], held: set[int], why: str) -> None
         Violation: a client takes for its own what it has lost.
     """
     for client in clients:
-        for what, fence in client.beliefs():
+        for description, fence in client.believed_grants():
             if fence not in held:
                 raise Violation(
                     "one holder",
-                    f"{why}, and {client.name} takes itself for a holder of {what} with {fence=}",
+                    f"{reason}, and {client.name} takes itself for a holder of {description} with {fence=}",
                 )
 
 
@@ -124,7 +124,7 @@ def check_beliefs(clients: Iterable[Believer], held: set[int], why: str) -> None
 class Share(NamedTuple):
     """A part of something: so many of all that there are."""
 
-    what: str
+    resource: str
     parts: int = 1
     all_parts: int = 1
 
@@ -140,7 +140,7 @@ class Holding(NamedTuple):
     """A share that a caller had for a while."""
 
     share: Share
-    begin: float
+    start: float
     end: float
     fence: int
     client: str
@@ -155,10 +155,10 @@ def check_holds(records: list[Record], grants: Mapping[str, Grant]) -> None:
     Raises:
         Violation: it cannot have been so.
     """
-    granted = [r for r in records if r.kind in grants and took(r) and r.result and r.result is not True]
+    granted = [r for r in records if r.kind in grants and succeeded(r) and r.result and r.result is not True]
     _check_fences(granted)
     releases = {grant.release for grant in grants.values()}
-    ends = {(r.kind, r.name, r.argument): r for r in records if r.kind in releases and took(r)}
+    ends = {(r.kind, r.name, r.argument): r for r in records if r.kind in releases and succeeded(r)}
     by_object: dict[str, list[Holding]] = {}
     for record in granted:
         grant = grants[record.kind]
@@ -167,7 +167,7 @@ def check_holds(records: list[Record], grants: Mapping[str, Grant]) -> None:
             continue
         for share in grant.shares(record):
             holding = Holding(share, record.return_at, end.call_at, fence_of(record.result), record.client)
-            by_object.setdefault(share.what, []).append(holding)
+            by_object.setdefault(share.resource, []).append(holding)
     for holdings in by_object.values():
         _check_shares(holdings)
 
@@ -181,21 +181,21 @@ def _check_fences(grants: list[Record]) -> None:
     events: list[tuple[float, int, Record]] = []
     for grant in grants:
         events += [(grant.call_at, 0, grant), (grant.return_at, 1, grant)]
-    told = 0
-    told_at_call: dict[Record, int] = {}
+    highest_fence = 0
+    highest_fence_at_call: dict[Record, int] = {}
     for _, is_return, grant in sorted(events, key=lambda event: event[:2]):
         if not is_return:
-            told_at_call[grant] = told
+            highest_fence_at_call[grant] = highest_fence
             continue
-        if fence_of(grant.result) <= told_at_call[grant]:
-            raise Violation("fences grow", f"{grant} came after fence {told_at_call[grant]}")
-        told = max(told, fence_of(grant.result))
+        if fence_of(grant.result) <= highest_fence_at_call[grant]:
+            raise Violation("fences grow", f"{grant} came after fence {highest_fence_at_call[grant]}")
+        highest_fence = max(highest_fence, fence_of(grant.result))
 
 
 def _check_shares(holdings: list[Holding]) -> None:
     held: list[Holding] = []
-    for holding in sorted(holdings, key=lambda one: one.begin):
-        held = [other for other in held if other.end > holding.begin]
+    for holding in sorted(holdings, key=lambda one: one.start):
+        held = [other for other in held if other.end > holding.start]
         held.append(holding)
         if sum(one.share.parts for one in held) > holding.share.all_parts:
-            raise Violation("one holder", f"{holding.share.what} was held by these at a time: {held}")
+            raise Violation("one holder", f"{holding.share.resource} was held by these at a time: {held}")

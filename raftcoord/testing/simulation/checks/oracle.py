@@ -23,7 +23,7 @@ from raftcoord.objects.schedule.operations import TakeTurns
 from raftcoord.objects.store.operations import Commit
 from raftcoord.protocol.authorization import OpenTokenSession
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import Fullness, SetFullness, SetStoreLimit
+from raftcoord.protocol.fullness import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
 from raftcoord.protocol.requests import Command, entry_decoder
 from raftcoord.protocol.sessions import CloseSession, ExpireSessions, OpenSession
@@ -32,15 +32,15 @@ from raftcoord.testing.simulation.kinds.schedule import Schedules
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.cluster import ClusterModel
 from raftcoord.testing.simulation.model.store import (
-    Answer,
     Model,
-    Place,
+    ObjectKey,
+    OperationResult,
     Session,
     Wait,
     compare,
     has_unknown_numbers,
-    place_of,
-    was_seen,
+    matches_read,
+    object_key_of,
 )
 from raftcoord.testing.simulation.model.tokens import TokenModel
 from raftcoord.testing.world.violation import Violation
@@ -51,7 +51,7 @@ _decode: Final = entry_decoder(
     | ClusterModel.operations
     | TokenModel.operations
 )
-_UNANSWERED: Final = frozenset(
+_NON_FINAL_CODES: Final = frozenset(
     {Code.WAITING, Code.NOT_LEADER, Code.BUSY, Code.SHUTTING_DOWN, Code.SESSION_LOST}
 )
 
@@ -73,33 +73,35 @@ class Oracle:
         on_expired: Callable[[int], None] = lambda _: None,
     ) -> None:
         self.model = Model(MODELS)
-        self.model.is_guest = lambda session: self._only_reads(self.tokens.owners.get(session, ""))
+        self.model.is_read_only = lambda session: self._is_read_only(self.tokens.owners.get(session, ""))
         self.cluster = ClusterModel()
         self.tokens = TokenModel()
         self.model.owner_of, self.model.permits = self.tokens.owners.__getitem__, self.tokens.permits
         self.index = 0  # of the last entry taken in
-        self.answered_index = 0  # no client's answer shows anything newer
-        self.finals: dict[Key, tuple[int, Any, int]] = {}  # code, payload, index
+        self.acknowledged_index = 0  # no client's answer shows anything newer
+        self.final_results: dict[Key, tuple[int, Any, int]] = {}  # code, payload, index
         self._on_holders, self._on_expired = on_holders, on_expired
-        self._news: list[str] = []  # what an entry did to those who hold something
+        self._holder_changes: list[str] = []  # what an entry did to those who hold something
         self._nonces: dict[bytes, int] = {}
         self.ttls_ms: Container[int] = range(1 << 63)  # what sessions may have
         self.last_number = 0  # that was given out: a session, a revision, a fence
         # Of a transaction: each change serves waits, which get numbers between those of the changes.
         self._floor: int | None = None
-        self._named: int | None = None  # the number that the machine named in the answer at hand
-        self._versions: dict[Place, list[tuple[int, Any]]] = {}
+        self._assigned_number: int | None = None  # the number that the machine named in the answer at hand
+        self._versions: dict[ObjectKey, list[tuple[int, Any]]] = {}
 
     def __repr__(self) -> str:
-        return f"<Oracle index={self.index} answered={self.answered_index} finals={len(self.finals)}>"
+        return (
+            f"<Oracle index={self.index} answered={self.acknowledged_index} finals={len(self.final_results)}>"
+        )
 
     # The log.
 
-    def take_no_op(self, index: int) -> None:
+    def apply_no_op(self, index: int) -> None:
         """An entry without commands."""
         self.index = index
 
-    def take(self, index: int, payload: bytes, applied: Applied) -> None:
+    def apply_entry(self, index: int, payload: bytes, applied: Applied) -> None:
         """Take in the next entry with what a machine made of it. Raises Violation."""
         self.index = index
         now_ms, commands = _decode(payload)
@@ -109,40 +111,44 @@ class Oracle:
             raise Violation("machine", f"{len(applied.results)} results for {len(commands)} commands")
         self.model.version = self.cluster.version
         self.model.sent_to_read = {
-            (one.session, one.sequence) for one in applied.completed if one.code == Code.READ_AGAIN
+            (completion.session, completion.sequence)
+            for completion in applied.completed
+            if completion.code == Code.READ_AGAIN
         }
-        self.model.served = {(one.session, one.sequence): n for n, one in enumerate(applied.completed)}
+        self.model.served = {
+            (completion.session, completion.sequence): n for n, completion in enumerate(applied.completed)
+        }
         self.model.advance(now_ms)
         served = self._compare_effects(self.model.effects, applied.completed)
         for command, result in zip(commands, applied.results, strict=True):
             self._floor = self.last_number if isinstance(command.operation, Commit) else None
-            self._take_command(command, result, ended)
+            self._apply_command(command, result, ended)
             served += self._compare_effects(self.model.effects, applied.completed[served:])
         self._floor = None
         if ended != applied.ended:
             raise Violation("machine", f"sessions {applied.ended} ended, not {ended}, at index {index}")
         if served < len(applied.completed):
             raise Violation("machine", f"served at index {index}: {applied.completed[served:]}")
-        if (bound := limits.passed(self.model)) is not None:
+        if (bound := limits.exceeded_limit(self.model)) is not None:
             raise Violation("bounds", f"at index {index} the store has more than it may have: {bound}")
-        self._note_versions()
+        self._record_versions()
         if ended:
-            self._news.append(f"sessions {ended} ended")
-        if self._news:
-            news, self._news = "; ".join(self._news), []
-            self._on_holders(self.model.fences(), f"at index {index} {news}")
+            self._holder_changes.append(f"sessions {ended} ended")
+        if self._holder_changes:
+            changes, self._holder_changes = "; ".join(self._holder_changes), []
+            self._on_holders(self.model.fences(), f"at index {index} {changes}")
 
-    def _take_command(
+    def _apply_command(
         self, command: Command[Operation[Any]], result: tuple[int, Any], ended: list[int]
     ) -> None:
         session, sequence, operation = command.session, command.sequence, command.operation
         if isinstance(operation, OpenSession | OpenTokenSession):
             self.model.effects = []
-            self._open(operation, result)
+            self._open_session(operation, result)
             return
         if isinstance(operation, SetFullness):
             self.model.effects = []
-            self.model.fullness = Fullness(operation.fullness)
+            self.model.fullness = QuotaState(operation.fullness)
             return
         if isinstance(operation, TakeTurns):
             self.model.effects = []
@@ -158,22 +164,30 @@ class Oracle:
             return
         if isinstance(operation, LeaderOperation) and type(operation) in TokenModel.operations:
             self._compare(self.tokens.apply(operation), result, f"{operation!r:.200} at index {self.index}")
-            lost = [one for one in self.model.sessions if self.tokens.owners[one] in self.tokens.lost]
+            lost = [
+                session_id
+                for session_id in self.model.sessions
+                if self.tokens.owners[session_id] in self.tokens.lost
+            ]
             ended += lost
             # Nobody waits for the clients to notice it: until then, only the fences protect what they held.
             held = [hold for kind in self.model.kinds.values() for hold in kind.held()]
-            self.model.void += [hold.fence for hold in held if hold.session in lost]
+            self.model.voided_fences += [hold.fence for hold in held if hold.session in lost]
             self.model.end(lost)
             self._forget_nonces()
             return
         if isinstance(operation, ExpireSessions):
             # `ended` may hold sessions that an earlier command of this entry closed: they did not expire.
-            expired = [one for one in dict.fromkeys(operation.sessions) if one in self.model.sessions]
+            expired = [
+                session_id
+                for session_id in dict.fromkeys(operation.sessions)
+                if session_id in self.model.sessions
+            ]
             ended += expired
             self.model.expired.update(expired)
             self.model.end(operation.sessions)
-            for one in expired:
-                self._on_expired(one)
+            for session_id in expired:
+                self._on_expired(session_id)
             self._forget_nonces()
             return
         if isinstance(operation, CloseSession) and session in self.model.sessions:
@@ -185,30 +199,30 @@ class Oracle:
         self._forget_nonces()
         self._compare(expected, result, f"{command!r:.200} at index {self.index}")
         if result[0] != Code.WAITING and session:
-            self._finish((session, sequence), operation, result)
+            self._record_result((session, sequence), operation, result)
 
-    def _finish(self, key: Key, operation: Operation[Any], result: tuple[int, Any]) -> None:
-        named, self._named = self._named, None
-        if key in self.finals and self.finals[key][:2] not in limits.NOT_STORED:
+    def _record_result(self, key: Key, operation: Operation[Any], result: tuple[int, Any]) -> None:
+        assigned, self._assigned_number = self._assigned_number, None
+        if key in self.final_results and self.final_results[key][:2] not in limits.NOT_STORED:
             return
-        self.finals[key] = (result[0], result[1], self.index)
-        if named is not None and named in self.model.fences():
+        self.final_results[key] = (result[0], result[1], self.index)
+        if assigned is not None and assigned in self.model.fences():
             what = name_of(type(operation))
-            self._news.append(f"{what} of session {key[0]} was granted {result[1]!r:.80}")
+            self._holder_changes.append(f"{what} of session {key[0]} was granted {result[1]!r:.80}")
 
-    def _open(self, operation: OpenSession | OpenTokenSession, result: tuple[int, Any]) -> None:
+    def _open_session(self, operation: OpenSession | OpenTokenSession, result: tuple[int, Any]) -> None:
         (code, session), nonce = result, operation.nonce
-        known = self._nonces.get(nonce)
-        owner = self.tokens.opened(operation, known)
+        existing_session = self._nonces.get(nonce)
+        owner = self.tokens.owner_of_new_session(operation, existing_session)
         if owner is None:
             self._compare((Code.UNAUTHENTICATED, None), result, f"a session of another's at {self.index}")
             return
-        is_full = self.model.counts()["sessions"] >= limits.SESSIONS_MAX or self._only_reads(owner)
-        if code == Code.LIMIT and known is None and is_full:
+        is_full = self.model.counts()["sessions"] >= limits.SESSIONS_MAX or self._is_read_only(owner)
+        if code == Code.LIMIT and existing_session is None and is_full:
             return
-        if code != Code.OK or (known is not None and known != session):
-            raise Violation("machine", f"session {known} is opened again as {result}")
-        if known is None:
+        if code != Code.OK or (existing_session is not None and existing_session != session):
+            raise Violation("machine", f"session {existing_session} is opened again as {result}")
+        if existing_session is None:
             if operation.ttl_ms not in self.ttls_ms:
                 text = f"session {session} has {operation.ttl_ms} ms, outside the bounds {self.ttls_ms}"
                 raise Violation("a session has its time", text)
@@ -217,8 +231,8 @@ class Oracle:
             self.model.sessions[session] = Session(operation.client_name)
             self.tokens.owners[session] = owner
 
-    def _only_reads(self, owner: str) -> bool:
-        return self.cluster.version > 2 and self.tokens.only_reads(owner)
+    def _is_read_only(self, owner: str) -> bool:
+        return self.cluster.version > 2 and self.tokens.is_read_only(owner)
 
     def _forget_nonces(self) -> None:
         if len(self._nonces) != len(self.model.sessions):
@@ -226,27 +240,29 @@ class Oracle:
                 nonce: session for nonce, session in self._nonces.items() if session in self.model.sessions
             }
 
-    def _compare_effects(self, effects: list[tuple[Wait, Answer]], completed: list[Completed]) -> int:
+    def _compare_effects(
+        self, effects: list[tuple[Wait, OperationResult]], completed: list[Completed]
+    ) -> int:
         """Hold the first of what the machine completed against the model; return how many these are."""
-        expected: dict[tuple[str, bytes], list[tuple[Wait, Answer]]] = {}
+        expected: dict[tuple[str, bytes], list[tuple[Wait, OperationResult]]] = {}
         waits: dict[Key, Wait] = {}
-        for wait, answer in effects:
-            expected.setdefault(wait.place, []).append((wait, answer))
+        for wait, result in effects:
+            expected.setdefault(wait.object_key, []).append((wait, result))
             waits[wait.session, wait.sequence] = wait
         for session, sequence, code, payload in completed[: len(effects)]:
             where = f"session {session} sequence {sequence} at index {self.index}"
             served = waits.get((session, sequence))
-            line = expected.get(served.place) if served is not None else None
-            if served is None or not line:
+            wait_queue = expected.get(served.object_key) if served is not None else None
+            if served is None or not wait_queue:
                 raise Violation("machine", f"{where} is served, and should wait")
-            wait, answer = line.pop(0)
+            wait, result = wait_queue.pop(0)
             if wait is not served:
                 raise Violation("first in, first out", f"{where} is served before {wait.session}")
-            self._compare(answer, (code, payload), where)
-            self._finish((session, sequence), wait.operation, (code, payload))
-        left = [wait for line in expected.values() for wait, _ in line]
-        if left:
-            raise Violation("machine", f"not served at index {self.index}: {left}")
+            self._compare(result, (code, payload), where)
+            self._record_result((session, sequence), wait.operation, (code, payload))
+        unserved = [wait for wait_queue in expected.values() for wait, _ in wait_queue]
+        if unserved:
+            raise Violation("machine", f"not served at index {self.index}: {unserved}")
         return len(effects)
 
     def _compare(self, expected: Any, actual: Any, where: str) -> None:
@@ -257,7 +273,7 @@ class Oracle:
         before = self.last_number if self._floor is None else self._floor
         if type(number) is not int or number <= before:
             raise Violation("fences grow", f"{where}: {number} after {before}")
-        self.last_number, self._named = max(self.last_number, number), number
+        self.last_number, self._assigned_number = max(self.last_number, number), number
 
     def check_holds_nothing(self, session: int) -> None:
         """The client of a session has released and confirmed all that it ever got."""
@@ -267,82 +283,82 @@ class Oracle:
 
     # What could be read when.
 
-    def _note_versions(self) -> None:
-        versions, now = self._versions, {place: self.model.state(place) for place in self.model.places()}
-        for place in {**versions, **now}:
-            state = now.get(place)
-            history = versions.setdefault(place, [])
+    def _record_versions(self) -> None:
+        versions, now = self._versions, {key: self.model.state(key) for key in self.model.object_keys()}
+        for key in {**versions, **now}:
+            state = now.get(key)
+            history = versions.setdefault(key, [])
             if (history[-1][1] if history else None) != state:
                 history.append((self.index, state))
 
     def final_reads(self) -> Iterator[Operation[Any]]:
         """Yield what replicas must answer as the model does when a run is over, about all that ever was."""
-        for place in self._versions:
-            yield from self.model.final_reads(place)
+        for key in self._versions:
+            yield from self.model.final_reads(key)
 
-    def _seen_by_read(self, operation: Operation[Any], answer: tuple[int, Any], oldest: int) -> int | None:
+    def _seen_by_read(self, operation: Operation[Any], response: tuple[int, Any], oldest: int) -> int | None:
         """Return the index since which the state was as a read saw it, or None when it never was."""
-        history: list[tuple[int, Any]] = [(0, None), *self._versions.get(place_of(operation), [])]
+        history: list[tuple[int, Any]] = [(0, None), *self._versions.get(object_key_of(operation), [])]
         until = self.index
-        position, fitting = len(history) - 1, []
+        position, matches = len(history) - 1, []
         while until >= oldest:
             since, state = history[position]
             expected = self.model.read_in(state, operation)
-            if was_seen(expected, answer, learns=False):
-                fitting.append((since, expected))
+            if matches_read(expected, response, learns=False):
+                matches.append((since, expected))
             until, position = since - 1, position - 1
         # A list without values fits every state of a variable whose revision is not known yet.
-        if len(fitting) > 1 and any(has_unknown_numbers(expected) for _, expected in fitting):
-            return fitting[-1][0]
-        return next((since for since, expected in fitting if was_seen(expected, answer)), None)
+        if len(matches) > 1 and any(has_unknown_numbers(expected) for _, expected in matches):
+            return matches[-1][0]
+        return next((since for since, expected in matches if matches_read(expected, response)), None)
 
     # Clients.
 
-    def check_answer(
+    def check_response(
         self, key: Key, operation: Operation[Any], code: int, payload: Any, sent_index: int
     ) -> None:
         """Hold an answer that a client waits for against the log.
 
         Args:
-            sent_index: `answered_index` when the request was first sent.
+            sent_index: `acknowledged_index` when the request was first sent.
 
         Raises:
             Violation: the log says otherwise.
         """
         # What a release has brought is refused before the log until the version has risen.
         is_too_new = code == Code.UPGRADE_NEEDED and operation.since > 1
-        if code in _UNANSWERED or is_too_new:
+        if code in _NON_FINAL_CODES or is_too_new:
             return
         where = f"{name_of(type(operation))} session {key[0]} sequence {key[1]}"
         if code == Code.STALE:
             raise Violation("once", f"{where} is awaited, and was taken for a late duplicate")
-        answer = (code, payload)
-        final = self.finals.get(key)
-        if final is not None and _same(final[:2], answer):
+        response = (code, payload)
+        final = self.final_results.get(key)
+        if final is not None and _deep_equal(final[:2], response):
             if final[2] <= sent_index:
                 raise Violation("real time", f"{where} took effect at {final[2]}, sent after {sent_index}")
-            self.answered_index = max(self.answered_index, final[2])
+            self.acknowledged_index = max(self.acknowledged_index, final[2])
         elif operation.is_read:
-            since = self._seen_by_read(operation, (code, _listed(payload)), sent_index)
+            since = self._seen_by_read(operation, (code, _as_list(payload)), sent_index)
             if since is None:
                 raise Violation(
                     "linearizable reads",
-                    f"{where} saw {answer!r:.200}, which was not so since index {sent_index}",
+                    f"{where} saw {response!r:.200}, which was not so since index {sent_index}",
                 )
-            self.answered_index = max(self.answered_index, since)
+            self.acknowledged_index = max(self.acknowledged_index, since)
         elif final is None:
             raise Violation(
-                "acknowledged, so committed", f"{where} got {answer!r:.200}; nothing is in the log"
+                "acknowledged, so committed", f"{where} got {response!r:.200}; nothing is in the log"
             )
         else:
-            raise Violation("once", f"{where} got {answer!r:.200}, the log says {final[:2]!r:.200}")
+            raise Violation("once", f"{where} got {response!r:.200}, the log says {final[:2]!r:.200}")
 
 
-def _listed(value: Any) -> Any:
+def _as_list(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _same(one: Any, other: Any) -> bool:
+def _deep_equal(one: Any, other: Any) -> bool:
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(_same, one, other))
+        return len(one) == len(other) and all(map(_deep_equal, one, other))
     return bool(one == other)

@@ -16,8 +16,8 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.machine import Machine
-from raftcoord.protocol.fullness import Fullness
-from raftcoord.testing.raft_checks.probe import forgotten_deadlines, size_of_store, state_of
+from raftcoord.protocol.fullness import QuotaState
+from raftcoord.testing.raft_checks.probe import size_of_store, state_of, untracked_deadlines
 from raftcoord.testing.simulation.checks.oracle import Oracle
 from raftcoord.testing.simulation.model.store import compare
 from raftcoord.testing.world.violation import Violation
@@ -41,7 +41,7 @@ class StateChecks:
     def __repr__(self) -> str:
         return f"<StateChecks entries={len(self._indexes)} digests={len(self._digests)}>"
 
-    def started(self, name: str) -> None:
+    def on_started(self, name: str) -> None:
         """A replica begins with an empty machine."""
         self._counts[name] = 0
 
@@ -56,7 +56,7 @@ class StateChecks:
                 )
             self._indexes.append(index)
             self._outcomes.append(outcome)
-            self.oracle.take(index, payload, applied)
+            self.oracle.apply_entry(index, payload, applied)
         elif index != self._indexes[count]:
             raise Violation(
                 "applied once and in order", f"{name} applies {index}, not {self._indexes[count]}"
@@ -87,17 +87,17 @@ class StateChecks:
         self._compare_state("a backup", bisect_right(self._indexes, index), machine)
 
     def _compare_state(self, name: str, count: int, machine: Machine) -> None:
-        counted_anew = size_of_store(machine)
-        if machine.store_bytes != counted_anew:
+        recounted_bytes = size_of_store(machine)
+        if machine.store_bytes != recounted_bytes:
             raise Violation(
                 "the store knows its size",
-                f"{name} counts {machine.store_bytes} bytes, and has {counted_anew}",
+                f"{name} counts {machine.store_bytes} bytes, and has {recounted_bytes}",
             )
-        if forgotten := forgotten_deadlines(machine):
+        if forgotten := untracked_deadlines(machine):
             raise Violation("told in time", f"{name} will never end {forgotten}, which have a time to live")
         digest = zlib.crc32(_encode(state_of(machine)))
-        known = self._digests.setdefault(count, digest)
-        if known != digest:
+        expected_digest = self._digests.setdefault(count, digest)
+        if expected_digest != digest:
             last = self._indexes[count - 1] if count else 0
             raise Violation("same log, same state", f"{name}: another state after entry {last}")
 
@@ -108,13 +108,13 @@ class StateChecks:
             sizes = {name: (len(data), zlib.crc32(data)) for name, data in snapshots.items()}
             raise Violation("same log, same state", f"snapshots differ at the end: {sizes}")
 
-    def check_fullness(self, machines: dict[str, Machine], store_bytes_max: int) -> None:
+    def check_quota_state(self, machines: dict[str, Machine], store_bytes_max: int) -> None:
         """A store that is well below its limit must not be full, and one above it must be; at rest only."""
         for name, machine in machines.items():
-            held, is_full = machine.filled_bytes, machine.fullness is not Fullness.HAS_ROOM
+            held, is_full = machine.quota_used_bytes, machine.quota_state is not QuotaState.HAS_ROOM
             has_room = not store_bytes_max or held < FULL_ENDS_AT * store_bytes_max
             if (has_room and is_full) or (not has_room and held >= store_bytes_max and not is_full):
-                text = f"{name} holds {held} of {store_bytes_max} bytes, and is {machine.fullness.name}"
+                text = f"{name} holds {held} of {store_bytes_max} bytes, and is {machine.quota_state.name}"
                 raise Violation("full is a state", text)
 
     def compare_with_model(self, machines: dict[str, Machine]) -> None:

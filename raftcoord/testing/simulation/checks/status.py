@@ -22,7 +22,7 @@ _HAS_METRICS: Final = find_spec("prometheus_client") is not None
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def wrong_status(name: str, server: ReplicaServer) -> Iterator[str]:
+def status_problems(name: str, server: ReplicaServer) -> Iterator[str]:
     """Ask a replica how it is; yield what may be so for a moment only. Raises Violation for the rest."""
     try:
         status = server.status()
@@ -38,7 +38,7 @@ def wrong_status(name: str, server: ReplicaServer) -> Iterator[str]:
         yield f"says that it is ready, and waits for {status['missing']}"
 
 
-def check_metrics(name: str, server: ReplicaServer, seen: dict[Any, float]) -> None:
+def check_metrics(name: str, server: ReplicaServer, previous_values: dict[Any, float]) -> None:
     """Collect the metrics of a replica, if the packages for that are installed.
 
     Args:
@@ -56,9 +56,9 @@ def check_metrics(name: str, server: ReplicaServer, seen: dict[Any, float]) -> N
     for sample in samples:
         key = sample.name, *sample.labels.values()
         if sample.name.endswith(("_total", "_count", "_bucket")):
-            if sample.value < seen.get(key, 0):
-                raise Violation("how a replica is", f"{name} counts {sample}, and had {seen[key]}")
-            seen[key] = sample.value
-        told = status.get(sample.name.removeprefix("raftcoord_"))
-        if not sample.labels and type(told) is int and told != sample.value:
-            raise Violation("how a replica is", f"{name} has {sample}, and says {told} in its status")
+            if sample.value < previous_values.get(key, 0):
+                raise Violation("how a replica is", f"{name} counts {sample}, and had {previous_values[key]}")
+            previous_values[key] = sample.value
+        status_value = status.get(sample.name.removeprefix("raftcoord_"))
+        if not sample.labels and type(status_value) is int and status_value != sample.value:
+            raise Violation("how a replica is", f"{name} has {sample}, and says {status_value} in its status")

@@ -17,8 +17,8 @@ from typing import Any, Final, TypeVar
 
 from raftcoord.backup.restore import NUMBERS_PER_MS
 from raftcoord.client.net.connection import ClientLink
-from raftcoord.client.net.handshake import is_hello, say_hello
-from raftcoord.client.net.resolver import HostNames
+from raftcoord.client.net.handshake import connect_and_handshake, is_hello
+from raftcoord.client.net.resolver import Resolver
 from raftcoord.machine import Machine
 from raftcoord.objects.lock.operations import Acquire
 from raftcoord.objects.topic.operations import Publish, Read, Status
@@ -29,7 +29,7 @@ from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import OpenSession
-from raftcoord.protocol.tokens import NO_BEARER, SECRET_BEARER
+from raftcoord.protocol.tokens import ANONYMOUS, SECRET_PRINCIPAL
 from raftcoord.runtime import Runtime
 from raftcoord.storage.snapshot.file_format import read_chunks, read_header
 from raftcoord.testing.simulation.checks.oracle import Oracle
@@ -39,12 +39,14 @@ from raftcoord.testing.world.disk import HostDisk, ProcessDisk
 from raftcoord.testing.world.hosts import SimRng
 from raftcoord.testing.world.network import HostNetwork, SimNetwork
 from raftcoord.testing.world.process import Process, SimClock
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.violation import Violation
 
 NAME: Final = "o1"
 NUMBER: Final = 200  # of its processes, in the hash of a run
-LIMIT_S: Final = 4.0  # for each answer: longer than a replica takes to say that it is not ready yet
+RESPONSE_TIMEOUT_S: Final = (
+    4.0  # for each answer: longer than a replica takes to say that it is not ready yet
+)
 PAUSE_S: Final = 0.05
 STARTED_AT_MS: Final = 1_790_000_000_000  # when the world began, by the wall clock
 
@@ -66,7 +68,7 @@ class Backup:
     def size(self) -> int:
         return len(self._data)
 
-    def restored(self) -> tuple[int, Machine]:
+    def restore(self) -> tuple[int, Machine]:
         """Return the last entry that it covers, and its state. Raises Violation."""
         machine = machine_of(NEXT_RELEASE)  # which reads those of both releases
         try:
@@ -113,11 +115,11 @@ class BackupTaker:
         """The process that takes a backup, if there is one."""
         return [self._process]
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Take a backup, unless one is under way."""
         if self._process is not None:
             return
-        rng = stream(self._seed, NAME, len(self.taken))
+        rng = seeded_rng(self._seed, NAME, len(self.taken))
         self._process = process = Process(
             self._scheduler, name=NAME, number=NUMBER, clock=self._clock, rng=rng
         )
@@ -135,53 +137,57 @@ class BackupTaker:
         self._network.process_died(NAME)
 
     async def _main(self, process: Process, runtime: Runtime) -> None:
-        known = self._oracle.answered_index
-        key, begun = runtime.rng.token(16), dict[str, None]()
-        data = await _repeated(lambda: self._fetch(runtime, key, begun))
-        for address in begun:  # else replicas would keep files open for a while
-            await _repeated(partial(self._end, runtime, address, key))
+        acknowledged_index = self._oracle.acknowledged_index
+        key, started_on = runtime.rng.token(16), dict[str, None]()
+        data = await _retry(lambda: self._fetch(runtime, key, started_on))
+        for address in started_on:  # else replicas would keep files open for a while
+            await _retry(partial(self._end_backup, runtime, address, key))
         backup = Backup(data)
         self.taken.append(backup)
-        self._scheduler.check(self._check, backup, known)
+        self._scheduler.check(self._check, backup, acknowledged_index)
         process.kill()
 
-    def _check(self, backup: Backup, known: int) -> None:
-        index, machine = backup.restored()
-        if index < known:
-            raise Violation("backups", f"one ends at entry {index}; entry {known} was known before it began")
+    def _check(self, backup: Backup, acknowledged_index: int) -> None:
+        index, machine = backup.restore()
+        if index < acknowledged_index:
+            raise Violation(
+                "backups", f"one ends at entry {index}; entry {acknowledged_index} was known before it began"
+            )
         self._on_state(index, machine)
 
-    async def _end(self, runtime: Runtime, address: str, key: bytes) -> bool | None:
+    async def _end_backup(self, runtime: Runtime, address: str, key: bytes) -> bool | None:
         """Let a replica close its file; None if this has to be repeated."""
         if address not in self._addresses():
             return True  # it is gone for good
-        return None if await _ask_once(runtime, address, ["backup_end", key]) is None else True
+        return None if await _request_once(runtime, address, ["backup_end", key]) is None else True
 
-    async def _fetch(self, runtime: Runtime, key: bytes, begun: dict[str, None]) -> bytes | None:
+    async def _fetch(self, runtime: Runtime, key: bytes, started_on: dict[str, None]) -> bytes | None:
         """Try all replicas once; return the file from the first that leads, or None if it stops."""
         for address in self._addresses():
             data = b""
-            connection = await _connected(runtime, address)
+            connection = await _connect(runtime, address)
             if connection is None:
                 continue
-            begun[address] = None
+            started_on[address] = None
             try:
-                while (answer := await _ask(connection, ["backup_begin", key])) == (Code.OK, None):
+                while (response := await _request(connection, ["backup_begin", key])) == (Code.OK, None):
                     pass
-                while answer is not None and answer[0] == Code.OK:
-                    answer = await _ask(connection, ["backup_read", key, len(data)])
-                    if answer == (Code.OK, b""):
-                        if _verifies(Backup(data)):
+                while response is not None and response[0] == Code.OK:
+                    response = await _request(connection, ["backup_read", key, len(data)])
+                    if response == (Code.OK, b""):
+                        if _is_intact(Backup(data)):
                             return data
-                        await _ask(connection, ["backup_end", key])  # so that the replica writes another one
+                        await _request(
+                            connection, ["backup_end", key]
+                        )  # so that the replica writes another one
                         return None
-                    data += answer[1] if answer is not None and answer[0] == Code.OK else b""
+                    data += response[1] if response is not None and response[0] == Code.OK else b""
             finally:
                 connection.close()
         return None
 
 
-def _verifies(backup: Backup) -> bool:
+def _is_intact(backup: Backup) -> bool:
     """Whether all parts are as they were written: an operator's tool checks that, too."""
     try:
         read_header(backup)
@@ -192,7 +198,7 @@ def _verifies(backup: Backup) -> bool:
     return True
 
 
-async def _repeated(attempt: Callable[[], Awaitable[_T | None]]) -> _T:
+async def _retry(attempt: Callable[[], Awaitable[_T | None]]) -> _T:
     """Return what the first attempt yields that succeeds."""
     while True:
         result = await attempt()
@@ -201,22 +207,24 @@ async def _repeated(attempt: Callable[[], Awaitable[_T | None]]) -> _T:
         await asyncio.sleep(PAUSE_S)
 
 
-async def _ask_once(runtime: Runtime, address: str, request: list[Any]) -> tuple[int, Any] | None:
+async def _request_once(runtime: Runtime, address: str, request: list[Any]) -> tuple[int, Any] | None:
     """Make a request on a connection of its own; return code and payload of the answer, if there is one."""
-    connection = await _connected(runtime, address)
+    connection = await _connect(runtime, address)
     if connection is None:
         return None
     try:
-        return await _ask(connection, request)
+        return await _request(connection, request)
     finally:
         connection.close()
 
 
-async def _connected(runtime: Runtime, address: str) -> ClientLink | None:
+async def _connect(runtime: Runtime, address: str) -> ClientLink | None:
     """Return a connection to a replica that accepts it."""
     try:
-        [place] = await HostNames(runtime.network).places([address])
-        connection, message, _ = await say_hello(runtime, place, "observer", {}, LIMIT_S)
+        [place] = await Resolver(runtime.network).resolve([address])
+        connection, message, _ = await connect_and_handshake(
+            runtime, place, "observer", {}, RESPONSE_TIMEOUT_S
+        )
     except (TimeoutError, OSError):
         return None
     if is_hello(message) and message[2] == Code.OK and connection.is_open:
@@ -225,19 +233,19 @@ async def _connected(runtime: Runtime, address: str) -> ClientLink | None:
     return None
 
 
-async def _ask(connection: ClientLink, request: list[Any]) -> tuple[int, Any] | None:
+async def _request(connection: ClientLink, request: list[Any]) -> tuple[int, Any] | None:
     """Return code and payload of the answer; None if there is none."""
-    answer: asyncio.Future[tuple[int, Any] | None] = asyncio.get_running_loop().create_future()
+    response: asyncio.Future[tuple[int, Any] | None] = asyncio.get_running_loop().create_future()
 
     def resolve(message: Any) -> None:
-        if not answer.done():
-            answer.set_result(None if message is None else (message[1], message[2]))
+        if not response.done():
+            response.set_result(None if message is None else (message[1], message[2]))
 
     connection.on_message, connection.on_closed = resolve, lambda: resolve(None)
     connection.send(encode_frame([-1, *request]))
     try:
-        async with asyncio.timeout(LIMIT_S):
-            return await answer
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+            return await response
     except TimeoutError:
         return None
 
@@ -249,21 +257,23 @@ def check_restores(backups: list[Backup], oracle: Oracle, now_s: float) -> None:
         Violation: something that the old cluster gave out could be taken for something of a new one.
     """
     topics = oracle.model.of(Topics)
-    given = {name: ends for name in topics.ever if (ends := max(_ends_of(topics, name), default=0))}
-    highest = max(oracle.last_number, *given.values(), 0)
+    end_offsets = {name: ends for name in topics.history if (ends := max(_ends_of(topics, name), default=0))}
+    highest = max(oracle.last_number, *end_offsets.values(), 0)
     now_ms = STARTED_AT_MS + int(now_s * 1000)
     for backup in backups:
-        for again in range(2):
-            _, machine = backup.restored()
+        for attempt_number in range(2):
+            _, machine = backup.restore()
             try:
-                before = _messages_of(machine, topics.ever)
-                for _ in range(1 + again):  # a cluster may be restored before anything has happened in it
+                before = _messages_of(machine, topics.history)
+                for _ in range(
+                    1 + attempt_number
+                ):  # a cluster may be restored before anything has happened in it
                     now_ms += 1
-                    machine.begin_anew(now_ms * NUMBERS_PER_MS)
-                    if (after := _messages_of(machine, topics.ever)) != before:
+                    machine.reset_for_restore(now_ms * NUMBERS_PER_MS)
+                    if (after := _messages_of(machine, topics.history)) != before:
                         raise Violation("restores", f"of the messages {before}, {after} are left")
                 is_at_rest = machine.is_at_rest
-                numbers = _numbers_of(machine, list(given))
+                numbers = _numbers_of(machine, list(end_offsets))
             except Violation:
                 raise
             except Exception as error:  # of the machine, which must have none
@@ -282,8 +292,8 @@ def _messages_of(machine: Machine, topics: Iterable[bytes]) -> list[tuple[bytes,
     messages = []
     for name in topics:
         (offset, end, _) = _read(machine, Status(name))
-        while offset < end and (answer := _read(machine, Read(name, offset, 1))) is not None:
-            offset, _, (value,) = answer
+        while offset < end and (response := _read(machine, Read(name, offset, 1))) is not None:
+            offset, _, (value,) = response
             messages.append((name, offset - 1, value))
     return messages
 
@@ -295,7 +305,7 @@ def _read(machine: Machine, operation: Operation[Any]) -> Any:
 
 
 def _ends_of(topics: Topics, name: bytes) -> Iterator[int]:
-    for topic in topics.ever[name]:
+    for topic in topics.history[name]:
         if topic.start.value is not None:
             yield topic.start.value + len(topic.messages)
 
@@ -306,8 +316,8 @@ def _numbers_of(machine: Machine, topics: list[bytes]) -> list[int]:
     What the limits of the cluster refuse, because it was full when it was backed up, has no number.
     """
     opening: OpenSession | OpenTokenSession = OpenSession(bytes(16), 1000, "new")
-    if not machine.tokens.admits(NO_BEARER):
-        opening = OpenTokenSession(bytes(16), 1000, "new", SECRET_BEARER)
+    if not machine.tokens.admits(ANONYMOUS):
+        opening = OpenTokenSession(bytes(16), 1000, "new", SECRET_PRINCIPAL)
     session = machine.apply(0, [Command(0, 0, 0, opening)]).results[0][1]
     operations = [Acquire([b"new"], 1, False), Set(b"new", b"\x01")]
     operations += [Publish(name, 10, 1000, 0, [b"\x01"]) for name in (*topics, b"new")]

@@ -16,39 +16,39 @@ from raftcoord.runtime import Disk
 from raftcoord.storage.journal.batch_format import PLAIN
 from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segment_number
 from raftcoord.storage.journal.synced_mark import SyncedMark
-from raftcoord.testing.raft_checks.probe import MARK
+from raftcoord.testing.raft_checks.probe import SYNCED_MARK_PATH
 from raftcoord.testing.world.faulty_disk import PAGE_BYTES, FaultyDisk
 
 JOURNAL = "/data/journal"
 SNAPSHOTS = "/data/snapshots"
-PROMISE = "/data/promise"
-GIVING_UP, GIVEN_UP = "/data/giving_up", "/data/given_up"
-STARTS = "/data/starts"
-SMALL = ("/data/identity", STARTS, PROMISE, MARK)
+VOTE_FLOOR_PATH = "/data/promise"
+REJOIN_MARKER_PATH, ABANDONED_DIR = "/data/giving_up", "/data/given_up"
+BOOT_HISTORY_PATH = "/data/starts"
+METADATA_FILES = ("/data/identity", BOOT_HISTORY_PATH, VOTE_FLOOR_PATH, SYNCED_MARK_PATH)
 
 
-class Damage(Protocol):
+class Corruption(Protocol):
     """What is wrong on a disk."""
 
     @property
     def path(self) -> str: ...
 
     @property
-    def whole(self) -> bytes:
+    def original(self) -> bytes:
         """What was there before."""
 
-    def begin(self, disk: FaultyDisk) -> None:
+    def inject(self, disk: FaultyDisk) -> None:
         """Let it happen."""
 
     def repair(self, disk: FaultyDisk) -> None:
         """Undo it."""
 
-    def is_there(self, disk: FaultyDisk) -> bool:
+    def is_present(self, disk: FaultyDisk) -> bool:
         """Whether a replica that uses the file as it is would be wrong."""
 
 
 @dataclass(frozen=True, slots=True)
-class Rot:
+class BitFlip:
     """A byte of a file that one of its bits turns into another one.
 
     Attributes:
@@ -61,9 +61,9 @@ class Rot:
     good: int
     bad: int
     start: int
-    whole: bytes = field(repr=False)
+    original: bytes = field(repr=False)
 
-    def begin(self, disk: FaultyDisk) -> None:
+    def inject(self, disk: FaultyDisk) -> None:
         """Flip the bit."""
         self._put(disk, self.bad)
 
@@ -71,11 +71,11 @@ class Rot:
         """Flip it back."""
         self._put(disk, self.good)
 
-    def is_there(self, disk: FaultyDisk) -> bool:
+    def is_present(self, disk: FaultyDisk) -> bool:
         """Whether what it was in is still there, with the flipped bit."""
-        inode, spoiled = disk.files.get(self.path), bytearray(self.whole)
-        spoiled[self.offset - self.start] = self.bad
-        return inode is not None and inode.current[self.start : self.start + len(spoiled)] == spoiled
+        inode, corrupted = disk.files.get(self.path), bytearray(self.original)
+        corrupted[self.offset - self.start] = self.bad
+        return inode is not None and inode.current[self.start : self.start + len(corrupted)] == corrupted
 
     def _put(self, disk: FaultyDisk, value: int) -> None:
         inode = disk.files.get(self.path)
@@ -90,9 +90,9 @@ class BadSector:
 
     path: str
     page: int
-    whole: bytes = field(repr=False)
+    original: bytes = field(repr=False)
 
-    def begin(self, disk: FaultyDisk) -> None:
+    def inject(self, disk: FaultyDisk) -> None:
         """Lose it."""
         disk.files[self.path].lost.add(self.page)
 
@@ -100,32 +100,36 @@ class BadSector:
         """Read it after all."""
         disk.files[self.path].lost.discard(self.page)
 
-    def is_there(self, disk: FaultyDisk) -> bool:
+    def is_present(self, disk: FaultyDisk) -> bool:
         """Whether it cannot be read yet."""
         inode = disk.files.get(self.path)
         return inode is not None and self.page in inode.lost
 
 
 @dataclass(frozen=True, slots=True)
-class LostEnd:
+class LostTail:
     """The last batches of a journal, which a disk forgets with the power although it had synced them."""
 
     path: str
     start: int
-    whole: bytes = field(repr=False)
+    original: bytes = field(repr=False)
 
-    def begin(self, disk: FaultyDisk) -> None:
+    def inject(self, disk: FaultyDisk) -> None:
         """Bring back what was there before them: zeros."""
-        self._put(disk, bytes(len(self.whole)))
+        self._put(disk, bytes(len(self.original)))
 
     def repair(self, disk: FaultyDisk) -> None:
         """Remember them."""
-        self._put(disk, self.whole)
+        self._put(disk, self.original)
 
-    def is_there(self, disk: FaultyDisk) -> bool:
+    def is_present(self, disk: FaultyDisk) -> bool:
         """Whether they are missing, and the replica has not noted what it had promised."""
-        inode, end = disk.files.get(self.path), self.start + len(self.whole)
-        return inode is not None and PROMISE not in disk.files and not any(inode.current[self.start : end])
+        inode, end = disk.files.get(self.path), self.start + len(self.original)
+        return (
+            inode is not None
+            and VOTE_FLOOR_PATH not in disk.files
+            and not any(inode.current[self.start : end])
+        )
 
     def _put(self, disk: FaultyDisk, contents: bytes) -> None:
         inode = disk.files[self.path]
@@ -133,7 +137,7 @@ class LostEnd:
             data[self.start : self.start + len(contents)] = contents
 
 
-def find_lost_end(disk: FaultyDisk, rng: random.Random) -> LostEnd | None:
+def find_lost_tail(disk: FaultyDisk, rng: random.Random) -> LostTail | None:
     """Choose how many batches are lost at the end; None if nobody could notice that."""
     as_disk: Disk = disk
     mark, (batches, _) = SyncedMark(as_disk, "/data").read(), _batches(disk)
@@ -142,42 +146,46 @@ def find_lost_end(disk: FaultyDisk, rng: random.Random) -> LostEnd | None:
     path, _, end = batches[-1]
     starts = [start for each, start, _ in batches if each == path]
     start = rng.choice(starts[-3:])
-    return LostEnd(path, start, bytes(disk.files[path].current[start:end]))
+    return LostTail(path, start, bytes(disk.files[path].current[start:end]))
 
 
-def find_rot(disk: FaultyDisk, what: str, rng: random.Random) -> Rot | None:
+def find_bit_flip(disk: FaultyDisk, target: str, rng: random.Random) -> BitFlip | None:
     """Choose a bit of a "journal", its last "batch" or "header", a "snapshot", a "small" file, "starts"."""
-    find_places: dict[str, Callable[[FaultyDisk], list[tuple[str, int, int]]]] = {
-        "journal": _journal_places,
-        "batch": lambda disk: _journal_places(disk)[-1:],
-        "header": lambda disk: [(path, 0, HEADER_BYTES) for path, _, _ in _journal_places(disk)[-1:]],
-        "snapshot": _snapshot_places,
-        "small": _small_places,
-        "starts": lambda disk: [place for place in _small_places(disk) if place[0] == STARTS],
+    find_ranges: dict[str, Callable[[FaultyDisk], list[tuple[str, int, int]]]] = {
+        "journal": _journal_ranges,
+        "batch": lambda disk: _journal_ranges(disk)[-1:],
+        "header": lambda disk: [(path, 0, HEADER_BYTES) for path, _, _ in _journal_ranges(disk)[-1:]],
+        "snapshot": _snapshot_ranges,
+        "small": _metadata_ranges,
+        "starts": lambda disk: [place for place in _metadata_ranges(disk) if place[0] == BOOT_HISTORY_PATH],
     }
-    places = find_places[what](disk)
-    if not places:
+    ranges = find_ranges[target](disk)
+    if not ranges:
         return None
-    path, start, stop = rng.choice(places)
+    path, start, stop = rng.choice(ranges)
     offset = rng.randrange(start, stop)
     current = disk.files[path].current
     good = current[offset]
-    return Rot(path, offset, good, good ^ (1 << rng.randrange(8)), start, bytes(current[start:stop]))
+    return BitFlip(path, offset, good, good ^ (1 << rng.randrange(8)), start, bytes(current[start:stop]))
 
 
-def find_bad_sector(disk: FaultyDisk, what: str, rng: random.Random) -> BadSector | None:
+def find_bad_sector(disk: FaultyDisk, target: str, rng: random.Random) -> BadSector | None:
     """Choose a sector as `find_rot` chooses a bit."""
-    rot = find_rot(disk, what, rng)
-    return None if rot is None else BadSector(rot.path, rot.offset // PAGE_BYTES, rot.whole)
+    bit_flip = find_bit_flip(disk, target, rng)
+    return (
+        None
+        if bit_flip is None
+        else BadSector(bit_flip.path, bit_flip.offset // PAGE_BYTES, bit_flip.original)
+    )
 
 
-def _snapshot_places(disk: FaultyDisk) -> list[tuple[str, int, int]]:
+def _snapshot_ranges(disk: FaultyDisk) -> list[tuple[str, int, int]]:
     names = sorted(path for path in disk.files if path.startswith(SNAPSHOTS) and path.endswith(".snap"))
     return [(names[-1], 0, len(disk.files[names[-1]].current))] if names else []
 
 
-def _small_places(disk: FaultyDisk) -> list[tuple[str, int, int]]:
-    sizes = {path: len(disk.files[path].current) for path in SMALL if path in disk.files}
+def _metadata_ranges(disk: FaultyDisk) -> list[tuple[str, int, int]]:
+    sizes = {path: len(disk.files[path].current) for path in METADATA_FILES if path in disk.files}
     return [(path, 0, size) for path, size in sizes.items() if size]
 
 
@@ -190,7 +198,7 @@ def _number_at(disk: FaultyDisk, path: str, offset: int) -> int:
         return 0 if batch is None else batch.number
 
 
-def _journal_places(disk: FaultyDisk) -> list[tuple[str, int, int]]:
+def _journal_ranges(disk: FaultyDisk) -> list[tuple[str, int, int]]:
     batches, format_ = _batches(disk)
     return batches[:-1] if format_ == PLAIN else batches
 

@@ -19,15 +19,15 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftcoord.members.membership_log import newest_members
+from raftcoord.members.membership_log import salvage_membership
 from raftcoord.peers import messages as m
 from raftcoord.peers.messages import Envelope
 from raftcoord.server.replica import ReplicaServer
 from raftcoord.storage.metadata_file import write_fields
-from raftcoord.storage.rejoin import GIVEN_UP
-from raftcoord.testing.simulation.checked_host import JudgedHost
-from raftcoord.testing.simulation.faults.bit_rot import STARTS
-from raftcoord.testing.simulation.faults.membership import heals_by_itself
+from raftcoord.storage.rejoin import ARCHIVE_DIRECTORY
+from raftcoord.testing.simulation.checked_host import CheckedHost
+from raftcoord.testing.simulation.faults.bit_rot import BOOT_HISTORY_PATH
+from raftcoord.testing.simulation.faults.membership import can_auto_heal
 from raftcoord.testing.simulation.scenarios.scenario import Fault
 from raftcoord.testing.world.faulty_disk import FaultyDisk
 from raftcoord.testing.world.violation import Violation
@@ -35,16 +35,18 @@ from raftcoord.testing.world.violation import Violation
 if TYPE_CHECKING:
     from raftcoord.testing.simulation.faults.nemesis import Nemesis
 
-_TAKES_PART = frozenset({m.VOTE_REQUEST, m.VOTE_REPLY, m.APPEND, m.APPEND_REPLY, m.PRE_VOTE_REPLY})
+_PARTICIPATION_MESSAGES = frozenset(
+    {m.VOTE_REQUEST, m.VOTE_REPLY, m.APPEND, m.APPEND_REPLY, m.PRE_VOTE_REPLY}
+)
 
 
-def forbid_to_take_part(host: str, server: ReplicaServer, fail: Callable[[Violation], None]) -> None:
+def forbid_participation(host: str, server: ReplicaServer, fail: Callable[[Violation], None]) -> None:
     """Have a replica fail the run as soon as it votes, acknowledges, or wants to lead."""
     transport = server._engine._transport
     send = transport.send
 
     def watched(peer: str, envelope: Envelope) -> None:
-        if envelope["body"]["type"] in _TAKES_PART:
+        if envelope["body"]["type"] in _PARTICIPATION_MESSAGES:
             text = f"{host} has a folder that may not be used, and sends {envelope['body']!r:.200} to {peer}"
             fail(Violation("one folder, one life", text))
         send(peer, envelope)
@@ -52,34 +54,34 @@ def forbid_to_take_part(host: str, server: ReplicaServer, fail: Callable[[Violat
     setattr(transport, "send", watched)  # noqa: B010
 
 
-def bring_back_older_folder(nemesis: Nemesis, fault: Fault) -> None:
+def roll_back_directory(nemesis: Nemesis, fault: Fault) -> None:
     """Copy a replica's folder while it is down, let it run on, and put the copy back a while later."""
-    host = nemesis.choose(fault.target)
-    if host.view is None or host.excuse is not None or host.may_not_take_part:
+    host = nemesis.choose_replica(fault.target)
+    if host.view is None or host.allowed_stop_reason is not None or host.must_stay_inactive:
         return
     host.crash(power=True, down_s=0.05)
     if fault.options.get("hides"):
-        nemesis.cut_off(host.name, [_others(nemesis, host)[-1].name], fault.last_ms)
+        nemesis.isolate(host.name, [_others(nemesis, host)[-1].name], fault.last_ms)
     copy = host.disk.store.contents()
-    nemesis.later(fault.last_ms / 1000, partial(_put_back, nemesis, host, copy, fault))
+    nemesis.later(fault.last_ms / 1000, partial(_restore_old_copy, nemesis, host, copy, fault))
 
 
-def _others(nemesis: Nemesis, host: JudgedHost) -> list[JudgedHost]:
+def _others(nemesis: Nemesis, host: CheckedHost) -> list[CheckedHost]:
     return [other for other in nemesis.world.replicas.values() if other is not host]
 
 
-def _put_back(nemesis: Nemesis, host: JudgedHost, copy: dict[str, bytes], fault: Fault) -> None:
+def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes], fault: Fault) -> None:
     others, hides = _others(nemesis, host), bool(fault.options.get("hides"))
     if hides:
         others.pop()  # which has met no later start
-    knowing = [other for other in others if _has_met_later_start(other.disk.store, host.replica_id, copy)]
-    is_known = bool(knowing) if hides else knowing == others
-    if host.view is None or host.excuse is not None or host.may_not_take_part or not is_known:
+    witnesses = [other for other in others if _has_seen_later_boot(other.disk.store, host.replica_id, copy)]
+    is_known = bool(witnesses) if hides else witnesses == others
+    if host.view is None or host.allowed_stop_reason is not None or host.must_stay_inactive or not is_known:
         return
-    if host.is_damaged:  # the copy would hide that, and a second disk could be damaged meanwhile
+    if host.is_corrupt:  # the copy would hide that, and a second disk could be damaged meanwhile
         return
     heals = bool(fault.options.get("heals"))
-    if heals and not (heals_by_itself(nemesis.world, host) and _knows_its_place(copy, host.replica_id)):
+    if heals and not (can_auto_heal(nemesis.world, host) and _has_recorded_location(copy, host.replica_id)):
         return
     nemesis.world.trace("fault", f"{host.name} gets an older folder back")
     nemesis.count("older_folder: put back")
@@ -88,74 +90,76 @@ def _put_back(nemesis: Nemesis, host: JudgedHost, copy: dict[str, bytes], fault:
     host.disk.put(copy)
     if heals:
         nemesis.count("older_folder: heals")
-        host.heals = host.is_new = True
+        host.heals = host.is_rejoining = True
         nemesis.world.operator.wait_for_healing(host.replica_id)
         return
-    host.may_not_take_part, host.heals = True, False
+    host.must_stay_inactive, host.heals = True, False
     if hides:
-        nemesis.world.network.reset(host.name, knowing[0].name)  # it knows that nobody is there
-        nemesis.cut_off(host.name, [knowing[0].name], fault.last_ms)
+        nemesis.world.network.reset(host.name, witnesses[0].name)  # it knows that nobody is there
+        nemesis.isolate(host.name, [witnesses[0].name], fault.last_ms)
         for other in others:
-            if other is not knowing[0]:
+            if other is not witnesses[0]:
                 other.crash(power=False, down_s=fault.last_ms / 1000 + 0.1)
 
     def undo() -> None:
         host.crash(power=True, down_s=0.05)
-        starts = _starts_on(host.disk.store.contents())["starts"]
+        starts = _boot_history_of(host.disk.store.contents())["starts"]
         host.disk.put(newest)
-        fields = _starts_on(newest)  # else it would now lack those that the older copy has had
-        write_fields(host.disk.store, STARTS, fields | {"starts": [*starts, *fields["starts"]]})
-        host.may_not_take_part, host.heals = False, True
+        fields = _boot_history_of(newest)  # else it would now lack those that the older copy has had
+        write_fields(host.disk.store, BOOT_HISTORY_PATH, fields | {"starts": [*starts, *fields["starts"]]})
+        host.must_stay_inactive, host.heals = False, True
 
     nemesis.until(fault.last_ms, undo)
 
 
-def _knows_its_place(copy: dict[str, bytes], replica_id: str) -> bool:
+def _has_recorded_location(copy: dict[str, bytes], replica_id: str) -> bool:
     """Whether the log in a folder says where that is. Else its replica stops, and waits for people."""
     store = FaultyDisk()
     store.put(copy)
-    for folder in ("journal", "snapshots"):  # no file says that there is one without files
-        store.make_directory(f"/data/{folder}")
-    now = newest_members(store, "/data")
-    own = None if now is None else now.find(replica_id)
-    return own is not None and bool(own.folder)
+    for directory in ("journal", "snapshots"):  # no file says that there is one without files
+        store.make_directory(f"/data/{directory}")
+    now = salvage_membership(store, "/data")
+    own_member = None if now is None else now.find(replica_id)
+    return own_member is not None and bool(own_member.folder)
 
 
-def check_start_is_known(
-    host: JudgedHost,
-    start: str,
-    others: Iterable[JudgedHost],
+def check_boot_id_is_stored(
+    host: CheckedHost,
+    boot_id: str,
+    others: Iterable[CheckedHost],
     has_majority: Callable[..., bool],
 ) -> None:
     """Look on the disks who has stored the start of a replica that takes part again. Raises Violation.
 
     Voters are those by its own log, or by that of a replica that has stored it.
     """
-    knowing = [
+    witnesses = [
         replica_id
         for other in others
-        for replica_id, newest in _newest_met(other, host.replica_id)
-        if newest == start
+        for replica_id, newest in _latest_seen_boot_ids(other, host.replica_id)
+        if newest == boot_id
     ]
-    if not has_majority([host.replica_id, *knowing], host.replica_id, *knowing):
-        text = f"{host.name} takes part again, and only {knowing} have stored its start"
+    if not has_majority([host.replica_id, *witnesses], host.replica_id, *witnesses):
+        text = f"{host.name} takes part again, and only {witnesses} have stored its start"
         raise Violation("one folder, one life", text)
 
 
-def _newest_met(host: JudgedHost, replica_id: str) -> Iterator[tuple[str, str]]:
+def _latest_seen_boot_ids(host: CheckedHost, replica_id: str) -> Iterator[tuple[str, str]]:
     """Yield which start of a replica was met last: by this one, and by the one before it gave up a folder."""
     store = host.disk.store
     contents = store.durable_contents()
-    if host.rotten is not None and host.rotten.is_there(store):  # the replica goes on with what it has read
-        contents[host.rotten.path] = host.rotten.whole
-    for folder in "/data", f"/data/{GIVEN_UP}":
-        met = _fields(contents, f"{folder}/starts").get("met", {}).get(replica_id)
-        if met:
-            yield _fields(contents, f"{folder}/identity").get("id", ""), met[1]
+    if host.corruption is not None and host.corruption.is_present(
+        store
+    ):  # the replica goes on with what it has read
+        contents[host.corruption.path] = host.corruption.original
+    for directory in "/data", f"/data/{ARCHIVE_DIRECTORY}":
+        seen = _fields(contents, f"{directory}/starts").get("met", {}).get(replica_id)
+        if seen:
+            yield _fields(contents, f"{directory}/identity").get("id", ""), seen[1]
 
 
-def _starts_on(contents: dict[str, bytes]) -> dict[str, Any]:
-    return _fields(contents, STARTS)
+def _boot_history_of(contents: dict[str, bytes]) -> dict[str, Any]:
+    return _fields(contents, BOOT_HISTORY_PATH)
 
 
 def _fields(contents: dict[str, bytes], path: str) -> dict[str, Any]:
@@ -166,20 +170,20 @@ def _fields(contents: dict[str, bytes], path: str) -> dict[str, Any]:
     return stored
 
 
-def _has_met_later_start(store: FaultyDisk, replica_id: str, copy: dict[str, bytes]) -> bool:
-    met = _starts_on(store.contents()).get("met", {}).get(replica_id)
-    return bool(met) and met[1] not in _starts_on(copy).get("starts", [])
+def _has_seen_later_boot(store: FaultyDisk, replica_id: str, copy: dict[str, bytes]) -> bool:
+    seen = _boot_history_of(store.contents()).get("met", {}).get(replica_id)
+    return bool(seen) and seen[1] not in _boot_history_of(copy).get("starts", [])
 
 
-def run_twice(nemesis: Nemesis, fault: Fault) -> None:
+def start_twin(nemesis: Nemesis, fault: Fault) -> None:
     """Start a second process of a replica, elsewhere, with a copy of its folder."""
-    host = nemesis.choose(fault.target)
+    host = nemesis.choose_replica(fault.target)
     if host.view is None:
         return
     twin = nemesis.world.make_host("twin", 99)
-    twin.replica, twin.may_not_take_part = host.replica, True
+    twin.replica, twin.must_stay_inactive = host.replica, True
     others = [other for other in nemesis.world.replicas.values() if other is not host]
     twin.peers = {other.replica: other.address for other in others}
     twin.disk.put(host.disk.store.contents())
     twin.start()
-    nemesis.until(fault.last_ms, twin.leave)
+    nemesis.until(fault.last_ms, twin.decommission)

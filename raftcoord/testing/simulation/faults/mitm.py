@@ -20,14 +20,14 @@ from raftcoord.protocol.authentication import PROVE
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, FrameDecoder, encode_frame
 from raftcoord.server.net.connection import Connection, ConnectionState
-from raftcoord.testing.world.interception import CERTIFICATE, Trick
+from raftcoord.testing.world.interception import CERTIFICATE, Attack
 from raftcoord.testing.world.violation import Violation
 
 PROBABILITY: Final = 0.1
-_BELIEVED: Final = frozenset({ConnectionState.SESSION, ConnectionState.OBSERVER})
+_AUTHENTICATED_STATES: Final = frozenset({ConnectionState.SESSION, ConnectionState.OBSERVER})
 
 
-class SomebodyBetween:
+class ManInTheMiddle:
     """He is there until a certain time, and tries one of his tricks now and then.
 
     Args:
@@ -36,22 +36,22 @@ class SomebodyBetween:
 
     def __init__(self, rng: random.Random, until_s: float, fail: Callable[[Violation], None]) -> None:
         self._rng, self._until_s, self._fail = rng, until_s, fail
-        self.counts = dict.fromkeys(Trick, 0)
+        self.counts = dict.fromkeys(Attack, 0)
 
     def __repr__(self) -> str:
-        return f"<SomebodyBetween {self.counts}>"
+        return f"<ManInTheMiddle {self.counts}>"
 
-    def draw(self, now: float) -> Trick | None:
+    def draw(self, now: float) -> Attack | None:
         """Return what he does to a connection that begins now."""
         if now >= self._until_s or self._rng.random() >= PROBABILITY:
             return None
-        trick = self._rng.choice(list(Trick))
+        trick = self._rng.choice(list(Attack))
         self.counts[trick] += 1
         return trick
 
     def check_decrypted(self, protocol: Any) -> None:
         """Nobody may believe what comes over a connection that he decrypts."""
-        is_client = isinstance(protocol, Connection) and protocol.state in _BELIEVED
+        is_client = isinstance(protocol, Connection) and protocol.state in _AUTHENTICATED_STATES
         if is_client or (isinstance(protocol, PeerLink) and protocol.was_up):
             self._fail(Violation("nobody in between", f"{protocol!r} is believed, and somebody decrypts it"))
 
@@ -81,11 +81,11 @@ class Impostor(asyncio.Protocol):
             if len(message) != 4 or message[0] != MAGIC:  # a replica, which waits for a proof
                 self._transport.close()
             elif message[2] == PROVE:
-                answer = {
+                response = {
                     "nonce": b"n" * 32,
                     "proofs": [b"p" * 32],
                     "certificate": sha256(CERTIFICATE).digest(),
                 }
-                self._transport.write(encode_frame([MAGIC, PROTOCOL_VERSION, int(Code.OK), answer]))
+                self._transport.write(encode_frame([MAGIC, PROTOCOL_VERSION, int(Code.OK), response]))
             else:
                 self._fail(Violation("nobody in between", "a client with a token greets an impostor"))

@@ -35,22 +35,22 @@ from raftcoord.testing.world.violation import Violation
 
 if TYPE_CHECKING:
     from raftcoord.server.replica import ReplicaServer
-    from raftcoord.testing.simulation.checked_host import JudgedHost
-    from raftcoord.testing.simulation.checked_world import JudgedWorld
+    from raftcoord.testing.simulation.checked_host import CheckedHost
+    from raftcoord.testing.simulation.checked_world import CheckedWorld
 
 RELEASE_FAULTS: Final = frozenset({"install", "upgrade", "mark"})
-FIRST_RELEASE: Final = Release("0.1.0", THIS_RELEASE.brought[:1])
-NEXT_RELEASE: Final = Release("next", (*THIS_RELEASE.brought, "next"))
+FIRST_RELEASE: Final = Release("0.1.0", THIS_RELEASE.first_releases[:1])
+NEXT_RELEASE: Final = Release("next", (*THIS_RELEASE.first_releases, "next"))
 RELEASES: Final = {"first": FIRST_RELEASE, "this": THIS_RELEASE, "next": NEXT_RELEASE}
 # Its members learn by the profile whether a replica knows these.
-_FOR_WITNESSES: Final = frozenset({m.STARTS, m.START_STORED, m.READ_INDEX, m.READ_INDEX_REPLY})
-_UNKNOWN_TO_FIRST: Final = frozenset({m.DAMAGED, m.SNAPSHOT_REFUSED}) | _FOR_WITNESSES
+_NEGOTIATED_MESSAGES: Final = frozenset({m.BOOT_IDS, m.BOOT_ID_STORED, m.READ_INDEX, m.READ_INDEX_REPLY})
+_UNKNOWN_TO_FIRST: Final = frozenset({m.LOG_REPAIRED, m.SNAPSHOT_REFUSED}) | _NEGOTIATED_MESSAGES
 
 
 class Mark(LeaderOperation[int], tag=9000):
     """Count the marks. Answers with their number."""
 
-    since: ClassVar[int] = NEXT_RELEASE.newest
+    since: ClassVar[int] = NEXT_RELEASE.max_version
 
 
 class NextMachine(Machine):
@@ -64,7 +64,7 @@ class NextMachine(Machine):
         self._leader_handlers[Mark] = self._mark
 
     def _mark(self, operation: Mark) -> Result:
-        facts = self._context.facts
+        facts = self._context.metadata
         facts["marks"] = facts.get("marks", 0) + 1
         return OK, facts["marks"]
 
@@ -80,10 +80,10 @@ class FirstMachine(Machine):
         for command in commands:
             if (
                 isinstance(command.operation, RaiseVersion)
-                and command.operation.version > self.release.newest
+                and command.operation.version > self.release.max_version
             ):
                 break  # it stops there, and says which release it needs
-            if version_needed(command.operation) > self.release.newest:
+            if version_needed(command.operation) > self.release.max_version:
                 raise MachineError(f"raftcoord {self.release.name} does not know {command.operation}")
         return super().apply(now_ms, commands)
 
@@ -106,12 +106,12 @@ def refuse_newer_files(files: Mapping[str, bytes], version: int) -> None:
         Violation: there are some, though the version has not risen.
     """
     newer = _newer_files(files)
-    if newer and version <= FIRST_RELEASE.newest:
+    if newer and version <= FIRST_RELEASE.max_version:
         raise Violation(
             "releases mix", f"the version has not risen, and the first release cannot read {newer}"
         )
     if newer:
-        raise FatalError(FIRST_RELEASE.needs(THIS_RELEASE.brought[1], version))
+        raise FatalError(FIRST_RELEASE.upgrade_message(THIS_RELEASE.first_releases[1], version))
 
 
 def _newer_files(files: Mapping[str, bytes]) -> list[str]:
@@ -130,11 +130,11 @@ def _newer_files(files: Mapping[str, bytes]) -> list[str]:
     return newer
 
 
-def speak_as_first(server: ReplicaServer, fail: Callable[[Violation], None]) -> None:
+def emulate_first_release(server: ReplicaServer, fail: Callable[[Violation], None]) -> None:
     """Have a replica that has just recovered say and understand no more than the first release does."""
     engine = server._engine
     handshake, peer_message = engine._transport.handshake, engine.peer_message
-    make_profile, make_blank = handshake.make_profile, handshake.make_blank
+    make_profile, make_blank = handshake.make_hello, handshake.make_anonymous_hello
 
     def without_later_fields(packed: bytes) -> bytes:
         fields = msgpack.unpackb(packed)
@@ -143,7 +143,7 @@ def speak_as_first(server: ReplicaServer, fail: Callable[[Violation], None]) -> 
         first: bytes = msgpack.packb(fields)
         return first
 
-    def first_profile(*args: Any, **options: Any) -> tuple[bytes, int]:
+    def first_hello(*args: Any, **options: Any) -> tuple[bytes, int]:
         packed, epoch = make_profile(*args, **options)
         return without_later_fields(packed), epoch
 
@@ -152,25 +152,25 @@ def speak_as_first(server: ReplicaServer, fail: Callable[[Violation], None]) -> 
 
     def first_message(peer: str, envelope: m.Envelope) -> None:
         kind = envelope["body"]["type"]
-        if kind in _FOR_WITNESSES:
+        if kind in _NEGOTIATED_MESSAGES:
             fail(Violation("releases mix", f"{peer} sends {kind} to a replica of the first release"))
         if kind in _UNKNOWN_TO_FIRST:
             raise FrameError(f"unknown type {kind!r}")
         peer_message(peer, envelope)
 
-    setattr(handshake, "make_profile", first_profile)  # noqa: B010
-    setattr(handshake, "make_blank", first_blank)  # noqa: B010
+    setattr(handshake, "make_hello", first_hello)  # noqa: B010
+    setattr(handshake, "make_anonymous_hello", first_blank)  # noqa: B010
     setattr(handshake, "check_certificate", lambda *args, **options: None)  # noqa: B010
     setattr(engine, "peer_message", first_message)  # noqa: B010
-    setattr(engine._participation.witnesses, "ask", lambda connected: None)  # noqa: B010
-    setattr(engine._questions, "add", lambda token: False)  # noqa: B010
+    setattr(engine._configuration.boot_id_relay, "announce_boot_id", lambda connected: None)  # noqa: B010
+    setattr(engine._follower_reads, "add", lambda token: False)  # noqa: B010
 
 
 class ReleaseFaults:
     """The part of the nemesis that installs releases, and uses what they bring."""
 
-    _world: JudgedWorld
-    _replica: Callable[[str], JudgedHost]
+    _world: CheckedWorld
+    _replica: Callable[[str], CheckedHost]
     count: Callable[[str], None]
 
     def install(self, fault: Fault) -> None:
@@ -180,7 +180,7 @@ class ReleaseFaults:
     def install_everywhere(self) -> None:
         """Bring all replicas to the newest release of the run: a cluster whose version rose needs it."""
         hosts = self._world.replicas.values()
-        newest = max((host.newest_release for host in hosts), key=lambda release: release.newest)
+        newest = max((host.newest_release for host in hosts), key=lambda release: release.max_version)
         for host in hosts:
             host.install(newest)
 
@@ -189,12 +189,12 @@ class ReleaseFaults:
         self._replica("leader").request(self._raise_version)
 
     async def _raise_version(self, server: ReplicaServer) -> None:
-        answer = await server.gateway.admin.requests["upgrade"](False)
-        if answer["after"] > answer["before"]:
-            self.count(f"upgrade: from {answer['before']} to {answer['after']}")
+        response = await server.gateway.admin.requests["upgrade"](False)
+        if response["after"] > response["before"]:
+            self.count(f"upgrade: from {response['before']} to {response['after']}")
 
     def mark(self, fault: Fault) -> None:
         """A leader of the next release logs what only that release knows, as soon as it may."""
         host = self._replica("leader")
         if host.running_release is NEXT_RELEASE:
-            host.request(lambda server: server.gateway.leader_log.apply(Mark()))
+            host.request(lambda server: server.gateway.proposer.apply(Mark()))

@@ -24,24 +24,33 @@ from raftcoord.raft.interface import NotLeaderError
 from raftcoord.storage.journal.memory_log import COMMAND
 from raftcoord.testing.raft_checks.probe import EngineView
 from raftcoord.testing.raft_checks.voters import MEMBERS
-from raftcoord.testing.simulation.checked_host import JudgedHost
-from raftcoord.testing.simulation.faults.bit_rot import Damage, find_bad_sector, find_lost_end, find_rot
-from raftcoord.testing.simulation.faults.data_directory import bring_back_older_folder, run_twice
-from raftcoord.testing.simulation.faults.membership import VOTERS_FOR_A_LOSS, change_members, disks_are_whole
+from raftcoord.testing.simulation.checked_host import CheckedHost
+from raftcoord.testing.simulation.faults.bit_rot import (
+    Corruption,
+    find_bad_sector,
+    find_bit_flip,
+    find_lost_tail,
+)
+from raftcoord.testing.simulation.faults.data_directory import roll_back_directory, start_twin
+from raftcoord.testing.simulation.faults.membership import (
+    VOTERS_FOR_ONE_LOSS,
+    change_members,
+    disks_are_intact,
+)
 from raftcoord.testing.simulation.faults.mixed_versions import ReleaseFaults
-from raftcoord.testing.simulation.faults.split_brain import begin_again
+from raftcoord.testing.simulation.faults.split_brain import bootstrap_second_cluster
 from raftcoord.testing.simulation.faults.tokens import change_tokens
-from raftcoord.testing.simulation.faults.unauthenticated import Strangers
+from raftcoord.testing.simulation.faults.unauthenticated import UnauthenticatedFlood
 from raftcoord.testing.simulation.scenarios.scenario import Fault
-from raftcoord.testing.world.accidents import Accidents, both_ways
-from raftcoord.testing.world.disk import MOMENTS
+from raftcoord.testing.world.accidents import ActiveFaults, both_directions
+from raftcoord.testing.world.disk import FAILPOINTS
 from raftcoord.testing.world.hosts import CLIENT_PORT
-from raftcoord.testing.world.network import Break, Nameless
+from raftcoord.testing.world.network import ConnectionBreak, DnsOutage
 from raftcoord.testing.world.process import Process, SimClock
 from raftcoord.testing.world.violation import Violation
 
 if TYPE_CHECKING:
-    from raftcoord.testing.simulation.checked_world import JudgedWorld
+    from raftcoord.testing.simulation.checked_world import CheckedWorld
 
 MESSAGE_MOMENTS: Final = tuple(
     f"send:{kind}"
@@ -58,29 +67,29 @@ MESSAGE_MOMENTS: Final = tuple(
     )
 )
 MEMBERS_TAG: Final = bytes([MEMBERS])
-OWN_MOMENT: Final = "send:own"  # what the leader logs for itself
-EXCUSED_S: Final = 5.0  # a replica may still be busy with stopping when its disk is well again
-KEPT_MS: Final = 400
-NOTICED_S: Final = 7.0  # after that, no replica uses a connection on which it hears nothing
-ALL_MOMENTS: Final = (*MOMENTS, *MESSAGE_MOMENTS)
+INTERNAL_ENTRY_MOMENT: Final = "send:own"  # what the leader logs for itself
+STOP_GRACE_S: Final = 5.0  # a replica may still be busy with stopping when its disk is well again
+KEPT_CLIENT_EXTRA_MS: Final = 400
+DEAD_LINK_DETECTION_S: Final = 7.0  # after that, no replica uses a connection on which it hears nothing
+ALL_MOMENTS: Final = (*FAILPOINTS, *MESSAGE_MOMENTS)
 
 
-class Nemesis(Accidents, ReleaseFaults):
+class Nemesis(ActiveFaults, ReleaseFaults):
     """Brings the faults of a scenario over a world."""
 
-    def __init__(self, world: JudgedWorld, rng: random.Random) -> None:
+    def __init__(self, world: CheckedWorld, rng: random.Random) -> None:
         super().__init__(world)
         self.world = self._world = world
         self._rng = rng
         self._message_traps: list[
             tuple[str, str, int, Callable[[], None]]
         ] = []  # moment, sender, nth, action
-        self.happened: dict[str, int] = {}
+        self.event_counts: dict[str, int] = {}
 
     def __repr__(self) -> str:
-        return f"<Nemesis under_way={len(self._undo)} happened={sum(self.happened.values())}>"
+        return f"<Nemesis under_way={len(self._undo)} happened={sum(self.event_counts.values())}>"
 
-    def begin(self, fault: Fault) -> None:
+    def inject(self, fault: Fault) -> None:
         """Let one fault happen now."""
         self._world.trace("fault", fault)
         self.count(fault.kind)
@@ -90,21 +99,21 @@ class Nemesis(Accidents, ReleaseFaults):
         """End everything that is wrong."""
         self._message_traps.clear()
         super().heal()
-        if "install" in self.happened:
+        if "install" in self.event_counts:
             self.install_everywhere()
         for host in self._world.replicas.values():
             host.disk.disarm()
             host.start_soon()
-        self._world.operator.is_patient = False
-        self._world.scheduler.after(EXCUSED_S, self._excuse_nobody)
+        self._world.operator.retries_rejections = False
+        self._world.scheduler.after(STOP_GRACE_S, self._clear_allowed_stops)
 
-    def _excuse_nobody(self) -> None:
+    def _clear_allowed_stops(self) -> None:
         for host in self._world.replicas.values():
-            host.excuse = None
+            host.allowed_stop_reason = None
 
     def count(self, what: str) -> None:
         """Count something for the summary of the run."""
-        self.happened[what] = self.happened.get(what, 0) + 1
+        self.event_counts[what] = self.event_counts.get(what, 0) + 1
 
     # Choosing.
 
@@ -112,15 +121,15 @@ class Nemesis(Accidents, ReleaseFaults):
         """Return a number from 0 to 1."""
         return self._rng.random()
 
-    def choose(self, target: str) -> JudgedHost:
+    def choose_replica(self, target: str) -> CheckedHost:
         """Return a host by its name, or one that leads or does not."""
         return self._replica(target)
 
-    def trap_message(self, moment: str, host: JudgedHost, nth: int, action: Callable[[], None]) -> None:
+    def trap_message(self, moment: str, host: CheckedHost, nth: int, action: Callable[[], None]) -> None:
         """Have `action` called before a host sends the nth message of a kind; it may end the sender."""
         self._message_traps.append((moment, host.name, nth, action))
 
-    def _replica(self, target: str) -> JudgedHost:
+    def _replica(self, target: str) -> CheckedHost:
         replicas = self._world.replicas
         if target in replicas:
             return replicas[target]
@@ -130,7 +139,7 @@ class Nemesis(Accidents, ReleaseFaults):
         others = [host for host in replicas.values() if host not in leaders]
         return self._rng.choice(others or list(replicas.values()))
 
-    def _some_replicas(self, count: int) -> list[JudgedHost]:
+    def _some_replicas(self, count: int) -> list[CheckedHost]:
         return self._rng.sample(list(self._world.replicas.values()), count)
 
     def on_message(self, sender: str, _receiver: str, envelope: Envelope) -> None:
@@ -141,8 +150,8 @@ class Nemesis(Accidents, ReleaseFaults):
         entries = envelope["body"].get("entries", ())
         if any(entry[0][:1] == MEMBERS_TAG for entry in entries):
             moments.add("send:members")
-        if any(_is_own(entry[0]) for entry in entries):
-            moments.add(OWN_MOMENT)
+        if any(_is_internal_entry(entry[0]) for entry in entries):
+            moments.add(INTERNAL_ENTRY_MOMENT)
         for position, (wanted, host, nth, action) in enumerate(self._message_traps):
             if wanted in moments and host == sender:
                 if nth > 1:
@@ -170,25 +179,25 @@ class Nemesis(Accidents, ReleaseFaults):
         power = bool(fault.options.get("power"))
         anyone = fault.target == "anyone"
         hosts = list(self._world.replicas.values()) if anyone else [self._replica(fault.target)]
-        is_sprung = False
+        is_triggered = False
 
-        def spring(host: JudgedHost) -> None:
-            nonlocal is_sprung
-            if is_sprung:
+        def trigger(host: CheckedHost) -> None:
+            nonlocal is_triggered
+            if is_triggered:
                 return
-            is_sprung = True
+            is_triggered = True
             self._world.trace("crash_at", (host.name, moment))
             self.count(f"crash_at {moment}")
             if fault.options.get("twice"):  # and again when the restarted process comes to that point
-                again = partial(host.crash_now, power=True, down_s=fault.last_ms / 1000)
-                self._set_trap(host, fault, moment, 1, again)
+                crash_again = partial(host.crash_now, power=True, down_s=fault.last_ms / 1000)
+                self._set_trap(host, fault, moment, 1, crash_again)
             host.crash_now(power=power, down_s=fault.last_ms / 1000)
 
         for host in hosts:
-            self._set_trap(host, fault, moment, nth, partial(spring, host))
+            self._set_trap(host, fault, moment, nth, partial(trigger, host))
 
     def _set_trap(
-        self, host: JudgedHost, fault: Fault, moment: str, nth: int, action: Callable[[], None]
+        self, host: CheckedHost, fault: Fault, moment: str, nth: int, action: Callable[[], None]
     ) -> None:
         if moment not in MESSAGE_MOMENTS:
             host.disk.arm(moment, nth, action, after=bool(fault.options.get("after")))
@@ -206,13 +215,13 @@ class Nemesis(Accidents, ReleaseFaults):
         leave = self._cut_off_clients(str(fault.options.get("clients", "none")))
         for client in leave:  # the others stay, and wait for it
             self._world.network.reset(client, host.name)
-        self.block(both_ways([host.name], leave), fault.last_ms)
+        self.block(both_directions([host.name], leave), fault.last_ms)
 
     # Links.
 
-    def cut_off(self, name: str, others: list[str], last_ms: int) -> None:
+    def isolate(self, name: str, others: list[str], last_ms: int) -> None:
         """Keep a host from some others for a while."""
-        self.block(both_ways([name], others), last_ms)
+        self.block(both_directions([name], others), last_ms)
 
     def partition(self, fault: Fault) -> None:
         names = list(self._world.replicas)
@@ -222,14 +231,14 @@ class Nemesis(Accidents, ReleaseFaults):
         if shape == "halves":
             self._rng.shuffle(names)
             half = len(names) // 2
-            cut = both_ways(names[:half], names[half:])
+            cut = both_directions(names[:half], names[half:])
         elif shape == "pair":  # one other stays with the target
             self._rng.shuffle(others)
-            cut = both_ways([target, others[0]], others[1:])
+            cut = both_directions([target, others[0]], others[1:])
         elif shape == "bridge":  # the target sees both sides, which do not see each other
             self._rng.shuffle(others)
             half = len(others) // 2
-            cut = both_ways(others[:half], others[half:])
+            cut = both_directions(others[:half], others[half:])
         elif shape == "ring":  # everybody sees its two neighbours only
             far = {(a, b) for a in range(len(names)) for b in range(len(names)) if _is_far(a, b, len(names))}
             cut = [(names[a], names[b]) for a, b in sorted(far)]
@@ -238,7 +247,7 @@ class Nemesis(Accidents, ReleaseFaults):
         elif shape == "mute":
             cut = [(target, other) for other in others]
         else:
-            cut = both_ways([target], others)
+            cut = both_directions([target], others)
         kept = fault.options.get(
             "keeps"
         )  # a client that reaches only the target, also for a while afterwards
@@ -246,27 +255,29 @@ class Nemesis(Accidents, ReleaseFaults):
             leave = self._cut_off_clients(str(fault.options.get("clients", "none")))
         else:
             leave = [client for client in self._world.clients if client != kept]
-            self.block(both_ways([kept], others), fault.last_ms + KEPT_MS)
-        cut += both_ways([target], leave)
+            self.block(both_directions([kept], others), fault.last_ms + KEPT_CLIENT_EXTRA_MS)
+        cut += both_directions([target], leave)
         if fault.options.get("reset"):
             for one, other in cut:
                 self._world.network.reset(one, other)
         self.block(cut, fault.last_ms)
 
-    def cut_at_own(self, fault: Fault) -> None:
+    def isolate_on_internal_entry(self, fault: Fault) -> None:
         """A leader is cut off while it logs something for itself, and does not learn what became of that."""
-        is_sprung = False
+        is_triggered = False
 
-        def spring(host: JudgedHost) -> None:
-            nonlocal is_sprung
-            if not is_sprung:
-                is_sprung = True
+        def trigger(host: CheckedHost) -> None:
+            nonlocal is_triggered
+            if not is_triggered:
+                is_triggered = True
                 self.count("cut_at_own: in time")
                 others = [name for name in self._world.replicas if name != host.name]
-                self.cut_off(host.name, others, fault.last_ms)
+                self.isolate(host.name, others, fault.last_ms)
 
         for host in self._world.replicas.values():
-            self.trap_message(OWN_MOMENT, host, int(fault.options.get("nth", 1)), partial(spring, host))
+            self.trap_message(
+                INTERNAL_ENTRY_MOMENT, host, int(fault.options.get("nth", 1)), partial(trigger, host)
+            )
 
     def _cut_off_clients(self, which: str) -> list[str]:
         """Choose the clients that a partition keeps from its target; the others stay with it."""
@@ -276,9 +287,9 @@ class Nemesis(Accidents, ReleaseFaults):
         return clients if which == "all" else []
 
     def cut_client(self, fault: Fault) -> None:
-        self.block(both_ways([fault.target], list(self._world.replicas)), fault.last_ms)
+        self.block(both_directions([fault.target], list(self._world.replicas)), fault.last_ms)
 
-    def lure(self, fault: Fault) -> None:
+    def lure_clients_to_stale_leader(self, fault: Fault) -> None:
         """A replica stands still while clients reach nobody else; it runs again, and then they reach nobody.
 
         If it was the leader it is deposed by then, hears of that late, and first of all answers the clients.
@@ -288,12 +299,12 @@ class Nemesis(Accidents, ReleaseFaults):
         clients = list(self._world.clients)
         others = [name for name in self._world.replicas if name != host.name]
         self.pause(fault)
-        self.block(both_ways([host.name], others), fault.last_ms + 50)
-        self.block(both_ways(clients, others), fault.last_ms + cut_ms)
+        self.block(both_directions([host.name], others), fault.last_ms + 50)
+        self.block(both_directions(clients, others), fault.last_ms + cut_ms)
         for client in clients:
             for replica in self._world.replicas:
                 self._world.network.reset(client, replica)
-        cut_off = partial(self.block, both_ways(clients, [host.name]), cut_ms)
+        cut_off = partial(self.block, both_directions(clients, [host.name]), cut_ms)
         self.later(pause_s + float(fault.options.get("after_ms", 5)) / 1000, cut_off)
 
     def stall(self, fault: Fault) -> None:
@@ -315,7 +326,7 @@ class Nemesis(Accidents, ReleaseFaults):
     def slow_links(self, fault: Fault) -> None:
         hosts = [*self._world.replicas, *self._world.clients]
         target = self._replica(fault.target).name
-        directions = both_ways([target], [host for host in hosts if host != target])
+        directions = both_directions([target], [host for host in hosts if host != target])
         self.slow_down(directions, float(fault.options.get("factor", 20)), fault.last_ms)
 
     def reset(self, fault: Fault) -> None:
@@ -325,44 +336,44 @@ class Nemesis(Accidents, ReleaseFaults):
             if other != target and self._rng.random() < 0.6:
                 self._world.network.reset(target, other)
 
-    def hush(self, fault: Fault) -> None:
+    def blackhole_connections(self, fault: Fault) -> None:
         """The connections of a replica to others carry nothing any more, and nobody is told; new ones do."""
         host, world = self._replica(fault.target), self._world
         others = [name for name in world.replicas if name != host.name]
-        silent = [end for other in others for end in world.network.hush(host.name, other)]
+        silent = [end for other in others for end in world.network.blackhole(host.name, other)]
 
         def check() -> None:
             if used := [end for end in silent if end.is_used]:
-                text = f"{used} are still used, and have carried nothing for {NOTICED_S} s"
+                text = f"{used} are still used, and have carried nothing for {DEAD_LINK_DETECTION_S} s"
                 world.scheduler.fail(Violation("told in time", text))
 
-        world.scheduler.after(NOTICED_S, check)
+        world.scheduler.after(DEAD_LINK_DETECTION_S, check)
 
     def break_call(self, fault: Fault) -> None:
         """The connection of a client breaks at one of its next messages. The replica may learn that later."""
         nth, is_read = int(fault.options.get("nth", 0)), bool(fault.options.get("is_read"))
-        self._world.network.break_later(fault.target, Break(nth, fault.last_ms / 1000, is_read))
+        self._world.network.break_later(fault.target, ConnectionBreak(nth, fault.last_ms / 1000, is_read))
 
-    def lose_names(self, fault: Fault) -> None:
+    def fail_dns(self, fault: Fault) -> None:
         """The name server of a client is silent, or knows no host."""
-        network, nameless = self._world.network, Nameless(is_silent=bool(fault.options.get("is_silent")))
-        network.nameless[fault.target] = nameless
+        network, dns_failure = self._world.network, DnsOutage(is_silent=bool(fault.options.get("is_silent")))
+        network.dns_outages[fault.target] = dns_failure
 
-        def answer() -> None:
-            if network.nameless.get(fault.target) is nameless:
-                del network.nameless[fault.target]
-            for waiting in nameless.waiting:
+        def restore_dns() -> None:
+            if network.dns_outages.get(fault.target) is dns_failure:
+                del network.dns_outages[fault.target]
+            for waiting in dns_failure.waiting:
                 waiting()
 
-        self.until(fault.last_ms, answer)
+        self.until(fault.last_ms, restore_dns)
 
-    def strangers(self, fault: Fault) -> None:
+    def flood_unauthenticated(self, fault: Fault) -> None:
         """Somebody connects to a replica many times, and says nothing, or only what is odd."""
         world, name = self._world, f"x{self._rng.getrandbits(32):x}"
         clock = SimClock(world.scheduler, start_s=0.0, rate=1.0)
         process = Process(world.scheduler, name=name, number=0, clock=clock, rng=self._rng)
         count, connect = int(fault.options.get("count", 3)), world.network.connect
-        strangers = Strangers(
+        flood = UnauthenticatedFlood(
             world.replicas[fault.target],
             process,
             self._rng,
@@ -371,12 +382,12 @@ class Nemesis(Accidents, ReleaseFaults):
         )
         for _ in range(count):
             if fault.options.get("talk"):
-                strangers.come()
+                flood.open_connection()
             else:
                 process.spawn(connect(process, name, Protocol, fault.target, CLIENT_PORT))
 
         def leave() -> None:
-            strangers.check()
+            flood.check()
             process.kill()
             world.network.process_died(name)
 
@@ -395,7 +406,7 @@ class Nemesis(Accidents, ReleaseFaults):
         power_ms = fault.options.get("then_power_ms")  # its host loses power, too: a disk rarely fails alone
 
         def action() -> None:
-            host.excuse = "its disk failed"
+            host.allowed_stop_reason = "its disk failed"
             if power_ms is not None:
                 self.later(power_ms / 1000, partial(host.crash, power=True, down_s=fault.last_ms / 1000))
             raise OSError(number, os.strerror(number))
@@ -413,14 +424,16 @@ class Nemesis(Accidents, ReleaseFaults):
 
         self.until(fault.last_ms, free)
 
-    def rot(self, fault: Fault) -> None:
+    def corrupt_disk(self, fault: Fault) -> None:
         host, what = self._replica(fault.target), str(fault.options.get("what", "journal"))
         # Each entry must have a majority of whole disks. What a replica lacks after damage, others must have.
-        may_lack = host if fault.options.get("again") and host.rotten is None else None
-        if not disks_are_whole(self._world, may_lack):
+        may_lack = host if fault.options.get("again") and host.corruption is None else None
+        if not disks_are_intact(self._world, may_lack):
             return
         is_end = what == "end"
-        if is_end and (self._world.scenario.settings.spares or len(self._world.replicas) < VOTERS_FOR_A_LOSS):
+        if is_end and (
+            self._world.scenario.settings.spares or len(self._world.replicas) < VOTERS_FOR_ONE_LOSS
+        ):
             return  # a replica alone that has lost its end goes on without it
         is_live = bool(fault.options.get("live")) and host.is_serving
         if not is_live:
@@ -429,24 +442,28 @@ class Nemesis(Accidents, ReleaseFaults):
                 raise Violation("simulation", f"{host.name} is up after a crash")
         store = host.disk.store
         if is_end:
-            rot: Damage | None = find_lost_end(store, self._rng)
+            corruption: Corruption | None = find_lost_tail(store, self._rng)
         else:
-            rot = (find_bad_sector if fault.options.get("is_told") else find_rot)(store, what, self._rng)
-        if rot is not None:
-            self._damage(host, rot, fault, is_live=is_live)
+            corruption = (find_bad_sector if fault.options.get("is_told") else find_bit_flip)(
+                store, what, self._rng
+            )
+        if corruption is not None:
+            self._inject_corruption(host, corruption, fault, is_live=is_live)
 
-    def _damage(self, host: JudgedHost, rot: Damage, fault: Fault, *, is_live: bool) -> None:
-        self._world.trace("fault", rot)
+    def _inject_corruption(
+        self, host: CheckedHost, corruption: Corruption, fault: Fault, *, is_live: bool
+    ) -> None:
+        self._world.trace("fault", corruption)
         self.count(f"rot: {fault.options.get('what', 'journal')}")
-        rot.begin(host.disk.store)
-        host.rotten = rot
-        host.excuse = "its disk is damaged"
+        corruption.inject(host.disk.store)
+        host.corruption = corruption
+        host.allowed_stop_reason = "its disk is damaged"
 
         def repair() -> None:
-            if host.rotten is rot:  # else the replica has set it aside
-                host.rotten = None
-                if rot.is_there(host.disk.store):  # else it has written the file anew
-                    rot.repair(host.disk.store)
+            if host.corruption is corruption:  # else the replica has set it aside
+                host.corruption = None
+                if corruption.is_present(host.disk.store):  # else it has written the file anew
+                    corruption.repair(host.disk.store)
                 elif is_live:
                     self.count("rot: written anew")
 
@@ -467,7 +484,7 @@ class Nemesis(Accidents, ReleaseFaults):
         if host.view is not None and host.process is not None:
             host.request(lambda _: self._transfer(host, is_free=bool(fault.options.get("free"))))
 
-    async def _transfer(self, host: JudgedHost, *, is_free: bool) -> None:
+    async def _transfer(self, host: CheckedHost, *, is_free: bool) -> None:
         """Transfer the leadership to anyone or, if the leader may choose, to who is up to date."""
         assert host.view is not None
         others = [name for name in self._world.replicas if name != host.name]
@@ -479,9 +496,9 @@ class Nemesis(Accidents, ReleaseFaults):
     def snapshot(self, fault: Fault) -> None:
         host = self._replica(fault.target)
         if host.view is not None and host.process is not None:
-            host.process.spawn(_quietly(self._ask_for_snapshot(host, host.view)))
+            host.process.spawn(_ignore_errors(self._request_snapshot(host, host.view)))
 
-    async def _ask_for_snapshot(self, host: JudgedHost, view: EngineView) -> None:
+    async def _request_snapshot(self, host: CheckedHost, view: EngineView) -> None:
         """Ask twice, as whoever takes a backup: the first snapshot may have begun before."""
         index, disk = view.applied_index, host.disk.store
         with contextlib.suppress(RequestImpossible):
@@ -500,7 +517,7 @@ class Nemesis(Accidents, ReleaseFaults):
 
     def backup(self, fault: Fault) -> None:
         """No fault, but something that happens in the middle of all the others."""
-        self._world.backups.begin()
+        self._world.backups.start()
 
     # Clients.
 
@@ -521,14 +538,14 @@ class Nemesis(Accidents, ReleaseFaults):
             self.until(fault.last_ms, client.process.resume)
 
 
-def _is_own(command: bytes) -> bool:
+def _is_internal_entry(command: bytes) -> bool:
     """Whether an entry has a command of no session: the leader has logged that for itself."""
     return command[:1] == COMMAND and any(
         session == 0 for session, *_ in msgspec.msgpack.decode(command[1:])[1]
     )
 
 
-async def _quietly(work: Any) -> None:
+async def _ignore_errors(work: Any) -> None:
     try:
         await work
     except Exception:
@@ -546,28 +563,28 @@ FAULTS: Final[dict[str, Callable[[Nemesis, Fault], None]]] = {
     "stop": Nemesis.stop,
     "pause": Nemesis.pause,
     "partition": Nemesis.partition,
-    "cut_at_own": Nemesis.cut_at_own,
-    "lure": Nemesis.lure,
+    "cut_at_own": Nemesis.isolate_on_internal_entry,
+    "lure": Nemesis.lure_clients_to_stale_leader,
     "stall": Nemesis.stall,
     "slow_links": Nemesis.slow_links,
     "fade_client": Nemesis.fade_client,
     "reset": Nemesis.reset,
-    "hush": Nemesis.hush,
+    "hush": Nemesis.blackhole_connections,
     "break_call": Nemesis.break_call,
-    "lose_names": Nemesis.lose_names,
-    "strangers": Nemesis.strangers,
+    "lose_names": Nemesis.fail_dns,
+    "strangers": Nemesis.flood_unauthenticated,
     "slow_disk": Nemesis.slow_disk,
     "fail_disk": Nemesis.fail_disk,
     "fill_disk": Nemesis.fill_disk,
-    "rot": Nemesis.rot,
+    "rot": Nemesis.corrupt_disk,
     "jump_clock": Nemesis.jump_clock,
     "transfer": Nemesis.transfer,
     "snapshot": Nemesis.snapshot,
     "backup": Nemesis.backup,
     "members": change_members,
-    "older_folder": bring_back_older_folder,
-    "twin": run_twice,
-    "begin_again": begin_again,
+    "older_folder": roll_back_directory,
+    "twin": start_twin,
+    "begin_again": bootstrap_second_cluster,
     "cut_client": Nemesis.cut_client,
     "kill_client": Nemesis.kill_client,
     "cancel_tasks": Nemesis.cancel_tasks,

@@ -35,15 +35,15 @@ from raftcoord.testing.simulation.kinds import (
 )
 from raftcoord.testing.simulation.model.store import ObjectKind
 
-_FOLDERS: Final = tuple(dict.fromkeys(state.__module__.split(".")[2] for state in STATES))
+_PACKAGES: Final = tuple(dict.fromkeys(state.__module__.split(".")[2] for state in STATES))
 
 KINDS: Final[tuple[Kind, ...]] = (
-    *(import_module(f"{__name__}.{folder}").KIND for folder in _FOLDERS),
+    *(import_module(f"{__name__}.{folder}").KIND for folder in _PACKAGES),
     services.KIND,
 )
 MODELS: Final[tuple[type[ObjectKind], ...]] = tuple(model for kind in KINDS for model in kind.models)
 THEMES: Final[tuple[Theme, ...]] = tuple(theme for kind in KINDS for theme in kind.themes)
-FURTHER: Final = (
+EXTRA_CALL_MODULES: Final = (
     backup_files,
     blocks,
     commands,
@@ -58,6 +58,6 @@ FURTHER: Final = (
 )
 CALLS: Final[dict[str, Call]] = {
     call.name: call
-    for calls in (*(theme.calls for theme in THEMES), *(kind.CALLS for kind in FURTHER))
+    for calls in (*(theme.calls for theme in THEMES), *(kind.CALLS for kind in EXTRA_CALL_MODULES))
     for call in calls
 }

@@ -16,33 +16,33 @@ from raftcoord.admin.admin import Admin
 from raftcoord.testing.simulation.caller import Caller
 from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.os_patches import run_command
-from raftcoord.testing.simulation.records import took
+from raftcoord.testing.simulation.records import succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.programs import call_on_thread
 
 
-def _taken(address: str, mark: str) -> str:
+def _backup_and_restore(address: str, mark: str) -> str:
     """Take a backup and restore it; return what is wrong with it, or an empty text."""
-    with TemporaryDirectory() as folder:
-        file, restored = f"{folder}/store.backup", Path(folder, "restored")
+    with TemporaryDirectory() as directory:
+        file, restored = f"{directory}/store.backup", Path(directory, "restored")
         Admin(address).backup(file)
-        seen = run_command("backup", "inspect", file)
-        made = run_command("restore", file, "--data-dir", str(restored), "--name", "n1")
-        if seen.code or made.code:
-            return f"{seen} {made}"
+        inspect_result = run_command("backup", "inspect", file)
+        restore_result = run_command("restore", file, "--data-dir", str(restored), "--name", "n1")
+        if inspect_result.code or restore_result.code:
+            return f"{inspect_result} {restore_result}"
         stored = b"".join(path.read_bytes() for path in restored.rglob("*.snap"))
         return "" if mark.encode() in stored else f"it lacks {mark}"
 
 
 async def _take(caller: Caller, step: Step, value: str) -> None:
     client = caller.objects.client
-    noted = await caller.call(step, "set", value, aio.Variable(step.name, client=client).set(value))
-    if not took(noted):
+    marker_record = await caller.call(step, "set", value, aio.Variable(step.name, client=client).set(value))
+    if not succeeded(marker_record):
         return
     record = await caller.call(
-        step, "take_backup", None, call_on_thread(lambda: _taken(client.address, value))
+        step, "take_backup", None, call_on_thread(lambda: _backup_and_restore(client.address, value))
     )
-    if took(record) and record.result:
+    if succeeded(record) and record.result:
         caller.fail("backups", f"{caller.host.name} took a backup: {record.result}")
 
 

@@ -11,12 +11,12 @@ from raftcoord.objects.barrier.handle import BarrierBroken
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import Cancel
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.model import limits
-from raftcoord.testing.simulation.model.store import Answer, Model, ObjectKind, Wait
-from raftcoord.testing.simulation.objects import number_in
-from raftcoord.testing.simulation.records import History, Outcome, Record, by_name, took
+from raftcoord.testing.simulation.model.store import Model, ObjectKind, OperationResult, Wait
+from raftcoord.testing.simulation.objects import numeric_suffix
+from raftcoord.testing.simulation.records import History, Outcome, Record, group_by_name, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
@@ -34,19 +34,19 @@ class Barriers(ObjectKind):
         self.broken: set[bytes] = set()
 
     def names(self) -> Iterable[bytes]:
-        return {*self.broken, *(wait.place[1] for wait in self.waits())}
+        return {*self.broken, *(wait.object_key[1] for wait in self.waits())}
 
     def state(self, name: bytes) -> tuple[int, bool]:
-        return len(self.line(name)), name in self.broken
+        return len(self.wait_queue(name)), name in self.broken
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         return [ops.Status(name)]
 
-    def gave_up(self, wait: Wait) -> None:
-        self.broken.add(wait.place[1])
+    def on_wait_abandoned(self, wait: Wait) -> None:
+        self.broken.add(wait.object_key[1])
 
-    def do_arrive(self, session_id: int, sequence: int, operation: ops.Arrive) -> Answer | None:
-        name, waiting = operation.name, self.line(operation.name)
+    def do_arrive(self, session_id: int, sequence: int, operation: ops.Arrive) -> OperationResult | None:
+        name, waiting = operation.name, self.wait_queue(operation.name)
         if name in self.broken:
             return Code.CLOSED, None
         if self.store.wait_of(session_id, sequence):
@@ -64,28 +64,28 @@ class Barriers(ObjectKind):
             self.store.finish(wait, (Code.OK, index))
         return Code.OK, len(waiting)
 
-    def do_break(self, session_id: int, sequence: int, operation: ops.Break) -> Answer:
-        was_whole = operation.name not in self.broken
+    def do_break(self, session_id: int, sequence: int, operation: ops.Break) -> OperationResult:
+        was_intact = operation.name not in self.broken
         self.broken.add(operation.name)
-        return Code.OK, was_whole
+        return Code.OK, was_intact
 
-    def do_leave(self, session_id: int, sequence: int, operation: ops.Leave) -> Answer:
+    def do_leave(self, session_id: int, sequence: int, operation: ops.Leave) -> OperationResult:
         session, target = self.store.sessions[session_id], operation.target
-        is_known = target <= session.floor or target in session.answers
+        is_known = target <= session.floor or target in session.results
         if not is_known and self.store.wait_of(session_id, target) is None:
             names = self.names()
             if operation.name in names or len(set(names)) < limits.OBJECTS_PER_KIND_MAX:
                 self.broken.add(operation.name)
         return self.store.do_cancel(session_id, sequence, Cancel(target))
 
-    def do_reset(self, session_id: int, sequence: int, operation: ops.Reset) -> Answer:
+    def do_reset(self, session_id: int, sequence: int, operation: ops.Reset) -> OperationResult:
         changes = self.state(operation.name) != (0, False)
         self.broken.discard(operation.name)
-        for wait in self.line(operation.name):
+        for wait in self.wait_queue(operation.name):
             self.store.finish(wait, (Code.CLOSED, None))
         return Code.OK, changes
 
-    def read_status(self, state: tuple[int, bool] | None, operation: ops.Status) -> Answer:
+    def read_status(self, state: tuple[int, bool] | None, operation: ops.Status) -> OperationResult:
         return Code.OK, state or (0, False)
 
 
@@ -95,11 +95,13 @@ class Barriers(ObjectKind):
 def _handle(caller: Caller, name: str) -> aio.Barrier:
     """Return the handle of a barrier: "p2" is for two parties."""
     objects = caller.objects
-    return objects.kept(("barrier", name), lambda: objects.new(aio.Barrier, number_in(name, "p"), name))
+    return objects.get_or_create(
+        ("barrier", name), lambda: objects.new(aio.Barrier, numeric_suffix(name, "p"), name)
+    )
 
 
 async def _wait(caller: Caller, step: Step, value: str) -> None:
-    await caller.call(step, "barrier_wait", None, _handle(caller, step.name).wait(seconds(step)))
+    await caller.call(step, "barrier_wait", None, _handle(caller, step.name).wait(step_timeout_s(step)))
 
 
 async def _abort(caller: Caller, step: Step, value: str) -> None:
@@ -137,13 +139,17 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterable[H
 
 def check_barriers(records: list[Record]) -> None:
     """Check that nobody left a barrier alone. Raises Violation."""
-    for name, own in by_name(records, {"barrier_wait"}):
-        parties = number_in(name, "p")
-        for left in [record for record in own if took(record)]:
-            came = [one for one in own if one.call_at < left.return_at]
-            met = [one for one in came if one.return_at > left.call_at or one.outcome is Outcome.UNKNOWN]
-            if len(met) < parties or not 0 <= left.result < parties:
-                raise Violation("barriers", f"{left} left before {parties} parties had come")
+    for name, calls in group_by_name(records, {"barrier_wait"}):
+        parties = numeric_suffix(name, "p")
+        for finished in [record for record in calls if succeeded(record)]:
+            arrived = [call for call in calls if call.call_at < finished.return_at]
+            overlapping = [
+                call
+                for call in arrived
+                if call.return_at > finished.call_at or call.outcome is Outcome.UNKNOWN
+            ]
+            if len(overlapping) < parties or not 0 <= finished.result < parties:
+                raise Violation("barriers", f"{finished} left before {parties} parties had come")
 
 
 KIND: Final = Kind(

@@ -12,58 +12,58 @@ from typing import Any, Final
 import raftcoord
 from raftcoord.protocol.errors import CallTimeout, RaftcoordError
 from raftcoord.sync.loop_thread import call
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.kinds.store import ACCOUNTS
-from raftcoord.testing.simulation.objects import number_in
+from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.records import Outcome, Record
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.programs import call_on_thread
 
 
-def _end(caller: Caller, record: Record, result: Any = None, outcome: Outcome = Outcome.OK) -> None:
+def _finish_record(caller: Caller, record: Record, result: Any = None, outcome: Outcome = Outcome.OK) -> None:
     record.result, record.outcome = result, outcome
     record.return_at, record.session = caller.host.now, caller.host.session_id
 
 
 def _hold(
-    caller: Caller, step: Step, kind: str, release: str, argument: Any, begin: Callable[[], Any]
+    caller: Caller, step: Step, kind: str, release: str, argument: Any, make_context: Callable[[], Any]
 ) -> None:
     """Hold something in a `with` block."""
-    asked = caller.host.new_record(caller.thread, kind, step.name, argument)
-    given_back: Record | None = None
+    acquire_record = caller.host.new_record(caller.thread, kind, step.name, argument)
+    release_record: Record | None = None
     try:
-        with begin() as held:
-            _end(caller, asked, held.fence)
+        with make_context() as held:
+            _finish_record(caller, acquire_record, held.fence)
             call(asyncio.sleep(step.hold_ms / 1000))
-            given_back = caller.host.new_record(caller.thread, release, step.name, asked.result)
-        _end(caller, given_back)
+            release_record = caller.host.new_record(caller.thread, release, step.name, acquire_record.result)
+        _finish_record(caller, release_record)
     except CallTimeout:
-        _end(caller, asked, outcome=Outcome.FAILED)
+        _finish_record(caller, acquire_record, outcome=Outcome.FAILED)
     except RaftcoordError:  # it was lost, or nobody knows
-        _end(caller, given_back or asked, outcome=Outcome.UNKNOWN)
+        _finish_record(caller, release_record or acquire_record, outcome=Outcome.UNKNOWN)
 
 
-def _block(kind: str, release: str, argument: Any, begin: Callable[[Any, Step], Any]) -> Any:
+def _block(kind: str, release: str, argument: Any, make_context: Callable[[Any, Step], Any]) -> Any:
     async def work(caller: Caller, step: Step, value: str) -> None:
         client = caller.objects.program.client
         await call_on_thread(
-            lambda: _hold(caller, step, kind, release, argument, lambda: begin(client, step))
+            lambda: _hold(caller, step, kind, release, argument, lambda: make_context(client, step))
         )
 
     return work
 
 
 def _lock(client: Any, step: Step) -> Any:
-    return raftcoord.Lock(step.name, client).hold(seconds(step))
+    return raftcoord.Lock(step.name, client).hold(step_timeout_s(step))
 
 
 def _reader(client: Any, step: Step) -> Any:
-    return raftcoord.RWLock(step.name, client).read(seconds(step))
+    return raftcoord.RWLock(step.name, client).read(step_timeout_s(step))
 
 
 def _semaphore(client: Any, step: Step) -> Any:
-    return raftcoord.Semaphore(number_in(step.name, "s"), step.name, client).hold(seconds(step))
+    return raftcoord.Semaphore(numeric_suffix(step.name, "s"), step.name, client).hold(step_timeout_s(step))
 
 
 async def _transfer(caller: Caller, step: Step, value: str) -> None:

@@ -16,10 +16,10 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 from raftcoord.sync.client import clients_in_use
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call
-from raftcoord.testing.simulation.objects import number_in
-from raftcoord.testing.simulation.records import Outcome, Record, took
+from raftcoord.testing.simulation.objects import numeric_suffix
+from raftcoord.testing.simulation.records import Outcome, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.programs import call_on_thread
 
@@ -31,7 +31,7 @@ def _object(caller: Caller, kind: str, name: str, *arguments: Any) -> Any:
     from raftcoord import dask
 
     address = caller.objects.client.address
-    return caller.objects.kept(
+    return caller.objects.get_or_create(
         (kind, name, caller.thread), lambda: getattr(dask, kind)(*arguments, name, address=address)
     )
 
@@ -52,7 +52,7 @@ async def _get(caller: Caller, step: Step, value: str) -> None:
     variable = _object(caller, "Variable", step.name)
 
     async def get() -> tuple[Any, None]:
-        return await _call(caller, variable.get, timeout=seconds(step)), None  # it has no revision
+        return await _call(caller, variable.get, timeout=step_timeout_s(step)), None  # it has no revision
 
     await caller.call(step, "get", None, get())
 
@@ -64,25 +64,27 @@ async def _put(caller: Caller, step: Step, value: str) -> None:
 
 async def _take(caller: Caller, step: Step, value: str) -> None:
     queue = _object(caller, "Queue", step.name)
-    await caller.call(step, "take", 1, _call(caller, queue.get, seconds(step)))
+    await caller.call(step, "take", 1, _call(caller, queue.get, step_timeout_s(step)))
 
 
 async def _lock(caller: Caller, step: Step, value: str) -> None:
     lock = _object(caller, "Lock", step.name)
-    work = _call(caller, lock.acquire, timeout=seconds(step))
+    work = _call(caller, lock.acquire, timeout=step_timeout_s(step))
     granted = await caller.call(step, "acquire", step.timeout_ms != 0, work)
     await _hold(caller, step, granted, lock, "release")
 
 
 async def _semaphore(caller: Caller, step: Step, value: str) -> None:
-    semaphore = _object(caller, "Semaphore", step.name, number_in(step.name, "s"))
-    granted = await caller.call(step, "acquire_lease", None, _call(caller, semaphore.acquire, seconds(step)))
+    semaphore = _object(caller, "Semaphore", step.name, numeric_suffix(step.name, "s"))
+    granted = await caller.call(
+        step, "acquire_lease", None, _call(caller, semaphore.acquire, step_timeout_s(step))
+    )
     await _hold(caller, step, granted, semaphore, "release_lease")
 
 
 async def _hold(caller: Caller, step: Step, granted: Record, held: Any, release: str) -> None:
     """Hold for a while what a call was granted, if it was, and give it back."""
-    if took(granted) and granted.result:
+    if succeeded(granted) and granted.result:
         fences = [hold.fence for hold in held._object._holdings]
         if not fences:  # lost before it could be looked at
             granted.outcome, granted.return_at = Outcome.UNKNOWN, float("inf")
@@ -96,7 +98,7 @@ async def _hold(caller: Caller, step: Step, granted: Record, held: Any, release:
 
 async def _publish(caller: Caller, step: Step, value: str) -> None:
     """Publish a message with its sender and a number, in the background."""
-    sent: list[int] = caller.objects.kept(("sent", step.name, caller.thread), list)
+    sent: list[int] = caller.objects.get_or_create(("sent", step.name, caller.thread), list)
     topic = _object(caller, "Pub", step.name)
     sent.append(len(sent))
     topic.put([f"{caller.host.name}.{caller.thread}.{caller.objects.client.name}", sent[-1]])
@@ -106,22 +108,22 @@ async def _publish(caller: Caller, step: Step, value: str) -> None:
 
 async def _read(caller: Caller, step: Step, value: str) -> None:
     """Read a message."""
-    seen: dict[str, int] = caller.objects.kept(("seen", step.name, caller.thread), dict)
+    seen: dict[str, int] = caller.objects.get_or_create(("seen", step.name, caller.thread), dict)
 
     async def read() -> Any:
         if caller.objects.is_synchronous:
             await call_on_thread(partial(_object, caller, "Sub", step.name))  # which waits for the topic
-        return await _call(caller, _object(caller, "Sub", step.name).get, seconds(step))
+        return await _call(caller, _object(caller, "Sub", step.name).get, step_timeout_s(step))
 
     record = await caller.call(step, "dask_read", None, read())
-    if took(record):
+    if succeeded(record):
         sender, number = record.result
         if number <= seen.get(sender, -1):
             caller.fail("topics", f"{record} came after number {seen[sender]} of the same publisher")
         seen[sender] = number
 
 
-async def _leave(caller: Caller, step: Step, value: str) -> None:
+async def _close_clients(caller: Caller, step: Step, value: str) -> None:
     """Close the client of all objects, as the last worker of a process does that ends."""
     for client in clients_in_use():
         if client is not caller.objects.client:
@@ -130,7 +132,7 @@ async def _leave(caller: Caller, step: Step, value: str) -> None:
             caller.host.notes["closed"] = caller.host.now
 
 
-def _if_there(work: Any) -> Any:
+def _if_dask_installed(work: Any) -> Any:
     async def nothing(caller: Caller, step: Step, value: str) -> None:
         """Dask is not installed."""
 
@@ -138,7 +140,7 @@ def _if_there(work: Any) -> Any:
 
 
 CALLS: Final = tuple(
-    Call(f"dask_{name}", 1, _if_there(work))
+    Call(f"dask_{name}", 1, _if_dask_installed(work))
     for name, work in (
         ("set", _set),
         ("get", _get),
@@ -148,6 +150,6 @@ CALLS: Final = tuple(
         ("semaphore", _semaphore),
         ("publish", _publish),
         ("read", _read),
-        ("leave", _leave),
+        ("leave", _close_clients),
     )
 )

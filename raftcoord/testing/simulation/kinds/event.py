@@ -11,10 +11,10 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.model.store import Answer, Model, ObjectKind
-from raftcoord.testing.simulation.records import History, Outcome, Record, by_name, operation_of
+from raftcoord.testing.simulation.model.store import Model, ObjectKind, OperationResult
+from raftcoord.testing.simulation.records import History, Outcome, Record, group_by_name, operation_of
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.
@@ -39,24 +39,24 @@ class Events(ObjectKind):
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         return [ops.IsSet(name)]
 
-    def do_set(self, session_id: int, sequence: int, operation: ops.Set) -> Answer:
+    def do_set(self, session_id: int, sequence: int, operation: ops.Set) -> OperationResult:
         was_clear = operation.name not in self.set
         self.set.add(operation.name)
-        for wait in self.line(operation.name):  # at once: a transaction may clear it again
+        for wait in self.wait_queue(operation.name):  # at once: a transaction may clear it again
             self.store.finish(wait, (Code.OK, None))
         return Code.OK, was_clear
 
-    def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> Answer:
+    def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> OperationResult:
         was_set = operation.name in self.set
         self.set.discard(operation.name)
         return Code.OK, was_set
 
-    def read_wait(self, state: bool | None, operation: ops.Wait) -> Answer | None:
+    def read_wait(self, state: bool | None, operation: ops.Wait) -> OperationResult | None:
         if state:
             return Code.OK, None
         return None if operation.wait else (Code.UNSET, None)
 
-    def read_is_set(self, state: bool | None, operation: ops.IsSet) -> Answer:
+    def read_is_set(self, state: bool | None, operation: ops.IsSet) -> OperationResult:
         return Code.OK, state is not None
 
 
@@ -65,7 +65,7 @@ class Events(ObjectKind):
 
 def _handle(caller: Caller, name: str) -> aio.Event:
     objects = caller.objects
-    return objects.kept(("event", name), lambda: objects.new(aio.Event, name))
+    return objects.get_or_create(("event", name), lambda: objects.new(aio.Event, name))
 
 
 async def _set(caller: Caller, step: Step, value: str) -> None:
@@ -77,7 +77,7 @@ async def _clear(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _wait(caller: Caller, step: Step, value: str) -> None:
-    work = _handle(caller, step.name).wait(seconds(step))
+    work = _handle(caller, step.name).wait(step_timeout_s(step))
     await caller.call(step, "event_wait", step.timeout_ms != 0, work)
 
 
@@ -102,8 +102,8 @@ _THEME: Final = Theme(
 
 
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
-    for name, own in by_name(records, {call.name for call in _THEME.calls}):
-        operations = [operation for record in own for operation in _operations(record)]
+    for name, object_records in group_by_name(records, {call.name for call in _THEME.calls}):
+        operations = [operation for record in object_records for operation in _operations(record)]
         yield f"event {name}", models.EventModel(), operations
 
 

@@ -10,10 +10,10 @@ from raftcoord.objects.latch import operations as ops
 from raftcoord.objects.latch.handle import LatchDeleted
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.model.store import Answer, Model, ObjectKind
-from raftcoord.testing.simulation.objects import number_in
+from raftcoord.testing.simulation.model.store import Model, ObjectKind, OperationResult
+from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.
@@ -30,32 +30,32 @@ class Latches(ObjectKind):
         self.table: dict[bytes, tuple[int, int]] = {}
 
     def names(self) -> Iterable[bytes]:
-        return {*self.table, *(wait.place[1] for wait in self.waits())}
+        return {*self.table, *(wait.object_key[1] for wait in self.waits())}
 
     def state(self, name: bytes) -> tuple[int, int] | None:
         if name in self.table:
             return self.table[name]
-        first = next((wait.operation for wait in self.line(name)), None)
+        first = next((wait.operation for wait in self.wait_queue(name)), None)
         return (first.begins_at, first.begins_at) if isinstance(first, ops.Wait) else None
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         return [ops.Left(name, self.table.get(name, (1, 0))[0])]
 
-    def do_count_down(self, session_id: int, sequence: int, operation: ops.CountDown) -> Answer:
+    def do_count_down(self, session_id: int, sequence: int, operation: ops.CountDown) -> OperationResult:
         begins_at, left = self.state(operation.name) or (operation.begins_at, operation.begins_at)
         if begins_at != operation.begins_at:
             return Code.CONFLICT, [begins_at]
         self.table[operation.name] = begins_at, max(0, left - operation.by)
         return Code.OK, self.table[operation.name][1]
 
-    def do_delete(self, session_id: int, sequence: int, operation: ops.Delete) -> Answer:
+    def do_delete(self, session_id: int, sequence: int, operation: ops.Delete) -> OperationResult:
         existed = self.state(operation.name) is not None
         self.table.pop(operation.name, None)
-        for wait in self.line(operation.name):
+        for wait in self.wait_queue(operation.name):
             self.store.finish(wait, (Code.CLOSED, None))
         return Code.OK, existed
 
-    def read_wait(self, state: tuple[int, int] | None, operation: ops.Wait) -> Answer | None:
+    def read_wait(self, state: tuple[int, int] | None, operation: ops.Wait) -> OperationResult | None:
         begins_at, left = state or (operation.begins_at, operation.begins_at)
         if begins_at != operation.begins_at:
             return Code.CONFLICT, [begins_at]
@@ -63,7 +63,7 @@ class Latches(ObjectKind):
             return Code.OK, None
         return None if operation.wait else (Code.UNSET, None)
 
-    def read_left(self, state: tuple[int, int] | None, operation: ops.Left) -> Answer:
+    def read_left(self, state: tuple[int, int] | None, operation: ops.Left) -> OperationResult:
         begins_at, left = state or (operation.begins_at, operation.begins_at)
         return (Code.OK, left) if begins_at == operation.begins_at else (Code.CONFLICT, [begins_at])
 
@@ -74,7 +74,9 @@ class Latches(ObjectKind):
 def _handle(caller: Caller, name: str) -> aio.Latch:
     """Return the handle of a latch: "d3" begins at 3."""
     objects = caller.objects
-    return objects.kept(("latch", name), lambda: objects.new(aio.Latch, number_in(name, "d"), name))
+    return objects.get_or_create(
+        ("latch", name), lambda: objects.new(aio.Latch, numeric_suffix(name, "d"), name)
+    )
 
 
 async def _count_down(caller: Caller, step: Step, value: str) -> None:
@@ -82,7 +84,7 @@ async def _count_down(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _wait(caller: Caller, step: Step, value: str) -> None:
-    await caller.call(step, "latch_wait", None, _handle(caller, step.name).wait(seconds(step)))
+    await caller.call(step, "latch_wait", None, _handle(caller, step.name).wait(step_timeout_s(step)))
 
 
 async def _count(caller: Caller, step: Step, value: str) -> None:

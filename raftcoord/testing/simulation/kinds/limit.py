@@ -16,12 +16,12 @@ from raftcoord.objects.limit import operations as ops
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.variable import Variables
 from raftcoord.testing.simulation.model import limits
-from raftcoord.testing.simulation.model.store import ANYTHING, Answer, Model, ObjectKind, Wait
-from raftcoord.testing.simulation.records import History, Record, took
+from raftcoord.testing.simulation.model.store import ANYTHING, Model, ObjectKind, OperationResult, Wait
+from raftcoord.testing.simulation.records import History, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
@@ -32,13 +32,13 @@ _FORGET_EVERY_MS: Final = 5000
 
 
 @dataclass
-class _Place:
+class _Waiter:
     """A place in line; `is_told` if its program waits by itself."""
 
     session: int
     sequence: int
     cost: int
-    is_told: bool
+    is_legacy: bool
 
 
 @dataclass
@@ -48,7 +48,7 @@ class Limit:
     turns: int
     per_us: int
     empty_us: int = 0
-    line: list[_Place] = field(default_factory=list)
+    wait_queue: list[_Waiter] = field(default_factory=list)
 
     def lasts_us(self, cost: int) -> int:
         """Return how long so many turns last."""
@@ -56,11 +56,11 @@ class Limit:
 
     def first_us(self) -> int:
         """Return when the first in line has its turn."""
-        return self.empty_us + self.lasts_us(min(self.line[0].cost, self.turns)) - self.per_us
+        return self.empty_us + self.lasts_us(min(self.wait_queue[0].cost, self.turns)) - self.per_us
 
     def wait_ms(self, cost: int, now_us: int) -> int:
         """Return how long a call waits that comes now."""
-        ahead = sum(place.cost for place in self.line)
+        ahead = sum(waiter.cost for waiter in self.wait_queue)
         late_us = max(now_us, self.empty_us) + self.lasts_us(ahead + cost) - self.per_us - now_us
         return -(-late_us // 1000) if late_us > 0 else 0
 
@@ -94,42 +94,42 @@ class Limits(ObjectKind):
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         return ()  # the answer depends on the clock of the leader
 
-    def due(self) -> Iterable[tuple[int, int, bytes]]:
+    def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
         for name, limit in self.table.items():
-            if limit.line:
+            if limit.wait_queue:
                 yield -(-limit.first_us() // 1000), 0, name
             else:
                 yield -(-limit.empty_us // 1000 // _FORGET_EVERY_MS) * _FORGET_EVERY_MS, 0, name
 
     def expire(self, name: bytes) -> None:
-        self._let_go(name)
+        self._release_legacy_waiters(name)
 
-    def gave_up(self, wait: Wait) -> None:
+    def on_wait_abandoned(self, wait: Wait) -> None:
         limit = self.table[wait.name]
-        limit.line = [
-            place
-            for place in limit.line
-            if place.is_told or (place.session, place.sequence) != (wait.session, wait.sequence)
+        limit.wait_queue = [
+            waiter
+            for waiter in limit.wait_queue
+            if waiter.is_legacy or (waiter.session, waiter.sequence) != (wait.session, wait.sequence)
         ]
-        self._let_go(wait.name)
+        self._release_legacy_waiters(wait.name)
 
-    def forget(self) -> None:
+    def prune(self) -> None:
         for name in self.used:
             limit = self.table.get(name)
-            if limit is not None and not limit.line and limit.empty_us <= self._now_us:
+            if limit is not None and not limit.wait_queue and limit.empty_us <= self._now_us:
                 del self.table[name]
         self.used.clear()
 
-    def _let_go(self, name: bytes) -> None:
+    def _release_legacy_waiters(self, name: bytes) -> None:
         """Let those go whose turn has come, and who need no answer."""
         self.used.add(name)
         limit = self.table[name]
-        while limit.line and limit.line[0].is_told and limit.first_us() <= self._now_us:
-            limit.take(limit.line.pop(0).cost, self._now_us - _LATE_US)
+        while limit.wait_queue and limit.wait_queue[0].is_legacy and limit.first_us() <= self._now_us:
+            limit.take(limit.wait_queue.pop(0).cost, self._now_us - _LATE_US)
 
     def _serve(self, name: bytes, limit: Limit) -> None:
         self.table[name] = limit
-        self._let_go(name)
+        self._release_legacy_waiters(name)
         self.store.serve_all()
         self.table[name] = limit
         self.used.add(name)
@@ -149,52 +149,52 @@ class Limits(ObjectKind):
             self._serve(name, limit)
         return limit
 
-    def do_take(self, session_id: int, sequence: int, operation: ops.Take) -> Answer | None:
+    def do_take(self, session_id: int, sequence: int, operation: ops.Take) -> OperationResult | None:
         name, own = operation.name, (session_id, sequence)
         if self.store.wait_of(session_id, sequence) is not None:
             if name not in self.used:
                 return None
-            self._let_go(name)
+            self._release_legacy_waiters(name)
             limit = self.table[name]
-            first = limit.line[0]
-            if first.is_told or (first.session, first.sequence) != own or limit.first_us() > self._now_us:
+            first = limit.wait_queue[0]
+            if first.is_legacy or (first.session, first.sequence) != own or limit.first_us() > self._now_us:
                 return None
-            return Code.OK, limit.take(limit.line.pop(0).cost, self._now_us - _LATE_US)
+            return Code.OK, limit.take(limit.wait_queue.pop(0).cost, self._now_us - _LATE_US)
         limit = self._open(operation)
         wait_ms = limit.wait_ms(operation.cost, self._now_us)
         if not wait_ms:
             return Code.OK, limit.take(operation.cost, self._now_us)
         if not operation.wait or wait_ms > operation.wait_ms_max:
             return Code.HELD, min(wait_ms, SEQUENCE_MAX)
-        limit.line.append(_Place(session_id, sequence, operation.cost, is_told=False))
+        limit.wait_queue.append(_Waiter(session_id, sequence, operation.cost, is_legacy=False))
         return None
 
-    def do_give_back(self, session_id: int, sequence: int, operation: ops.GiveBack) -> Answer:
+    def do_give_back(self, session_id: int, sequence: int, operation: ops.GiveBack) -> OperationResult:
         limit = self.table.get(operation.name)
         if limit is not None:
             left_us = max(0, min(operation.taken_until_us, limit.empty_us) - self._now_us)
             limit.empty_us -= min(left_us, limit.lasts_us(min(operation.cost, limit.turns)))
-            self._let_go(operation.name)
+            self._release_legacy_waiters(operation.name)
         return Code.OK, None
 
-    def tell(self, session_id: int, sequence: int, operation: Reserve) -> Answer:
+    def reserve_legacy(self, session_id: int, sequence: int, operation: Reserve) -> OperationResult:
         """Tell a program of release 0.2.0 how long it has to wait."""
         limit, now_us = self._open(operation), self._now_us
         if not operation.cost:
             taken_us = max(now_us, limit.empty_us) - now_us
-            taken_us += limit.lasts_us(sum(place.cost for place in limit.line))
+            taken_us += limit.lasts_us(sum(waiter.cost for waiter in limit.wait_queue))
             return Code.OK, [min(-(-taken_us // 1000), SEQUENCE_MAX), 0]
         wait_ms = limit.wait_ms(operation.cost, now_us)
-        told = sum(place.is_told for place in limit.line)
-        if wait_ms > operation.wait_ms_max or told >= limits.WAITERS_PER_OBJECT_MAX:
+        legacy_waiters = sum(waiter.is_legacy for waiter in limit.wait_queue)
+        if wait_ms > operation.wait_ms_max or legacy_waiters >= limits.WAITERS_PER_OBJECT_MAX:
             return Code.HELD, min(wait_ms, SEQUENCE_MAX)
         if wait_ms:
-            limit.line.append(_Place(session_id, sequence, operation.cost, is_told=True))
+            limit.wait_queue.append(_Waiter(session_id, sequence, operation.cost, is_legacy=True))
         else:
             limit.take(operation.cost, now_us)
         return Code.OK, [wait_ms, 0]
 
-    def read_until(self, state: int | None, operation: ops.Until) -> Answer:
+    def read_until(self, state: int | None, operation: ops.Until) -> OperationResult:
         return Code.OK, ANYTHING
 
 
@@ -210,23 +210,29 @@ def _handle(caller: Caller, step: Step) -> aio.RateLimit:
     objects, turns, per_s = caller.objects, TURNS, PER_S
     if step.name != _STEADY and step.count > 1:
         turns, per_s = 5, 0.4
-    return objects.kept(f"{step.name} {turns}", lambda: objects.new(aio.RateLimit, step.name, turns, per_s))
+    return objects.get_or_create(
+        f"{step.name} {turns}", lambda: objects.new(aio.RateLimit, step.name, turns, per_s)
+    )
 
 
 async def _take_turn(caller: Caller, step: Step, value: str) -> None:
-    await caller.call(step, "take_turn", step.count, _handle(caller, step).acquire(step.count, seconds(step)))
+    await caller.call(
+        step, "take_turn", step.count, _handle(caller, step).acquire(step.count, step_timeout_s(step))
+    )
 
 
 async def _retry_after(caller: Caller, step: Step, value: str) -> None:
-    await caller.call(step, "retry_after", None, _handle(caller, step).retry_after(step.count, seconds(step)))
+    await caller.call(
+        step, "retry_after", None, _handle(caller, step).retry_after(step.count, step_timeout_s(step))
+    )
 
 
-async def _take_turn_as_released(caller: Caller, step: Step, value: str) -> None:
+async def _take_turn_legacy(caller: Caller, step: Step, value: str) -> None:
     """Take a turn as programs of release 0.2.0 do."""
     limit = aio.RateLimit(step.name, TURNS, PER_S, caller.objects.client)
 
     def acquire() -> Awaitable[bool]:
-        deadline = Deadline(seconds(step), caller.objects.client.clock.now, "limit")
+        deadline = Deadline(step_timeout_s(step), caller.objects.client.clock.now, "limit")
         return compat_handle.acquire(limit, TURNS, round(PER_S * 1000), step.count, deadline)
 
     await caller.call(step, "take_released_turn", None, acquire())
@@ -245,7 +251,7 @@ _THEMES: Final = (
         ("t1", "t2"),
         (
             Call("take_some_turn", 6, _take_turn, waits=True),
-            Call("take_turn_as_released", 4, _take_turn_as_released, waits=True),
+            Call("take_turn_as_released", 4, _take_turn_legacy, waits=True),
         ),
         changes=("take_some_turn", "take_turn_as_released"),
         reads=("retry_after",),
@@ -264,17 +270,21 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
     """
     if not fair_clocks:
         return
-    turns = [one for one in records if one.kind == "take_turn" and one.name == _STEADY and took(one)]
-    turns = sorted((one for one in turns if one.result is True), key=lambda turn: turn.return_at)
-    for begin in {turn.call_at for turn in turns}:
+    turns = [
+        record
+        for record in records
+        if record.kind == "take_turn" and record.name == _STEADY and succeeded(record)
+    ]
+    turns = sorted((record for record in turns if record.result is True), key=lambda turn: turn.return_at)
+    for start in {turn.call_at for turn in turns}:
         taken = 0
         for turn in turns:
-            if turn.call_at < begin:
+            if turn.call_at < start:
                 continue
             taken += turn.argument
-            allowed = TURNS + ((turn.return_at - begin) * _PACE + _LATE_US / 1e6) * TURNS / PER_S
+            allowed = TURNS + ((turn.return_at - start) * _PACE + _LATE_US / 1e6) * TURNS / PER_S
             if taken > allowed + 0.1:
-                text = f"{taken} turns within {turn.return_at - begin:.3f} s, {allowed:.1f} are allowed"
+                text = f"{taken} turns within {turn.return_at - start:.3f} s, {allowed:.1f} are allowed"
                 raise Violation("never above the rate", text)
     yield from ()
 

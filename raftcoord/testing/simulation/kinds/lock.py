@@ -16,21 +16,29 @@ from raftcoord.protocol.errors import Code, NotHolder, RaftcoordError
 from raftcoord.protocol.operation import Operation
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.checks.mutual_exclusion import (
     Grant,
     Share,
-    ask,
-    check_end,
+    check_release,
     fence_of,
-    give_back,
-    hold,
-    note_grant,
+    hold_and_release,
+    query_handle,
+    record_grant,
+    release_grant,
 )
 from raftcoord.testing.simulation.kind import HOLDS_MS, Call, Kind, Theme
 from raftcoord.testing.simulation.model import limits
-from raftcoord.testing.simulation.model.store import NOT_HOLDER, Answer, Hold, Model, Number, ObjectKind, Wait
-from raftcoord.testing.simulation.records import History, Outcome, Record, operation_of, took
+from raftcoord.testing.simulation.model.store import (
+    NOT_HOLDER,
+    Hold,
+    Model,
+    Number,
+    ObjectKind,
+    OperationResult,
+    Wait,
+)
+from raftcoord.testing.simulation.records import History, Outcome, Record, operation_of, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model: a request is granted once nothing that conflicts holds its locks or waits before it.
@@ -91,7 +99,7 @@ class Locks(ObjectKind):
     def end(self, ended: list[int], fences: set[Number]) -> None:
         self.grants = [held for held in self.grants if held.fence not in fences]
 
-    def do_acquire(self, session_id: int, sequence: int, operation: ops.Acquire) -> Answer | None:
+    def do_acquire(self, session_id: int, sequence: int, operation: ops.Acquire) -> OperationResult | None:
         taken = {name for wait in self.waits_before(session_id, sequence) for name in _names_of(wait)}
         for held in self.grants:
             is_full = (name for name in held.names if self._count_holders(name) >= limits.HOLDERS_MAX)
@@ -105,20 +113,20 @@ class Locks(ObjectKind):
     def _count_holders(self, name: bytes) -> int:
         return sum(name in held.names for held in self.grants)
 
-    def do_release(self, session_id: int, sequence: int, operation: ops.Release) -> Answer:
+    def do_release(self, session_id: int, sequence: int, operation: ops.Release) -> OperationResult:
         for held in self.grants:
             if (held.session, held.fence.value) == (session_id, operation.fence):
                 self.grants.remove(held)
                 return Code.OK, None
         return NOT_HOLDER
 
-    def read_status(self, state: State | None, operation: ops.Status) -> Answer:
+    def read_status(self, state: State | None, operation: ops.Status) -> OperationResult:
         if state is None or not state[0]:
             return Code.OK, None
         holders, waiting = state
         return Code.OK, [holders[0].shared, [[one.session, one.fence] for one in holders], len(waiting)]
 
-    def read_waiters(self, state: State | None, operation: ops.Waiters) -> Answer:
+    def read_waiters(self, state: State | None, operation: ops.Waiters) -> OperationResult:
         return Code.OK, [] if state is None else state[1]
 
 
@@ -127,31 +135,33 @@ class Locks(ObjectKind):
 
 def _handle(caller: Caller, kind: type[Any], name: str | list[str]) -> Any:
     objects, key = caller.objects, ("lock", kind, *name)
-    return objects.lease(lambda on_lost: objects.new(kind, name, on_lost=on_lost), key)
+    return objects.checkout_handle(lambda on_lost: objects.new(kind, name, on_lost=on_lost), key)
 
 
 async def _lock(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.Lock, step.name)
-    granted = await caller.call(step, "acquire", step.timeout_ms != 0, lock.acquire(timeout=seconds(step)))
-    await hold(caller, step, granted, lock, "release")
+    granted = await caller.call(
+        step, "acquire", step.timeout_ms != 0, lock.acquire(timeout=step_timeout_s(step))
+    )
+    await hold_and_release(caller, step, granted, lock, "release")
 
 
 async def _rlock(caller: Caller, step: Step, value: str) -> None:
     """Take a lock, and take it again on the inner levels, of which the store knows nothing."""
     lock = _handle(caller, aio.RLock, step.name)
-    work = lock.acquire(timeout=seconds(step))
-    granted = await caller.call_here(step, "acquire", step.timeout_ms != 0, work)
-    if took(granted) and granted.result:
-        note_grant(granted, lock)
-        inner = await _go_in(caller, step, lock, granted.result)
+    work = lock.acquire(timeout=step_timeout_s(step))
+    granted = await caller.call_inline(step, "acquire", step.timeout_ms != 0, work)
+    if succeeded(granted) and granted.result:
+        record_grant(granted, lock)
+        inner = await _acquire_inner(caller, step, lock, granted.result)
         await asyncio.sleep(step.hold_ms / 1000)
-        await _go_out(caller, lock, inner)
-        ended = await caller.call_here(step, "release", granted.result, give_back(caller, lock))
-        check_end(caller, ended, lock)
-    caller.objects.forget(lock)
+        await _release_inner(caller, lock, inner)
+        ended = await caller.call_inline(step, "release", granted.result, release_grant(caller, lock))
+        check_release(caller, ended, lock)
+    caller.objects.return_handle(lock)
 
 
-async def _go_in(caller: Caller, step: Step, lock: aio.RLock, fence: int) -> int:
+async def _acquire_inner(caller: Caller, step: Step, lock: aio.RLock, fence: int) -> int:
     """Acquire the lock as often as the step says; return on how many inner levels the caller is then."""
     for level in range(step.count):
         try:
@@ -162,7 +172,7 @@ async def _go_in(caller: Caller, step: Step, lock: aio.RLock, fence: int) -> int
     return step.count
 
 
-async def _go_out(caller: Caller, lock: aio.RLock, inner: int) -> None:
+async def _release_inner(caller: Caller, lock: aio.RLock, inner: int) -> None:
     for _ in range(inner):
         try:
             await lock.release()
@@ -175,13 +185,13 @@ async def _go_out(caller: Caller, lock: aio.RLock, inner: int) -> None:
 async def _guarded(caller: Caller, step: Step, value: str) -> None:
     """Hold a lock for a while in a guarded block, which has to end as soon as the lock is lost."""
     objects = caller.objects  # only asyncio has such blocks
-    lock = objects.lease(
+    lock = objects.checkout_handle(
         lambda on_lost: aio.Lock(step.name, objects.client, on_lost=on_lost), ("guarded", step.name)
     )
-    guard = lock.guard(seconds(step))
-    granted = await caller.call_here(step, "acquire", step.timeout_ms != 0, guard.__aenter__())
-    if took(granted):
-        note_grant(granted, lock)
+    guard = lock.guard(step_timeout_s(step))
+    granted = await caller.call_inline(step, "acquire", step.timeout_ms != 0, guard.__aenter__())
+    if succeeded(granted):
+        record_grant(granted, lock)
         caller.objects.guarded.add(lock)
         error: BaseException | None = None
         try:
@@ -190,55 +200,55 @@ async def _guarded(caller: Caller, step: Step, value: str) -> None:
             error = cancelled
         caller.objects.guarded.remove(lock)
         work = guard.__aexit__(None if error is None else type(error), error, None)
-        check_end(caller, await caller.call_here(step, "release", granted.result, work), lock)
-    caller.objects.forget(lock)
+        check_release(caller, await caller.call_inline(step, "release", granted.result, work), lock)
+    caller.objects.return_handle(lock)
 
 
 async def _locked(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.Lock, step.name)
-    await ask(caller, step, "locked", lock, lock.locked())
+    await query_handle(caller, step, "locked", lock, lock.locked())
 
 
 async def _holder(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.Lock, step.name)
-    await ask(caller, step, "lock_holder", lock, lock.holder())
+    await query_handle(caller, step, "lock_holder", lock, lock.holder())
 
 
 async def _waiters(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.Lock, step.name)
-    await ask(caller, step, "lock_waiters", lock, lock.waiters())
+    await query_handle(caller, step, "lock_waiters", lock, lock.waiters())
 
 
 async def _multilock(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.MultiLock, step.name.split("+"))
     count = min(step.count, len(lock.names))
-    work = lock.acquire(timeout=seconds(step), num_locks=count)
+    work = lock.acquire(timeout=step_timeout_s(step), num_locks=count)
     granted = await caller.call(step, "acquire_many", step.timeout_ms != 0, work)
-    await hold(caller, step, granted, lock, "release", lambda lock: (lock.fence, lock.names_held))
+    await hold_and_release(caller, step, granted, lock, "release", lambda lock: (lock.fence, lock.names_held))
 
 
 async def _multilock_holders(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.MultiLock, step.name.split("+"))
-    await ask(caller, step, "multilock_holders", lock, lock.holders())
+    await query_handle(caller, step, "multilock_holders", lock, lock.holders())
 
 
 async def _read_lock(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.RWLock, step.name)
-    work = lock.acquire_read(timeout=seconds(step))
+    work = lock.acquire_read(timeout=step_timeout_s(step))
     granted = await caller.call(step, "acquire_read", step.timeout_ms != 0, work)
-    await hold(caller, step, granted, lock, "release")
+    await hold_and_release(caller, step, granted, lock, "release")
 
 
 async def _write_lock(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.RWLock, step.name)
-    work = lock.acquire_write(timeout=seconds(step))
+    work = lock.acquire_write(timeout=step_timeout_s(step))
     granted = await caller.call(step, "acquire_write", step.timeout_ms != 0, work)
-    await hold(caller, step, granted, lock, "release")
+    await hold_and_release(caller, step, granted, lock, "release")
 
 
 async def _rwlock_status(caller: Caller, step: Step, value: str) -> None:
     lock = _handle(caller, aio.RWLock, step.name)
-    await ask(caller, step, "rwlock_status", lock, lock.status())
+    await query_handle(caller, step, "rwlock_status", lock, lock.status())
 
 
 _NAMES: Final = ("l1", "l2")
@@ -319,9 +329,9 @@ def check_locks(records: list[Record]) -> Iterator[History]:
     Locks that have readers are left out: any of them may be gone early, in so many orders that a search does
     not come to an end. `testing/simulation/checks/mutual_exclusion.py` judges them.
     """
-    own = [record for record in records if record.kind in (*_GRANTS, "release")]
-    for name in sorted({name for record in own for name in record.name.split("+")}):
-        calls = [record for record in own if name in _names_held(record)]
+    object_records = [record for record in records if record.kind in (*_GRANTS, "release")]
+    for name in sorted({name for record in object_records for name in record.name.split("+")}):
+        calls = [record for record in object_records if name in _names_held(record)]
         kinds = {record.kind for record in calls}
         if "acquire_read" not in kinds:
             # While a MultiLock waits for its other names, those who do not wait are refused a free lock.
@@ -341,17 +351,17 @@ def _operations(record: Record, number: int, refusals: bool) -> Iterator[search.
     if record.kind == "release":
         yield operation_of(record, models.Release(fence_of(record.argument)), None)
         return
-    made = models.Acquire(number) if record.argument else models.TryAcquire(number)
+    model_input = models.Acquire(number) if record.argument else models.TryAcquire(number)
     refused = record.outcome is Outcome.OK and not record.result
     if refused and not record.argument:
         if refusals:
-            yield operation_of(record, made, None)
+            yield operation_of(record, model_input, None)
         return
     if refused or record.outcome is Outcome.FAILED:
         # Not in time: it may still have been granted for a moment, until the client released it by itself.
-        yield search.Operation(client=record.client, call_at=record.call_at, input=made)
+        yield search.Operation(client=record.client, call_at=record.call_at, input=model_input)
     else:
-        yield operation_of(record, made, fence_of(record.result))
+        yield operation_of(record, model_input, fence_of(record.result))
     # Its session may end at any time, and a grant that nobody took is released in the background.
     yield search.Operation(client=record.client, call_at=record.call_at, input=models.SessionEnd(number))
 

@@ -1,6 +1,6 @@
 """Programs that look through queues, and transactions with several changes of one object.
 
-The scenario `changes_together` has them; no other seed does. The model judges each transaction and each page;
+The scenario `multi_change_transactions` has them; no other seed does. The model judges each transaction and each page;
 here is what only the caller sees.
 """
 
@@ -12,13 +12,13 @@ from raftcoord import aio
 from raftcoord.testing.simulation.caller import Caller
 from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.kinds.store import ACCOUNTS
-from raftcoord.testing.simulation.records import took
+from raftcoord.testing.simulation.records import succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 _ITEMS: Final = 7  # of a queue that is listed
 
 
-class _Torn(Exception):
+class _TornRead(Exception):
     """The accounts have another sum than ever."""
 
 
@@ -37,13 +37,13 @@ async def _list_items(caller: Caller, step: Step, value: str) -> None:
         page = await queue._page(None, None, step.count)
         while True:
             seen += [item.value for item in page.items]
-            if page.place is None:
+            if page.cursor is None:
                 return seen
             await queue.get_nowait()  # one that was seen
-            page = await queue._page(page.place, None, step.count)
+            page = await queue._page(page.cursor, None, step.count)
 
     record = await caller.call(step, "list_items", None, work())
-    if took(record) and record.result != [*values, value]:
+    if succeeded(record) and record.result != [*values, value]:
         caller.fail("lists are whole", f"a queue with {values} was listed as {record.result}")
 
 
@@ -88,19 +88,19 @@ async def _pulse(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, "wait_for_pulse", None, event.wait(0.5))
 
 
-async def _judge(caller: Caller, step: Step, value: str) -> None:
+async def _check_snapshot_isolation(caller: Caller, step: Step, value: str) -> None:
     """Raise an error in a transaction if the accounts have not the sum that they always have."""
     first, second = (aio.Variable[int](name, caller.objects.client) for name in ACCOUNTS)
 
-    async def judge(transaction: aio.Transaction) -> None:
+    async def check_total(transaction: aio.Transaction) -> None:
         total = await transaction.get(first, 0) + await transaction.get(second, 0)
         if total:
-            raise _Torn(total)
+            raise _TornRead(total)
 
     async def work() -> Any:
         try:
-            await caller.objects.client.transact(judge, "4s")
-        except _Torn as error:
+            await caller.objects.client.transact(check_total, "4s")
+        except _TornRead as error:
             caller.fail("transactions see one moment", f"the accounts have {error} together")
 
     await caller.call(step, "judge", None, work())
@@ -111,5 +111,5 @@ CALLS: Final = (
     Call("change_together", 1, _change_together),
     Call("fill_together", 1, _fill),
     Call("wait_for_pulse", 1, _pulse),
-    Call("judge", 1, _judge),
+    Call("judge", 1, _check_snapshot_isolation),
 )

@@ -14,10 +14,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftcoord import aio
-from raftcoord.testing.simulation.caller import Caller, seconds
-from raftcoord.testing.simulation.checks.mutual_exclusion import check_end, give_back, note_grant
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.checks.mutual_exclusion import check_release, record_grant, release_grant
 from raftcoord.testing.simulation.kind import Call
-from raftcoord.testing.simulation.records import took
+from raftcoord.testing.simulation.records import succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 
@@ -32,19 +32,19 @@ async def _nested(caller: Caller, step: Step, value: str) -> None:
 
 async def _hold_all(caller: Caller, step: Step, names: list[str], outer: list[aio.Lock]) -> None:
     step, objects = replace(step, name=names[0]), caller.objects
-    lock = objects.lease(lambda on_lost: aio.Lock(names[0], objects.client, on_lost=on_lost))
-    granted = await caller.call_here(step, "acquire", True, lock.acquire(timeout=seconds(step)))
-    if took(granted) and granted.result:
-        note_grant(granted, lock)
+    lock = objects.checkout_handle(lambda on_lost: aio.Lock(names[0], objects.client, on_lost=on_lost))
+    granted = await caller.call_inline(step, "acquire", True, lock.acquire(timeout=step_timeout_s(step)))
+    if succeeded(granted) and granted.result:
+        record_grant(granted, lock)
         lost = [other.name for other in outer if not _is_held(other)]
         if lost and _is_held(lock):
             caller.fail("waits outlast sessions", f"it got {names[0]} although it had lost {lost}")
         if names[1:]:
             await _hold_all(caller, step, names[1:], [*outer, lock])
         await asyncio.sleep(step.hold_ms / 1000)
-        ended = await caller.call_here(step, "release", granted.result, give_back(caller, lock))
-        check_end(caller, ended, lock)
-    objects.forget(lock)
+        ended = await caller.call_inline(step, "release", granted.result, release_grant(caller, lock))
+        check_release(caller, ended, lock)
+    objects.return_handle(lock)
 
 
 CALLS: Final = (Call("nested", 1, _nested, waits=True, cancelled=False),)

@@ -29,13 +29,13 @@ from raftcoord.protocol.errors import QueueClosed, Rejected, ValueTooLarge
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.testing import linearizability as search
 from raftcoord.testing.queue_model import Drain, Put, PutMany, QueueModel, Size, Take, TakeBatch
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import HOLDS_MS, Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.queue_model import Queues
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.store import Model
-from raftcoord.testing.simulation.objects import number_in
-from raftcoord.testing.simulation.records import History, Outcome, Record, operation_of, took
+from raftcoord.testing.simulation.objects import numeric_suffix
+from raftcoord.testing.simulation.records import History, Outcome, Record, operation_of, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
@@ -43,20 +43,20 @@ DEAD_LETTERS: Final = "dead"
 _REPLIES: Final = "replies"  # it goes if nobody reads it
 _UNUSED_S: Final = 0.15
 _GROUP: Final = ("ranked", "work3")
-_OF_ITEM: Final = "item"  # a header
+_ITEM_HEADER: Final = "item"  # a header
 _DELAYS_MS: Final = (0, 1, 20, 150, 900)
 
 # What clients do.
 
 
 def _handle(caller: Caller, name: str) -> aio.Queue:
-    deliveries_max = number_in(name, "work")
-    return caller.objects.kept(
+    deliveries_max = numeric_suffix(name, "work")
+    return caller.objects.get_or_create(
         ("queue", name),
         lambda: caller.objects.new(
             aio.Queue,
             name,
-            maxsize=number_in(name, "bounded") or None,
+            maxsize=numeric_suffix(name, "bounded") or None,
             retry_delay=0.05 if deliveries_max else None,
             deliveries_max=deliveries_max or None,
             dead_letter=DEAD_LETTERS if deliveries_max else None,
@@ -66,48 +66,54 @@ def _handle(caller: Caller, name: str) -> aio.Queue:
 
 
 async def _put(caller: Caller, step: Step, value: str) -> None:
-    await caller.call(step, "put", [value], _handle(caller, step.name).put(value, seconds(step)))
+    await caller.call(step, "put", [value], _handle(caller, step.name).put(value, step_timeout_s(step)))
 
 
 async def _put_many(caller: Caller, step: Step, value: str) -> None:
     values = [f"{value}.{number}" for number in range(step.count)]
-    work = _handle(caller, step.name).put_many(values, seconds(step))
+    work = _handle(caller, step.name).put_many(values, step_timeout_s(step))
     await caller.call(step, "put", values, work)
 
 
-async def _put_later(caller: Caller, step: Step, value: str) -> None:
-    work = _handle(caller, step.name).put(value, seconds(step), delay=step.hold_ms / 1000)
+async def _put_delayed(caller: Caller, step: Step, value: str) -> None:
+    work = _handle(caller, step.name).put(value, step_timeout_s(step), delay=step.hold_ms / 1000)
     await caller.call(step, "put_later", [value], work)
 
 
-async def _put_once(caller: Caller, step: Step, value: str) -> None:
+async def _put_with_key(caller: Caller, step: Step, value: str) -> None:
     """Put an item unless one with its key waits; sometimes for later."""
     work = _handle(caller, step.name).put(
-        value, seconds(step), delay=step.hold_ms / 1000, key=f"key{step.count}"
+        value, step_timeout_s(step), delay=step.hold_ms / 1000, key=f"key{step.count}"
     )
     await caller.call(step, "put_once", [value], work)
 
 
-async def _put_ranked(caller: Caller, step: Step, value: str) -> None:
+async def _put_with_priority(caller: Caller, step: Step, value: str) -> None:
     """Put an item with a priority, and with headers that say which item they belong to."""
     work = _handle(caller, step.name).put(
-        value, seconds(step), priority=step.count, headers={_OF_ITEM: value}, delay=step.hold_ms / 1000
+        value,
+        step_timeout_s(step),
+        priority=step.count,
+        headers={_ITEM_HEADER: value},
+        delay=step.hold_ms / 1000,
     )
     await caller.call(step, "put_ranked", [value], work)
 
 
-async def _put_for_once(caller: Caller, step: Step, value: str) -> None:
+async def _put_with_dedup_window(caller: Caller, step: Step, value: str) -> None:
     """Put an item whose key stays taken for a while after it is done."""
     work = _handle(caller, step.name).put(
-        value, seconds(step), key=f"key{step.count}", once_for=(step.hold_ms + 1) / 1000
+        value, step_timeout_s(step), key=f"key{step.count}", once_for=(step.hold_ms + 1) / 1000
     )
     await caller.call(step, "put_for_once", [value], work)
 
 
-async def _put_brief(caller: Caller, step: Step, value: str) -> None:
+async def _put_with_ttl(caller: Caller, step: Step, value: str) -> None:
     """Put items that expire; sometimes for later."""
     values, delay_s = [f"{value}.{number}" for number in range(step.count)], 0.02 * (step.count == 2)
-    work = _handle(caller, step.name).put_many(values, seconds(step), delay=delay_s, ttl=step.hold_ms / 1000)
+    work = _handle(caller, step.name).put_many(
+        values, step_timeout_s(step), delay=delay_s, ttl=step.hold_ms / 1000
+    )
     await caller.call(step, "put_brief", values, work)
 
 
@@ -124,7 +130,7 @@ async def _take_reply(caller: Caller, step: Step, value: str) -> None:
             step,
             "configure",
             None,
-            _handle(caller, _REPLIES).configure(unused_ttl=_UNUSED_S, timeout=seconds(step)),
+            _handle(caller, _REPLIES).configure(unused_ttl=_UNUSED_S, timeout=step_timeout_s(step)),
         )
     await (_claim_ack if step.count == 2 else _take)(caller, step, value)
 
@@ -141,11 +147,11 @@ async def _configure(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _take(caller: Caller, step: Step, value: str) -> None:
-    await caller.call(step, "take", 1, _handle(caller, step.name).get(seconds(step)))
+    await caller.call(step, "take", 1, _handle(caller, step.name).get(step_timeout_s(step)))
 
 
 async def _take_batch(caller: Caller, step: Step, value: str) -> None:
-    work = _handle(caller, step.name).get(seconds(step), batch=step.count)
+    work = _handle(caller, step.name).get(step_timeout_s(step), batch=step.count)
     await caller.call(step, "take_batch", step.count, work)
 
 
@@ -168,13 +174,13 @@ async def _close_queue(caller: Caller, step: Step, value: str) -> None:
 async def _claim(caller: Caller, step: Step) -> aio.Claim | None:
     """Claim an item and work on it for a while; return the claim if there was an item."""
     queue = _handle(caller, step.name)
-    claim = caller.objects.lease(lambda on_lost: queue.claim(seconds(step), on_lost=on_lost))
+    claim = caller.objects.checkout_handle(lambda on_lost: queue.claim(step_timeout_s(step), on_lost=on_lost))
     record = await caller.call(step, "claim", None, _value_of(claim))
-    if not took(record):
-        caller.objects.forget(claim)
+    if not succeeded(record):
+        caller.objects.return_handle(claim)
         return None
-    if claim.headers.get(_OF_ITEM, claim.value) != claim.value:
-        caller.fail("items keep their headers", f"{record} has those of {claim.headers[_OF_ITEM]}")
+    if claim.headers.get(_ITEM_HEADER, claim.value) != claim.value:
+        caller.fail("items keep their headers", f"{record} has those of {claim.headers[_ITEM_HEADER]}")
     await asyncio.sleep(step.hold_ms / 1000)
     return claim
 
@@ -187,15 +193,15 @@ async def _value_of(claim: aio.Claim) -> tuple[str, int]:
 async def _settle(caller: Caller, step: Step, kind: str) -> None:
     claim = await _claim(caller, step)
     if claim is not None:
-        await _end(caller, step, claim, kind, None if step.count == 1 else step.hold_ms / 1000)
+        await _end_claim(caller, step, claim, kind, None if step.count == 1 else step.hold_ms / 1000)
 
 
-async def _end(caller: Caller, step: Step, claim: aio.Claim, kind: str, delay: float | None) -> None:
+async def _end_claim(caller: Caller, step: Step, claim: aio.Claim, kind: str, delay: float | None) -> None:
     work = claim.ack() if kind == "ack" else claim.nack(delay)
     record = await caller.call(step, kind, claim.value, work)
-    if took(record) and caller.objects.was_told_of_loss(claim):
+    if succeeded(record) and caller.objects.was_notified_of_loss(claim):
         caller.fail("one holder", f"{record} worked after the claim was lost")
-    caller.objects.forget(claim)
+    caller.objects.return_handle(claim)
 
 
 async def _claim_ack(caller: Caller, step: Step, value: str) -> None:
@@ -211,22 +217,24 @@ async def _claim_many(caller: Caller, step: Step, value: str) -> None:
     names = sorted(_GROUP, key=lambda name: name != step.name)
     group: aio.QueueGroup = aio.QueueGroup([_handle(caller, name) for name in names], caller.objects.client)
     claims: list[aio.Claim] = []
-    to_tell: list[Callable[[], object]] = []
+    loss_callbacks: list[Callable[[], object]] = []
 
     def keep(claim: aio.Claim, on_lost: Callable[[], object]) -> aio.Claim:
-        to_tell.append(on_lost)
+        loss_callbacks.append(on_lost)
         return claim
 
     async def work() -> list[str]:
-        got = await group.claim_many(step.count, seconds(step), on_lost=lambda: [tell() for tell in to_tell])
-        claims.extend(caller.objects.lease(functools.partial(keep, claim)) for claim in got)
+        got = await group.claim_many(
+            step.count, step_timeout_s(step), on_lost=lambda: [callback() for callback in loss_callbacks]
+        )
+        claims.extend(caller.objects.checkout_handle(functools.partial(keep, claim)) for claim in got)
         return [claim.value for claim in claims]
 
     await caller.call(step, "claim_many", names, work())
     await asyncio.sleep(step.hold_ms / 1000)
-    for place, claim in enumerate(claims):
+    for position, claim in enumerate(claims):
         own = msgspec.structs.replace(step, name=str(claim.name))
-        await _end(caller, own, claim, "ack" if place == step.hold_ms % 3 else "nack", 0)
+        await _end_claim(caller, own, claim, "ack" if position == step.hold_ms % 3 else "nack", 0)
 
 
 async def _claim_abandon(caller: Caller, step: Step, value: str) -> None:
@@ -244,7 +252,7 @@ async def _take_dead(caller: Caller, step: Step, value: str) -> None:
 async def _wait_for_dead(caller: Caller, step: Step, value: str) -> None:
     """Wait until an item is buried."""
     step = msgspec.structs.replace(step, name=DEAD_LETTERS)
-    await caller.call(step, "drain", None, _handle(caller, step.name).get(seconds(step), batch=1))
+    await caller.call(step, "drain", None, _handle(caller, step.name).get(step_timeout_s(step), batch=1))
 
 
 _THEMES: Final = (
@@ -286,8 +294,8 @@ _THEMES: Final = (
         "schedule",
         ("later", "bounded2"),
         (
-            Call("put_later", 4, _put_later, waits=True, hold_ms=_DELAYS_MS),
-            Call("put_once", 5, _put_once, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_later", 4, _put_delayed, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_once", 5, _put_with_key, waits=True, hold_ms=_DELAYS_MS),
             Call("put_now", 2, _put, waits=True),
             Call("take_due", 4, _take, waits=True),
             Call("take_some_due", 1, _take_batch, waits=True),
@@ -305,14 +313,14 @@ _THEMES: Final = (
         "labels",
         _GROUP,
         (
-            Call("put_ranked", 5, _put_ranked, waits=True, hold_ms=(0, 0, 0, 20)),
-            Call("put_for_once", 5, _put_for_once, waits=True, hold_ms=_DELAYS_MS),
+            Call("put_ranked", 5, _put_with_priority, waits=True, hold_ms=(0, 0, 0, 20)),
+            Call("put_for_once", 5, _put_with_dedup_window, waits=True, hold_ms=_DELAYS_MS),
             Call("put_unranked", 2, _put, waits=True),
             Call("take_ranked", 3, _take, waits=True),
             Call("take_some_ranked", 1, _take_batch, waits=True),
             Call("finish_ranked", 5, _claim_ack, waits=True, hold_ms=_DELAYS_MS),
             Call("retry_ranked", 3, _claim_nack, waits=True, hold_ms=_DELAYS_MS),
-            Call("put_brief", 5, _put_brief, waits=True, hold_ms=_DELAYS_MS[1:]),
+            Call("put_brief", 5, _put_with_ttl, waits=True, hold_ms=_DELAYS_MS[1:]),
             Call("claim_many", 8, _claim_many, waits=True, hold_ms=_DELAYS_MS),
             Call("put_reply", 2, _put_reply),
             Call("take_reply", 1, _take_reply, waits=True, hold_ms=_DELAYS_MS),
@@ -356,11 +364,11 @@ class KnownQueues:
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
     queues = model.of(Queues)
     names = {record.name for record in records} | {DEAD_LETTERS}
-    left = {name: _left(queues, name) for name in names}
+    left = {name: _remaining_items(queues, name) for name in names}
     dropped = set(map(unpack_value, queues.dropped))
     return check_queues(
         records,
-        KnownQueues(left=left, given_back=_given_back(queues), expired=model.expired, dropped=dropped),
+        KnownQueues(left=left, given_back=_requeued_items(queues), expired=model.expired, dropped=dropped),
     )
 
 
@@ -370,12 +378,12 @@ def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]
     Raises:
         Violation: it cannot have been so.
     """
-    lines_may_last = _clients_that_lost_sessions(records, known.expired)
+    lingering_waiters = _clients_that_lost_sessions(records, known.expired)
     records = [record for record in records if record.kind in _QUEUE_KINDS]
     used = sorted({record.name for record in records} - {DEAD_LETTERS})
     grouped = _GROUP if any(record.kind == "claim_many" for record in records) else ()
     # All of these share their dead letters.
-    with_dead_letters = [*(name for name in used if number_in(name, "work")), DEAD_LETTERS]
+    with_dead_letters = [*(name for name in used if numeric_suffix(name, "work")), DEAD_LETTERS]
     for name in used:
         own = [record for record in records if record.name == name]
         _check_deliveries(name, own)
@@ -383,8 +391,8 @@ def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]
         family = [record for record in records if record.name in names]
         left = sum((known.left.get(one, Counter()) for one in names), Counter[Any]())
         is_certain = _check_items(name, family, left, known) and name not in grouped
-        in_line = (r for r in own if r.kind in _TAKES and r.outcome is Outcome.FAILED)
-        if is_certain and not any((r.client, r.incarnation) in lines_may_last for r in in_line):
+        failed_takes = (r for r in own if r.kind in _TAKES and r.outcome is Outcome.FAILED)
+        if is_certain and not any((r.client, r.incarnation) in lingering_waiters for r in failed_takes):
             operations = [operation for record in own for operation in _operations(record)]
             has_batches = any(record.kind == "take_batch" for record in own)
             yield f"queue {name}", QueueModel(operations, has_batches=has_batches), operations
@@ -401,21 +409,21 @@ def _clients_that_lost_sessions(records: list[Record], expired: Set[int]) -> set
     return {who for who, own in sessions.items() if len(own - {None}) > 1 or own & expired}
 
 
-def _left(queues: Queues, name: str) -> Counter[Any]:
+def _remaining_items(queues: Queues, name: str) -> Counter[Any]:
     queue = queues.table.get(pack_name(name))
     return Counter() if queue is None else Counter(map(unpack_value, queue.values))
 
 
-def _given_back(queues: Queues) -> Counter[Any]:
+def _requeued_items(queues: Queues) -> Counter[Any]:
     """Return what came back at the end of a session, whose client may have got it."""
     given_back = Counter(map(unpack_value, queues.given_back))
     given_back.subtract(map(unpack_value, queues.returned))
     return given_back
 
 
-def _taken(record: Record) -> list[Any]:
+def _consumed_items(record: Record) -> list[Any]:
     """Return what a caller has for good by this call."""
-    if not took(record):
+    if not succeeded(record):
         return []
     if record.kind == "ack":
         return [record.argument]
@@ -429,7 +437,7 @@ def _check_items(name: str, records: list[Record], left: Counter[Any], known: Kn
     # False: an item with the same key waited, and this one was not put.
     puts = [record for record in records if record.kind in _PUTS and record.result is not False]
     possible = {value for put in puts if put.outcome is not Outcome.FAILED for value in put.argument}
-    taken = Counter(value for record in records for value in _taken(record))
+    taken = Counter(value for record in records for value in _consumed_items(record))
     for value in taken | left:
         count = taken[value]
         if value not in possible:
@@ -439,10 +447,10 @@ def _check_items(name: str, records: list[Record], left: Counter[Any], known: Kn
     _check_acknowledged(name, records, left)
     if any(record.kind == "close_queue" for record in records):
         return False
-    perhaps = {r.argument for r in records if r.kind == "ack" and r.outcome is Outcome.UNKNOWN}
-    perhaps |= known.dropped
-    acknowledged = [value for put in puts if took(put) for value in put.argument]
-    lost = [value for value in acknowledged if not (taken[value] or left[value] or value in perhaps)]
+    maybe_consumed = {r.argument for r in records if r.kind == "ack" and r.outcome is Outcome.UNKNOWN}
+    maybe_consumed |= known.dropped
+    acknowledged = [value for put in puts if succeeded(put) for value in put.argument]
+    lost = [value for value in acknowledged if not (taken[value] or left[value] or value in maybe_consumed)]
     if len(lost) > known.unrecorded.get(name, 0):
         raise Violation("items are conserved", f"queue {name}: {lost} were put and are nowhere")
     unknown_takes = any(r.kind in _TAKES and r.outcome is Outcome.UNKNOWN for r in records)
@@ -453,15 +461,15 @@ def _check_items(name: str, records: list[Record], left: Counter[Any], known: Kn
 def _check_acknowledged(name: str, records: list[Record], left: Counter[Any]) -> None:
     done: dict[Any, Record] = {}
     for record in records:
-        if record.kind == "ack" and took(record):
+        if record.kind == "ack" and succeeded(record):
             if record.argument in done:
                 raise Violation(
                     "items are conserved", f"queue {name}: both {done[record.argument]} and {record} worked"
                 )
             done[record.argument] = record
     for record in records:
-        seen = _taken(record)
-        if record.kind in ("claim", "claim_many") and took(record):
+        seen = _consumed_items(record)
+        if record.kind in ("claim", "claim_many") and succeeded(record):
             seen = record.result if record.kind == "claim_many" else record.result[:1]
         for value in seen:
             if value in done and record.call_at > done[value].return_at:
@@ -472,10 +480,10 @@ def _check_acknowledged(name: str, records: list[Record], left: Counter[Any]) ->
 
 
 def _check_deliveries(name: str, records: list[Record]) -> None:
-    deliveries_max = number_in(name, "work")
+    deliveries_max = numeric_suffix(name, "work")
     claims: dict[Any, list[Record]] = {}
     for record in records:
-        if record.kind == "claim" and took(record):
+        if record.kind == "claim" and succeeded(record):
             value, deliveries = record.result
             if 0 < deliveries_max < deliveries and not limits.may_lack_dead_letters():
                 raise Violation("deliveries are counted", f"queue {name}: {record} is over its bound")

@@ -13,28 +13,28 @@ from typing import Any, Final
 
 from raftcoord.objects.queue import operations as ops
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import Fullness
-from raftcoord.protocol.operation import ANSWER_BYTES_MAX, Operation
+from raftcoord.protocol.fullness import QuotaState
+from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.store import (
     ANYTHING,
     CANCELLED,
     NOT_HOLDER,
-    Answer,
     Hold,
     Model,
     Number,
     ObjectKind,
+    OperationResult,
     Wait,
     compare,
 )
 
-TOO_MANY_CLAIMS: Final[Answer] = (Code.LIMIT, "too many claims on this queue")
-TOO_MANY_KEYS: Final[Answer] = (Code.LIMIT, "too many keys that this queue takes once")
-TOO_LARGE: Final[Answer] = (Code.TOO_LARGE, "these items do not fit into one answer; ask for fewer")
-TOO_MUCH: Final[Answer] = (Code.TOO_LARGE, "more items than the queue's maxsize")
+TOO_MANY_CLAIMS: Final[OperationResult] = (Code.LIMIT, "too many claims on this queue")
+TOO_MANY_KEYS: Final[OperationResult] = (Code.LIMIT, "too many keys that this queue takes once")
+TOO_LARGE: Final[OperationResult] = (Code.TOO_LARGE, "these items do not fit into one answer; ask for fewer")
+OVER_MAXSIZE: Final[OperationResult] = (Code.TOO_LARGE, "more items than the queue's maxsize")
 OPTIONS: Final = ("maxsize", "retry_delay_ms", "deliveries_max", "dead_letters", "unused_ttl_ms")
-TOO_MANY_PLACES: Final[Answer] = (Code.LIMIT, "too many calls wait for several queues")
+TOO_MANY_PLACES: Final[OperationResult] = (Code.LIMIT, "too many calls wait for several queues")
 _LONG_AGO: Final = -(2**60)
 
 
@@ -82,14 +82,14 @@ class Queue:
     def values(self) -> list[bytes]:
         return [item.value for item in self.waiting]
 
-    def is_last(self, item: Item) -> bool:
+    def is_last_delivery(self, item: Item) -> bool:
         """Whether the item has been delivered as often as it may be."""
         deliveries_max: int = self.options.get("deliveries_max", 0)
         return 0 < deliveries_max <= item.deliveries
 
 
 @dataclass(eq=False)
-class Taken:
+class Delivery:
     """Items that one session has: on loan, or, with a fence, one of them as a claim."""
 
     session: int
@@ -99,7 +99,7 @@ class Taken:
     fence: Number | None = None
 
 
-class _RunOf:
+class _ContiguousSliceOf:
     """Equal to each run of these items."""
 
     def __init__(self, items: list[Any]) -> None:
@@ -123,7 +123,7 @@ class Queues(ObjectKind):
     def __init__(self, store: Model) -> None:
         super().__init__(store)
         self.table: dict[bytes, Queue] = {}
-        self.taken: list[Taken] = []
+        self.deliveries: list[Delivery] = []
         self.given_back: list[bytes] = []  # every item that ever came back from a loan
         self.returned: list[bytes] = []  # those of them that no caller had got
         self.dropped: list[bytes] = []  # items that expired, were cleared, or went with an unused queue
@@ -146,20 +146,24 @@ class Queues(ObjectKind):
         return [ops.Size(name), *([ops.Items(name, ops.PAGE_ITEMS_MAX)] if self.store.version > 2 else [])]
 
     def held(self) -> Iterable[Hold]:
-        return [Hold(taken.session, taken.fence) for taken in self.taken if taken.fence is not None]
+        return [Hold(taken.session, taken.fence) for taken in self.deliveries if taken.fence is not None]
 
     def held_by(self, session_id: int) -> Iterable[bytes]:
         names = {id(queue): name for name, queue in self.table.items()}
-        loans = [one for one in self.taken if one.fence is None and one.session == session_id]
+        loans = [
+            delivery
+            for delivery in self.deliveries
+            if delivery.fence is None and delivery.session == session_id
+        ]
         return [names[id(loan.queue)] for loan in loans if id(loan.queue) in names]
 
-    def forget(self) -> None:
+    def prune(self) -> None:
         for name, queue in list(self.table.items()):
-            is_taken_from = any(taken.queue is queue for taken in self.taken)
-            if not (queue.waiting or queue.options or queue.once or is_taken_from or self.line(name)):
+            is_taken_from = any(taken.queue is queue for taken in self.deliveries)
+            if not (queue.waiting or queue.options or queue.once or is_taken_from or self.wait_queue(name)):
                 del self.table[name]
-            is_claimed = any(taken.queue is queue and taken.fence is not None for taken in self.taken)
-            is_used = is_claimed or not all(map(self.turn, self.line(name)))
+            is_claimed = any(taken.queue is queue and taken.fence is not None for taken in self.deliveries)
+            is_used = is_claimed or not all(map(self.wait_priority, self.wait_queue(name)))
             if queue.options.get("unused_ttl_ms") and queue.idle_since_ms is None and not is_used:
                 queue.idle_since_ms = self.store.now_ms
 
@@ -168,13 +172,13 @@ class Queues(ObjectKind):
 
     # Getters and putters, each side in a line of its own.
 
-    def turn(self, wait: Wait) -> int:
+    def wait_priority(self, wait: Wait) -> int:
         return int(isinstance(wait.operation, ops.Put))  # if a getter and a putter can be served: the getter
 
     def rank(self, wait: Wait) -> tuple[int, bytes]:
-        return self.turn(wait), wait.name if self.turn(wait) else b""
+        return self.wait_priority(wait), wait.name if self.wait_priority(wait) else b""
 
-    def line(self, name: bytes) -> list[Wait]:
+    def wait_queue(self, name: bytes) -> list[Wait]:
         return [wait for wait in self.waits() if name in limits.names_in(wait.operation)]
 
     def _is_next(self, session_id: int, sequence: int, operation: ops.Put | ops.Get | ops.Claim) -> bool:
@@ -189,26 +193,26 @@ class Queues(ObjectKind):
     # Options.
 
     @staticmethod
-    def _named(options: ops.Options | None) -> dict[str, Any]:
+    def _explicit_options(options: ops.Options | None) -> dict[str, Any]:
         """Return the options that an operation names."""
         named = {name: getattr(options, name, None) for name in OPTIONS}
         return {name: value for name, value in named.items() if value is not None}
 
-    def _enter(
+    def _admit(
         self, session_id: int, sequence: int, operation: ops.Put | ops.Get | ops.Claim, count: int
-    ) -> Answer | None:
+    ) -> OperationResult | None:
         """Return why an operation on so many items is refused; if it is not, the queue has its options."""
         queue = self.table.get(operation.name) or Queue()
         if self.store.wait_of(session_id, sequence) is not None:  # it was let in before
             is_too_much = 0 < queue.options.get("maxsize", 0) < count
-            return TOO_MUCH if is_too_much and self._is_next(session_id, sequence, operation) else None
-        refusal = self._refusal(operation.name, operation.options, count)
-        if refusal is None:
+            return OVER_MAXSIZE if is_too_much and self._is_next(session_id, sequence, operation) else None
+        rejection = self._rejection(operation.name, operation.options, count)
+        if rejection is None:
             self._open(operation.name, operation.options, is_use=not isinstance(operation, ops.Put))
-        return refusal
+        return rejection
 
-    def _refusal(self, queue_name: bytes, given: ops.Options | None, count: int) -> Answer | None:
-        options, named = (self.table.get(queue_name) or Queue()).options, self._named(given)
+    def _rejection(self, queue_name: bytes, given: ops.Options | None, count: int) -> OperationResult | None:
+        options, named = (self.table.get(queue_name) or Queue()).options, self._explicit_options(given)
         if given is not None and not given.yields:
             for name, value in named.items():
                 if options.get(name, value) != value:
@@ -216,18 +220,18 @@ class Queues(ObjectKind):
             is_endless = not named.get("deliveries_max", options.get("deliveries_max"))
             if self.store.version > 1 and "dead_letters" in named and is_endless:
                 return Code.CONFLICT, ["deliveries_max", 0]
-        return TOO_MUCH if 0 < (named | options).get("maxsize", 0) < count else None
+        return OVER_MAXSIZE if 0 < (named | options).get("maxsize", 0) < count else None
 
     def _open(self, name: bytes, given: ops.Options | None, *, is_use: bool) -> None:
         queue = self.table.setdefault(name, Queue())
-        if self.store.fullness == Fullness.HAS_ROOM:
-            queue.options = self._named(given) | queue.options
+        if self.store.fullness == QuotaState.HAS_ROOM:
+            queue.options = self._explicit_options(given) | queue.options
         if is_use:
             queue.idle_since_ms = None
 
-    def do_configure(self, session_id: int, sequence: int, operation: ops.Configure) -> Answer:
+    def do_configure(self, session_id: int, sequence: int, operation: ops.Configure) -> OperationResult:
         self._open(operation.name, None, is_use=True)
-        self.table[operation.name].options |= self._named(operation.options)
+        self.table[operation.name].options |= self._explicit_options(operation.options)
         return Code.OK, None
 
     do_configure_timed = do_configure
@@ -236,22 +240,22 @@ class Queues(ObjectKind):
 
     def do_put(
         self, session_id: int, sequence: int, operation: ops.Put, headers: Sequence[bytes | None] = ()
-    ) -> Answer | None:
-        refusal = self._enter(session_id, sequence, operation, len(operation.values))
-        if refusal is not None:
-            return refusal
+    ) -> OperationResult | None:
+        rejection = self._admit(session_id, sequence, operation, len(operation.values))
+        if rejection is not None:
+            return rejection
         queue = self.table[operation.name]
         is_next = self._is_next(session_id, sequence, operation)
         is_looked_at = is_next or self.store.wait_of(session_id, sequence) is None
         labels = self._labels(operation)
-        known = self._known(queue, operation.key, labels.get("once_for_ms", 0))
-        if known is not None:
+        dedup_result = self._dedup_result(queue, operation.key, labels.get("once_for_ms", 0))
+        if dedup_result is not None:
             if is_looked_at:
-                return known
+                return dedup_result
         elif is_next and self._has_room(operation.name, len(operation.values)):
-            for place, value in enumerate(operation.values):
+            for position, value in enumerate(operation.values):
                 item = Item(value, operation.key, **labels)
-                item.headers = headers[place] if headers else item.headers
+                item.headers = headers[position] if headers else item.headers
                 if isinstance(operation, ops.PutTimed) and operation.ttl_ms:
                     item.expires_ms = self.store.now_ms + operation.delay_ms + operation.ttl_ms
                 self._add(queue, item, operation.delay_ms)
@@ -269,7 +273,7 @@ class Queues(ObjectKind):
         return {name: getattr(operation, name) for name in ("priority", "headers", "once_for_ms")}
 
     @staticmethod
-    def _known(queue: Queue, key: bytes | None, once_for_ms: int) -> Answer | None:
+    def _dedup_result(queue: Queue, key: bytes | None, once_for_ms: int) -> OperationResult | None:
         """Return the answer to a put whose key is taken, or one too many; None for all others."""
         if key is None:
             return None
@@ -277,7 +281,7 @@ class Queues(ObjectKind):
             return Code.OK, 0
         return TOO_MANY_KEYS if once_for_ms and len(queue.once) >= limits.ONCE_KEYS_MAX else None
 
-    def _done(self, queue: Queue, item: Item) -> None:
+    def _start_dedup_window(self, queue: Queue, item: Item) -> None:
         if item.once_for_ms and item.key is not None:
             queue.once[item.key] = self.store.now_ms + item.once_for_ms
 
@@ -285,7 +289,9 @@ class Queues(ObjectKind):
         """Tell whether so many more items fit, without those that a batch waits with to be complete."""
         queue = self.table[name]
         waiting = len(queue.waiting)
-        getters = [wait.operation for wait in self.line(name) if not isinstance(wait.operation, ops.Put)]
+        getters = [
+            wait.operation for wait in self.wait_queue(name) if not isinstance(wait.operation, ops.Put)
+        ]
         if getters and isinstance(getters[0], ops.Get) and len(queue.items) < getters[0].count:
             waiting -= len(queue.items)
         maxsize = queue.options.get("maxsize") or limits.QUEUE_ITEMS_MAX
@@ -297,14 +303,14 @@ class Queues(ObjectKind):
         if is_retry and item.expires_ms is not None and item.expires_ms <= item.due_ms:
             self._drop(queue, item)
         elif delay_ms:
-            self._leaves(item)
+            self._on_dequeued(item)
             queue.delayed.append(item)
         else:
             if not is_retry or self.store.version < 3:
                 item.order = -self._order if is_retry else self._order
             queue.insert(item)
 
-    def _leaves(self, item: Item) -> None:
+    def _on_dequeued(self, item: Item) -> None:
         """What leaves the line before version 3, and returns after it, stands before all others."""
         if self.store.version < 3:
             self._order += 1
@@ -327,7 +333,7 @@ class Queues(ObjectKind):
         timed = [(time_ms, what, part) for time_ms, what, part in events if time_ms is not None]
         return sorted(timed, key=lambda event: event[0])
 
-    def due(self) -> Iterable[tuple[int, int, bytes]]:
+    def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
         return [
             (event[0], 0, name) for name, queue in self.table.items() for event in self._events(queue)[:1]
         ]
@@ -347,7 +353,7 @@ class Queues(ObjectKind):
             self.dropped += queue.values
             self.do_close(0, 0, ops.Close(name))
 
-    def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> Answer:
+    def do_clear(self, session_id: int, sequence: int, operation: ops.Clear) -> OperationResult:
         queue = self.table.get(operation.name) or Queue()
         items = [*queue.items, *sorted(queue.delayed, key=lambda item: item.due_ms)][: operation.count_max]
         for item in items:
@@ -355,10 +361,10 @@ class Queues(ObjectKind):
             self._drop(queue, item)
         return Code.OK, len(items)
 
-    def do_get(self, session_id: int, sequence: int, operation: ops.Get) -> Answer | None:
-        refusal = self._enter(session_id, sequence, operation, operation.count)
-        if refusal is not None:
-            return refusal
+    def do_get(self, session_id: int, sequence: int, operation: ops.Get) -> OperationResult | None:
+        rejection = self._admit(session_id, sequence, operation, operation.count)
+        if rejection is not None:
+            return rejection
         queue = self.table[operation.name]
         is_next = self._is_next(session_id, sequence, operation)
         count = operation.count
@@ -371,71 +377,76 @@ class Queues(ObjectKind):
                 return TOO_LARGE
             items, queue.items[:count] = queue.items[:count], []
             for item in items:
-                self._leaves(item)
-            self.taken.append(Taken(session_id, sequence, queue, items))
+                self._on_dequeued(item)
+            self.deliveries.append(Delivery(session_id, sequence, queue, items))
             return Code.OK, [item.value for item in items]
         return None if operation.wait else (Code.EMPTY, None)
 
     do_get_timed = do_get
 
     def _has_room_for_claim(self, queue: Queue) -> bool:
-        return sum(one.queue is queue and one.fence is not None for one in self.taken) < limits.HOLDERS_MAX
+        return (
+            sum(delivery.queue is queue and delivery.fence is not None for delivery in self.deliveries)
+            < limits.HOLDERS_MAX
+        )
 
     def _claim_first(self, session_id: int, sequence: int, queue: Queue) -> list[Any]:
         """Return fence, value, deliveries and headers."""
         item = queue.items.pop(0)
         item.deliveries += 1
-        self._leaves(item)
-        self.taken.append(Taken(session_id, sequence, queue, [item], Number()))
-        return [self.taken[-1].fence, item.value, item.deliveries, item.headers]
+        self._on_dequeued(item)
+        self.deliveries.append(Delivery(session_id, sequence, queue, [item], Number()))
+        return [self.deliveries[-1].fence, item.value, item.deliveries, item.headers]
 
-    def do_claim(self, session_id: int, sequence: int, operation: ops.Claim) -> Answer | None:
-        refusal = self._enter(session_id, sequence, operation, 1)
-        if refusal is not None:
-            return refusal
+    def do_claim(self, session_id: int, sequence: int, operation: ops.Claim) -> OperationResult | None:
+        rejection = self._admit(session_id, sequence, operation, 1)
+        if rejection is not None:
+            return rejection
         queue = self.table[operation.name]
         if not self._has_room_for_claim(queue):
             return None if self.store.wait_of(session_id, sequence) else TOO_MANY_CLAIMS
         if self._is_next(session_id, sequence, operation) and queue.items:
-            answer = self._claim_first(session_id, sequence, queue)
-            return Code.OK, answer if isinstance(operation, ops.ClaimLabelled) else answer[:-1]
+            result = self._claim_first(session_id, sequence, queue)
+            return Code.OK, result if isinstance(operation, ops.ClaimLabelled) else result[:-1]
         return None if operation.wait else (Code.EMPTY, None)
 
     do_claim_labelled = do_claim
 
-    def do_claim_many(self, session_id: int, sequence: int, operation: ops.ClaimMany) -> Answer | None:
+    def do_claim_many(
+        self, session_id: int, sequence: int, operation: ops.ClaimMany
+    ) -> OperationResult | None:
         def ready() -> list[tuple[int, Queue]]:
             """Return the queues from which it can take, the best one first."""
             found = [
-                (place, queue)
-                for place, name in enumerate(operation.names)
+                (position, queue)
+                for position, name in enumerate(operation.names)
                 if (queue := self.table.get(name)) and queue.items and self._has_room_for_claim(queue)
                 if self._is_next(session_id, sequence, ops.Claim(name))
             ]
             return sorted(found, key=lambda one: -one[1].items[0].priority)
 
         if self.store.wait_of(session_id, sequence) is None:
-            refusal = self._enter_all(operation, waits=operation.wait and not ready())
-            if refusal is not None:
-                return refusal
+            rejection = self._admit_all(operation, waits=operation.wait and not ready())
+            if rejection is not None:
+                return rejection
         count = operation.count if limits.may_hold(self.store, session_id, ops.CLAIMED_MAX) else 1
         claims: list[list[Any]] = []
         while len(claims) < count and ready():
-            place, queue = ready()[0]
-            claims.append([place, *self._claim_first(session_id, sequence, queue)])
-            if sum(len(value) + len(headers or b"") for _, _, value, _, headers in claims) > ANSWER_BYTES_MAX:
+            position, queue = ready()[0]
+            claims.append([position, *self._claim_first(session_id, sequence, queue)])
+            if sum(len(value) + len(headers or b"") for _, _, value, _, headers in claims) > RESULT_BYTES_MAX:
                 break
         return (Code.OK, claims) if claims else None if operation.wait else (Code.EMPTY, None)
 
-    def _enter_all(self, operation: ops.ClaimMany, *, waits: bool) -> Answer | None:
+    def _admit_all(self, operation: ops.ClaimMany, *, waits: bool) -> OperationResult | None:
         options = dict(zip(operation.names, operation.options, strict=False))
-        for place, name in enumerate(operation.names):
-            if (refusal := self._refusal(name, options.get(name), 1)) is not None:
-                return refusal[0], [*refusal[1], place]
-        asked = [operation, *(wait.operation for wait in self.waits())]
+        for position, name in enumerate(operation.names):
+            if (rejection := self._rejection(name, options.get(name), 1)) is not None:
+                return rejection[0], [*rejection[1], position]
+        operations = [operation, *(wait.operation for wait in self.waits())]
         if (
             waits
-            and sum(len(names) + 4 for names in map(limits.names_in, asked) if len(names) > 1)
+            and sum(len(names) + 4 for names in map(limits.names_in, operations) if len(names) > 1)
             > limits.PLACES_MAX
         ):
             return TOO_MANY_PLACES
@@ -443,54 +454,56 @@ class Queues(ObjectKind):
             self._open(name, options.get(name), is_use=True)
         return None
 
-    def do_close(self, session_id: int, sequence: int, operation: ops.Close) -> Answer:
+    def do_close(self, session_id: int, sequence: int, operation: ops.Close) -> OperationResult:
         queue = self.table.pop(operation.name, None)
-        for wait in sorted(self.line(operation.name), key=self.turn):
+        for wait in sorted(self.wait_queue(operation.name), key=self.wait_priority):
             self.store.finish(wait, (Code.CLOSED, None))
-        closed = [one for one in self.taken if one.fence is not None and one.queue is queue]
-        self.taken = [one for one in self.taken if one not in closed]
-        self.store.void += [one.fence for one in closed if one.fence is not None]
+        closed = [
+            delivery for delivery in self.deliveries if delivery.fence is not None and delivery.queue is queue
+        ]
+        self.deliveries = [delivery for delivery in self.deliveries if delivery not in closed]
+        self.store.voided_fences += [delivery.fence for delivery in closed if delivery.fence is not None]
         return Code.OK, queue is not None
 
-    def read_size(self, state: list[Any] | None, operation: ops.Size) -> Answer:
+    def read_size(self, state: list[Any] | None, operation: ops.Size) -> OperationResult:
         return Code.OK, len(state or ())
 
-    def read_items(self, state: list[Any] | None, operation: ops.Items) -> Answer:
+    def read_items(self, state: list[Any] | None, operation: ops.Items) -> OperationResult:
         items = [item for item in state or [] if item[5] is not None or not operation.delayed]
         if operation.after is not None:  # callers check where it goes on
-            return Code.OK, [ANYTHING, _RunOf(items)]
+            return Code.OK, [ANYTHING, _ContiguousSliceOf(items)]
         page = items[: operation.count_max]
         return Code.OK, [None if len(page) == len(items) else ANYTHING, page]
 
-    def read_unfinished(self, state: list[Any] | None, operation: ops.Unfinished) -> Answer:
+    def read_unfinished(self, state: list[Any] | None, operation: ops.Unfinished) -> OperationResult:
         return Code.OK, ANYTHING  # what others have taken is not in the state that reads see
 
     # What was taken.
 
-    def confirmed(self, session_id: int, sequence: int) -> None:
-        for one in self.taken:
-            if one.fence is None and (one.session, one.sequence) == (session_id, sequence):
-                for item in one.items:
-                    self._done(one.queue, item)
-        self.taken = [
-            one
-            for one in self.taken
-            if one.fence is not None or (one.session, one.sequence) != (session_id, sequence)
+    def on_confirmed(self, session_id: int, sequence: int) -> None:
+        for delivery in self.deliveries:
+            if delivery.fence is None and (delivery.session, delivery.sequence) == (session_id, sequence):
+                for item in delivery.items:
+                    self._start_dedup_window(delivery.queue, item)
+        self.deliveries = [
+            delivery
+            for delivery in self.deliveries
+            if delivery.fence is not None or (delivery.session, delivery.sequence) != (session_id, sequence)
         ]
 
-    def _give_back(self, taken: Taken) -> None:
-        self.taken.remove(taken)
+    def _requeue(self, taken: Delivery) -> None:
+        self.deliveries.remove(taken)
         for item in reversed(taken.items):
             self._add(taken.queue, item, 0, is_retry=True)
         if taken.fence is None:
             self.given_back += [item.value for item in taken.items]
 
-    def _can_bury(self, claim: Taken) -> bool:
+    def _can_dead_letter(self, claim: Delivery) -> bool:
         name = claim.queue.options.get("dead_letters")
         return name is None or name in self.table or len(self.table) < limits.OBJECTS_PER_KIND_MAX
 
-    def _bury(self, claim: Taken) -> None:
-        self.taken.remove(claim)
+    def _dead_letter(self, claim: Delivery) -> None:
+        self.deliveries.remove(claim)
         name, (item,) = claim.queue.options.get("dead_letters"), claim.items
         if item.once_for_ms and item.key is not None:
             del claim.queue.once[item.key]
@@ -498,51 +511,55 @@ class Queues(ObjectKind):
             letter = Item(item.value, priority=item.priority, headers=item.headers)
             self._add(self.table.setdefault(name, Queue()), letter, 0)
 
-    def _is_dead(self, taken: Taken) -> bool:
-        is_over = taken.fence is not None and taken.queue.is_last(taken.items[0])
-        return is_over and self._can_bury(taken)
+    def _is_dead(self, taken: Delivery) -> bool:
+        is_over = taken.fence is not None and taken.queue.is_last_delivery(taken.items[0])
+        return is_over and self._can_dead_letter(taken)
 
-    def _with_a_queue(self, returning: list[Taken]) -> list[Taken]:
+    def _drop_orphaned(self, returning: list[Delivery]) -> list[Delivery]:
         """Return those whose queue is still there. The items of the others have gone with it."""
-        there = [one for one in returning if one.queue in self.table.values()]
-        self.dropped += [item.value for one in returning if one not in there for item in one.items]
-        return there
+        surviving = [delivery for delivery in returning if delivery.queue in self.table.values()]
+        self.dropped += [
+            item.value for delivery in returning if delivery not in surviving for item in delivery.items
+        ]
+        return surviving
 
     def end(self, ended: list[int], fences: set[Number]) -> None:
-        over = [
-            one for one in self.taken if (one.session in ended if one.fence is None else one.fence in fences)
+        expired = [
+            delivery
+            for delivery in self.deliveries
+            if (delivery.session in ended if delivery.fence is None else delivery.fence in fences)
         ]
-        taken = self._with_a_queue(over)
-        for one in taken:
-            if self._is_dead(one):
-                self._bury(one)
-        for one in reversed(taken):
-            if one in self.taken:
-                self._give_back(one)
-        self.taken = [one for one in self.taken if one not in over]
+        taken = self._drop_orphaned(expired)
+        for delivery in taken:
+            if self._is_dead(delivery):
+                self._dead_letter(delivery)
+        for delivery in reversed(taken):
+            if delivery in self.deliveries:
+                self._requeue(delivery)
+        self.deliveries = [delivery for delivery in self.deliveries if delivery not in expired]
 
-    def _held(self, session_id: int, name: bytes, fence: int) -> Taken | None:
-        for one in self.taken:
-            if one.fence is not None and (one.session, one.fence.value) == (session_id, fence):
-                return one if one.queue is self.table.get(name) else None
+    def _find_claim(self, session_id: int, name: bytes, fence: int) -> Delivery | None:
+        for delivery in self.deliveries:
+            if delivery.fence is not None and (delivery.session, delivery.fence.value) == (session_id, fence):
+                return delivery if delivery.queue is self.table.get(name) else None
         return None
 
-    def do_ack(self, session_id: int, sequence: int, operation: ops.Ack) -> Answer:
-        claim = self._held(session_id, operation.name, operation.fence)
+    def do_ack(self, session_id: int, sequence: int, operation: ops.Ack) -> OperationResult:
+        claim = self._find_claim(session_id, operation.name, operation.fence)
         if claim is None:
             return NOT_HOLDER
-        self.taken.remove(claim)
-        self._done(claim.queue, claim.items[0])
+        self.deliveries.remove(claim)
+        self._start_dedup_window(claim.queue, claim.items[0])
         return Code.OK, None
 
-    def do_nack(self, session_id: int, sequence: int, operation: ops.Nack) -> Answer:
-        claim = self._held(session_id, operation.name, operation.fence)
+    def do_nack(self, session_id: int, sequence: int, operation: ops.Nack) -> OperationResult:
+        claim = self._find_claim(session_id, operation.name, operation.fence)
         if claim is None:
             return NOT_HOLDER
         if self._is_dead(claim):
-            self._bury(claim)
+            self._dead_letter(claim)
         else:
-            self.taken.remove(claim)
+            self.deliveries.remove(claim)
             delay_ms = operation.delay_ms
             if delay_ms is None:
                 first_ms = claim.queue.options.get("retry_delay_ms", 1000)
@@ -551,17 +568,21 @@ class Queues(ObjectKind):
             self._add(claim.queue, claim.items[0], delay_ms, is_retry=True)
         return Code.OK, None
 
-    def undo(self, session_id: int, target: int) -> Answer | None:
-        answers = self.store.sessions[session_id].answers
-        own = [one for one in self.taken if (one.session, one.sequence) == (session_id, target)]
-        own = self._with_a_queue(own)
+    def undo(self, session_id: int, target: int) -> OperationResult | None:
+        answers = self.store.sessions[session_id].results
+        own = [
+            delivery
+            for delivery in self.deliveries
+            if (delivery.session, delivery.sequence) == (session_id, target)
+        ]
+        own = self._drop_orphaned(own)
         if not own or target not in answers:
             return None
-        for one in own:
-            if one.fence is not None:
-                one.items[0].deliveries -= 1
+        for delivery in own:
+            if delivery.fence is not None:
+                delivery.items[0].deliveries -= 1
             else:
-                self.returned += [item.value for item in one.items]
-            self._give_back(one)
+                self.returned += [item.value for item in delivery.items]
+            self._requeue(delivery)
         answers[target] = CANCELLED
-        return Code.OK, sum(len(one.items) for one in own)
+        return Code.OK, sum(len(delivery.items) for delivery in own)

@@ -14,7 +14,7 @@ from raftcoord import aio
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.protocol.operation import SEQUENCE_MAX
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.records import Record
 from raftcoord.testing.simulation.scenarios.scenario import Step
@@ -22,7 +22,7 @@ from raftcoord.testing.world.violation import Violation
 
 _LARGE: Final[list[Any]] = [[]] * 30_000
 _NUMBER: Final = SEQUENCE_MAX - 1  # no call of the client has it
-NONSENSE: Final[tuple[Any, ...]] = (
+MALFORMED_REQUESTS: Final[tuple[Any, ...]] = (
     [_NUMBER, 0, _LARGE],
     [_NUMBER, 0, [17, _LARGE]],
     [_NUMBER, 0, [17, b"name", True, *range(9)]],
@@ -42,28 +42,28 @@ async def _wait_for_many(caller: Caller, step: Step, value: str) -> None:
 
     async def wait(number: int) -> None:
         with suppress(RaftcoordError):
-            await aio.Variable(f"{step.name}{number}/{value:x<100}", client=client).get(seconds(step))
+            await aio.Variable(f"{step.name}{number}/{value:x<100}", client=client).get(step_timeout_s(step))
 
     await caller.call(step, "wait_for_many", None, asyncio.gather(*map(wait, range(step.count))))
 
 
-async def _send_nonsense(caller: Caller, step: Step, value: str) -> None:
+async def _send_malformed(caller: Caller, step: Step, value: str) -> None:
     """Send what is no request over the connection of the client."""
     core = caller.objects.client._core
-    connection = None if core is None else core.exchange.connection
+    connection = None if core is None else core.dispatcher.connection
     if connection is not None:
-        connection.send(encode_frame(NONSENSE[step.count % len(NONSENSE)]))
+        connection.send(encode_frame(MALFORMED_REQUESTS[step.count % len(MALFORMED_REQUESTS)]))
 
 
 CALLS: Final = (
     Call("wait_for_many", 1, _wait_for_many, waits=True),
-    Call("send_nonsense", 1, _send_nonsense),
+    Call("send_nonsense", 1, _send_malformed),
 )
 
 
-def check_unnoticed(records: Iterable[Record], guests: Iterable[str]) -> None:
+def check_read_only_isolation(records: Iterable[Record], guests: Iterable[str]) -> None:
     """Nobody is refused because of guests. Without them, the stores of their scenario never fill."""
     names = set(guests)
     for record in records if names else ():
-        if record.client not in names and record.found_no_room:
+        if record.client not in names and record.hit_store_full:
             raise Violation("guests are not noticed", f"{record} was refused")

@@ -21,18 +21,18 @@ from raftcoord.objects.variable.operations import Delete, Set
 from raftcoord.protocol.errors import SessionLost
 from raftcoord.protocol.values import pack_value
 from raftcoord.server import gateway
-from raftcoord.testing.simulation.caller import Caller, seconds
-from raftcoord.testing.simulation.checks.mutual_exclusion import hold, note_grant
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.checks.mutual_exclusion import hold_and_release, record_grant
 from raftcoord.testing.simulation.kind import Call
-from raftcoord.testing.simulation.records import took
+from raftcoord.testing.simulation.records import succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.process import ProcessLoop
 
 IN_USE: Final = "in use"  # an election whose variable has another use
-_OF_A_USER: Final = "the newest report"
-_BEGAN_S: Final = 1_790_000_000.0  # the time of day when a run begins
+_USER_VALUE: Final = "the newest report"
+_START_TIME_S: Final = 1_790_000_000.0  # the time of day when a run begins
 _KNOWN_AFTER_S: Final = 12.0  # longer than all faults, and than the store is full
-_LOOK_EVERY_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 
 
 class _HostTime:
@@ -43,7 +43,7 @@ class _HostTime:
         """Return seconds since 1970."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProcessLoop)
-        return _BEGAN_S + loop.time_of_day()
+        return _START_TIME_S + loop.time_of_day()
 
     @classmethod
     def time_ms(cls) -> int:
@@ -52,14 +52,14 @@ class _HostTime:
 
 
 @contextmanager
-def with_time_of_hosts() -> Iterator[None]:
+def with_host_clocks() -> Iterator[None]:
     """Have schedules and replicas go by the clocks of simulated hosts inside a block."""
     leaders_clock = mock.patch.object(gateway, "wall_clock_ms", _HostTime.time_ms)
     with mock.patch.object(compat_handle, "time", _HostTime), leaders_clock:
         yield
 
 
-class ReleasedElection(aio.Lock):
+class LegacyElection(aio.Lock):
     """A candidate of release 0.2.0: it sets the variable whatever is there, and removes its value last."""
 
     KIND = "election"
@@ -98,62 +98,62 @@ class ReleasedElection(aio.Lock):
 
 async def _lead(caller: Caller, step: Step, value: str) -> None:
     """Lead for a while, if elected, and see what the others are told."""
-    await _stand(caller, step, aio.Election, caller.host.name)
+    await _campaign(caller, step, aio.Election, caller.host.name)
 
 
 async def _lead_by_name(caller: Caller, step: Step, value: str) -> None:
     """Do the same without a value: the others are told the name of this client."""
-    await _stand(caller, step, aio.Election, None)
+    await _campaign(caller, step, aio.Election, None)
 
 
-async def _lead_as_released(caller: Caller, step: Step, value: str) -> None:
+async def _lead_legacy(caller: Caller, step: Step, value: str) -> None:
     """Do the same as programs of release 0.2.0 do; their blocking calls are not imitated."""
-    kind = aio.Election if caller.objects.is_synchronous else ReleasedElection
-    await _stand(caller, step, kind, caller.host.name)
+    kind = aio.Election if caller.objects.is_synchronous else LegacyElection
+    await _campaign(caller, step, kind, caller.host.name)
 
 
-async def _stand(caller: Caller, step: Step, kind: Callable[..., Any], value: str | None) -> None:
+async def _campaign(caller: Caller, step: Step, kind: Callable[..., Any], value: str | None) -> None:
     objects = caller.objects
     if step.name == IN_USE and not await _use_variable(caller, step):
         return
-    election = objects.lease(
+    election = objects.checkout_handle(
         lambda on_lost: objects.new(kind, step.name, value, on_lost=on_lost), (kind, value, step.name)
     )
-    work = election.acquire(timeout=seconds(step))
+    work = election.acquire(timeout=step_timeout_s(step))
     granted = await caller.call(step, "acquire", step.timeout_ms != 0, work)
-    if took(granted) and granted.result:
-        note_grant(granted, election)  # now: the client may be killed while it asks
-        await _look_for_leader(caller, step, election)
-    await hold(caller, step, granted, election, "release")
+    if succeeded(granted) and granted.result:
+        record_grant(granted, election)  # now: the client may be killed while it asks
+        await _check_leader_visible(caller, step, election)
+    await hold_and_release(caller, step, granted, election, "release")
 
 
-async def _look_for_leader(caller: Caller, step: Step, election: Any) -> None:
+async def _check_leader_visible(caller: Caller, step: Step, election: Any) -> None:
     """The others are never told that somebody else leads, and soon that this client does."""
     now, name = asyncio.get_running_loop().time, caller.host.name
     until = now() + _KNOWN_AFTER_S
-    while not caller.objects.was_told_of_loss(election):
+    while not caller.objects.was_notified_of_loss(election):
         seen = await caller.call(step, "leader", None, election.leader())
-        if took(seen) and seen.result == name:
+        if succeeded(seen) and seen.result == name:
             return
-        if caller.objects.was_told_of_loss(election):
+        if caller.objects.was_notified_of_loss(election):
             return
-        if took(seen) and seen.result is not None:
+        if succeeded(seen) and seen.result is not None:
             caller.fail(
                 "leaders are known", f"{name} leads {step.name}, and others are told that {seen.result} does"
             )
         if now() > until:
             caller.fail("leaders are known", f"{name} leads {step.name}, and others are not told")
-        await asyncio.sleep(_LOOK_EVERY_S)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _use_variable(caller: Caller, step: Step) -> bool:
     """Use the variable of an election for something else, which must stay there; return whether it does."""
     variable = caller.objects.new(aio.Variable, step.name)
-    kept = await caller.call(step, "use", None, variable.compare_and_set(aio.UNSET, _OF_A_USER))
-    if not took(kept):
+    kept = await caller.call(step, "use", None, variable.compare_and_set(aio.UNSET, _USER_VALUE))
+    if not succeeded(kept):
         return False
     there = await caller.call(step, "look", None, variable.get(default=None))
-    if took(there) and there.result != _OF_A_USER:
+    if succeeded(there) and there.result != _USER_VALUE:
         caller.fail("elections harm nobody", f"the variable {step.name} has become {there.result}")
     return True
 
@@ -161,5 +161,5 @@ async def _use_variable(caller: Caller, step: Step) -> bool:
 CALLS: Final = (
     Call("lead", 1, _lead, waits=True),
     Call("lead_by_name", 1, _lead_by_name, waits=True),
-    Call("lead_as_released", 1, _lead_as_released, waits=True),
+    Call("lead_as_released", 1, _lead_legacy, waits=True),
 )

@@ -17,15 +17,15 @@ from raftcoord.objects.queue.operations import PutLabelled
 from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.schedule import operations as ops
 from raftcoord.protocol.errors import Code, WrongType
-from raftcoord.protocol.fullness import Fullness
+from raftcoord.protocol.fullness import QuotaState
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_name, unpack_value
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.queue_model import Queues
 from raftcoord.testing.simulation.kinds.variable import Variables
 from raftcoord.testing.simulation.model import limits
-from raftcoord.testing.simulation.model.store import ANYTHING, Answer, Model, ObjectKind, Wait
+from raftcoord.testing.simulation.model.store import ANYTHING, Model, ObjectKind, OperationResult, Wait
 from raftcoord.testing.simulation.records import History, Record
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
@@ -53,7 +53,7 @@ class Schedules(ObjectKind):
     def __init__(self, store: Model) -> None:
         super().__init__(store)
         self.table: dict[bytes, Schedule] = {}
-        self.left: set[bytes] = set()  # some of those who ran them have ended
+        self.lost_runners: set[bytes] = set()  # some of those who ran them have ended
 
     def names(self) -> Iterable[bytes]:
         return self.table
@@ -62,7 +62,7 @@ class Schedules(ObjectKind):
         schedule = self.table.get(name)
         if schedule is None:
             return None
-        return schedule.keeper is not None, schedule.done_ms, len(self.line(name)), schedule.definition
+        return schedule.keeper is not None, schedule.done_ms, len(self.wait_queue(name)), schedule.definition
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         return [ops.Look(name)]
@@ -83,47 +83,47 @@ class Schedules(ObjectKind):
             schedule.done_ms = 0
         schedule.definition = definition
 
-    def do_keep(self, session_id: int, sequence: int, operation: ops.Keep) -> Answer:
+    def do_keep(self, session_id: int, sequence: int, operation: ops.Keep) -> OperationResult:
         schedule = self._open(operation.name, operation.definition)
         before = schedule.keeper, schedule.definition
         self._define(schedule, operation.definition)
         schedule.keeper = self.store.owner_of(session_id)
         return Code.OK, before != (schedule.keeper, schedule.definition)
 
-    def do_run(self, session_id: int, sequence: int, operation: ops.Run) -> Answer | None:
+    def do_run(self, session_id: int, sequence: int, operation: ops.Run) -> OperationResult | None:
         if self.store.wait_of(session_id, sequence) is None:
             schedule = self._open(operation.name, operation.definition)
             if schedule.keeper is None:
                 self._define(schedule, operation.definition)
         return None
 
-    def gave_up(self, wait: Wait) -> None:
-        self.left.add(wait.name)
+    def on_wait_abandoned(self, wait: Wait) -> None:
+        self.lost_runners.add(wait.name)
 
-    def forget(self) -> None:
-        for name in self.left & self.table.keys():
-            self._follow_newest(name)
-        self.left.clear()
+    def prune(self) -> None:
+        for name in self.lost_runners & self.table.keys():
+            self._adopt_newest_definition(name)
+        self.lost_runners.clear()
 
-    def _follow_newest(self, name: bytes) -> None:
-        schedule, line = self.table[name], self.line(name)
-        if schedule.keeper is None and line:
-            newest: Any = line[-1].operation
+    def _adopt_newest_definition(self, name: bytes) -> None:
+        schedule, wait_queue = self.table[name], self.wait_queue(name)
+        if schedule.keeper is None and wait_queue:
+            newest: Any = wait_queue[-1].operation
             self._define(schedule, newest.definition)
 
-    def do_remove(self, session_id: int, sequence: int, operation: ops.Remove) -> Answer:
+    def do_remove(self, session_id: int, sequence: int, operation: ops.Remove) -> OperationResult:
         schedule = self.table.get(operation.name)
         if schedule is None:
             return Code.OK, False
         was_kept, schedule.keeper = schedule.keeper is not None, None
-        if self.line(operation.name):
-            self._follow_newest(operation.name)
+        if self.wait_queue(operation.name):
+            self._adopt_newest_definition(operation.name)
             return Code.OK, was_kept
         del self.table[operation.name]
         self.store.of(Variables).forget_schedule(operation.name, schedule.done_ms)
         return Code.OK, True
 
-    def read_look(self, state: Any, operation: ops.Look) -> Answer:
+    def read_look(self, state: Any, operation: ops.Look) -> OperationResult:
         if state is None:
             return Code.OK, None
         is_kept, done_ms, runners, one = state
@@ -131,7 +131,7 @@ class Schedules(ObjectKind):
         definition += [one.priority, one.title]
         return Code.OK, [definition, is_kept, done_ms, ANYTHING, ANYTHING, runners, ANYTHING]
 
-    def take_turns(self, operation: ops.TakeTurns) -> Answer:
+    def take_turns(self, operation: ops.TakeTurns) -> OperationResult:
         """Put what the leader says."""
         return Code.OK, [self._take_turn(turn, operation.now_ms) for turn in operation.turns]
 
@@ -144,8 +144,8 @@ class Schedules(ObjectKind):
         if done_ms > now_ms + _AHEAD_MS_MAX:
             done_ms = 0
         due = [due_ms for due_ms in turn.due_ms if due_ms > done_ms]
-        if due and (refused := self._put(turn.name, schedule, due)):
-            return refused
+        if due and (rejection := self._put(turn.name, schedule, due)):
+            return rejection
         schedule.done_ms = max(turn.last_ms, done_ms)
         variables.note_schedule(turn.name, schedule.done_ms)
         self.store.serve_all()
@@ -153,7 +153,7 @@ class Schedules(ObjectKind):
 
     def _put(self, name: bytes, schedule: Schedule, times_ms: list[int]) -> Code:
         definition, queues = schedule.definition, self.store.of(Queues)
-        if self.store.fullness is not Fullness.HAS_ROOM:
+        if self.store.fullness is not QuotaState.HAS_ROOM:
             return Code.STORE_FULL
         keeper = schedule.keeper
         if keeper is not None and not self.store.permits(keeper, ops.Keep(name, definition)):
@@ -204,11 +204,11 @@ async def _run_schedule(caller: Caller, step: Step, value: str) -> None:
     await _run(caller, step, schedule, schedule.run())
 
 
-async def _run_as_released(caller: Caller, step: Step, value: str, *ends_with: type[Exception]) -> None:
+async def _run_legacy(caller: Caller, step: Step, value: str, *ends_with: type[Exception]) -> None:
     """Do the same as programs of release 0.2.0 do; some errors may end them."""
     schedule = _handle(caller, step.name)
-    plan = schedule._planned("run")
-    runner = compat_handle.Runner(schedule, plan.times, plan.queue, plan.definition)
+    plan = schedule._require_plan("run")
+    runner = compat_handle.LegacyRunner(schedule, plan.times, plan.queue, plan.definition)
 
     async def run() -> None:
         pause_s = 0.0
@@ -220,28 +220,28 @@ async def _run_as_released(caller: Caller, step: Step, value: str, *ends_with: t
     await _run(caller, step, schedule, run())
 
 
-async def _run_beside_a_leader(caller: Caller, step: Step, value: str) -> None:
+async def _run_legacy_with_election(caller: Caller, step: Step, value: str) -> None:
     """Do the same where the leader of an election may take the variable over."""
-    await _run_as_released(caller, step, value, WrongType)
+    await _run_legacy(caller, step, value, WrongType)
 
 
 async def _keep(caller: Caller, step: Step, value: str) -> None:
     schedule = _handle(caller, step.name, 1 + step.count, ("last", "none")[step.count % 2])
-    await caller.call(step, "keep_schedule", None, schedule.start(seconds(step)))
+    await caller.call(step, "keep_schedule", None, schedule.start(step_timeout_s(step)))
 
 
 async def _stop(caller: Caller, step: Step, value: str) -> None:
-    await caller.call(step, "stop_schedule", None, _handle(caller, step.name).stop(seconds(step)))
+    await caller.call(step, "stop_schedule", None, _handle(caller, step.name).stop(step_timeout_s(step)))
 
 
 async def _status(caller: Caller, step: Step, value: str) -> None:
-    await caller.call(step, "schedule_status", None, _handle(caller, step.name).status(seconds(step)))
+    await caller.call(step, "schedule_status", None, _handle(caller, step.name).status(step_timeout_s(step)))
 
 
 CALLS: Final = (
     Call("run_schedule", 1, _run_schedule, hold_ms=(600,)),
-    Call("run_released_schedule", 1, _run_as_released, hold_ms=(600,)),
-    Call("run_released_beside_a_leader", 1, _run_beside_a_leader, hold_ms=(600,)),
+    Call("run_released_schedule", 1, _run_legacy, hold_ms=(600,)),
+    Call("run_released_beside_a_leader", 1, _run_legacy_with_election, hold_ms=(600,)),
 )
 _THEME: Final = Theme(
     "due times",

@@ -15,11 +15,18 @@ from raftcoord.objects.semaphore import operations as ops
 from raftcoord.objects.semaphore.handle import SemaphoreClosed
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
-from raftcoord.testing.simulation.caller import Caller, seconds
-from raftcoord.testing.simulation.checks.mutual_exclusion import Grant, Share, ask, hold
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.checks.mutual_exclusion import Grant, Share, hold_and_release, query_handle
 from raftcoord.testing.simulation.kind import HOLDS_MS, Call, Kind, Theme
-from raftcoord.testing.simulation.model.store import NOT_HOLDER, Answer, Hold, Model, Number, ObjectKind
-from raftcoord.testing.simulation.objects import number_in
+from raftcoord.testing.simulation.model.store import (
+    NOT_HOLDER,
+    Hold,
+    Model,
+    Number,
+    ObjectKind,
+    OperationResult,
+)
+from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.
@@ -51,14 +58,14 @@ class Semaphores(ObjectKind):
         semaphore = self.table.get(name)
         if semaphore is None:
             return None
-        return semaphore.max_leases, len(semaphore.leases), len(self.line(name))
+        return semaphore.max_leases, len(semaphore.leases), len(self.wait_queue(name))
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         return [ops.Status(name)]
 
-    def forget(self) -> None:
+    def prune(self) -> None:
         for name, semaphore in list(self.table.items()):
-            if not (semaphore.stays or semaphore.leases or self.line(name)):
+            if not (semaphore.stays or semaphore.leases or self.wait_queue(name)):
                 del self.table[name]
 
     def held(self) -> Iterable[Hold]:
@@ -68,7 +75,7 @@ class Semaphores(ObjectKind):
         for semaphore in self.table.values():
             semaphore.leases = [lease for lease in semaphore.leases if lease.fence not in fences]
 
-    def do_acquire(self, session_id: int, sequence: int, operation: ops.Acquire) -> Answer | None:
+    def do_acquire(self, session_id: int, sequence: int, operation: ops.Acquire) -> OperationResult | None:
         name, max_leases = operation.name, operation.max_leases
         semaphore = self.table.setdefault(name, Semaphore(max_leases, operation.stays))
         if semaphore.max_leases != max_leases:
@@ -79,7 +86,7 @@ class Semaphores(ObjectKind):
             return Code.OK, semaphore.leases[-1].fence
         return None if operation.wait else (Code.HELD, None)
 
-    def do_release(self, session_id: int, sequence: int, operation: ops.Release) -> Answer:
+    def do_release(self, session_id: int, sequence: int, operation: ops.Release) -> OperationResult:
         for semaphore in [self.table[operation.name]] if operation.name in self.table else []:
             for lease in semaphore.leases:
                 if (lease.session, lease.fence.value) == (session_id, operation.fence):
@@ -87,15 +94,15 @@ class Semaphores(ObjectKind):
                     return Code.OK, None
         return NOT_HOLDER
 
-    def do_close(self, session_id: int, sequence: int, operation: ops.Close) -> Answer:
+    def do_close(self, session_id: int, sequence: int, operation: ops.Close) -> OperationResult:
         semaphore = self.table.pop(operation.name, None)
-        for wait in self.line(operation.name):
+        for wait in self.wait_queue(operation.name):
             self.store.finish(wait, (Code.CLOSED, None))
         if semaphore is not None:
-            self.store.void += [lease.fence for lease in semaphore.leases]
+            self.store.voided_fences += [lease.fence for lease in semaphore.leases]
         return Code.OK, semaphore is not None
 
-    def read_status(self, state: tuple[int, int, int] | None, operation: ops.Status) -> Answer:
+    def read_status(self, state: tuple[int, int, int] | None, operation: ops.Status) -> OperationResult:
         return Code.OK, state
 
 
@@ -103,32 +110,32 @@ class Semaphores(ObjectKind):
 
 
 def _leases_of(name: str) -> int:
-    return number_in(name, "s") or number_in(name, "anonymous")
+    return numeric_suffix(name, "s") or numeric_suffix(name, "anonymous")
 
 
 def _handle(caller: Caller, name: str) -> aio.Semaphore:
     leases, objects = _leases_of(name), caller.objects
     if name.startswith("anonymous"):
         name = f"semaphore-{leases:032x}"  # as a handle makes it up that is pickled for other clients
-    return objects.lease(
+    return objects.checkout_handle(
         lambda on_lost: objects.new(aio.Semaphore, leases, name, on_lost=on_lost), (aio.Semaphore, name)
     )
 
 
 async def _acquire(caller: Caller, step: Step, value: str) -> None:
     semaphore = _handle(caller, step.name)
-    granted = await caller.call(step, "acquire_lease", None, semaphore.acquire(seconds(step)))
-    await hold(caller, step, granted, semaphore, "release_lease")
+    granted = await caller.call(step, "acquire_lease", None, semaphore.acquire(step_timeout_s(step)))
+    await hold_and_release(caller, step, granted, semaphore, "release_lease")
 
 
 async def _value(caller: Caller, step: Step, value: str) -> None:
     semaphore = _handle(caller, step.name)
-    await ask(caller, step, "semaphore_value", semaphore, semaphore.get_value())
+    await query_handle(caller, step, "semaphore_value", semaphore, semaphore.get_value())
 
 
 async def _close(caller: Caller, step: Step, value: str) -> None:
     semaphore = _handle(caller, step.name)
-    await ask(caller, step, "close_semaphore", semaphore, semaphore.close())
+    await query_handle(caller, step, "close_semaphore", semaphore, semaphore.close())
 
 
 _THEME: Final = Theme(

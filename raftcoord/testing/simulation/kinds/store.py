@@ -11,23 +11,23 @@ import msgspec
 
 from raftcoord import aio
 from raftcoord.objects.store import operations as ops
-from raftcoord.objects.store.names_handle import Names
+from raftcoord.objects.store.names_handle import NameListing
 from raftcoord.objects.store.watch_handle import Watch
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.values import pack_name, unpack_value
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.kinds.variable import MORTAL, VARIABLES, Variables
-from raftcoord.testing.simulation.model.store import ANYTHING, Answer, ObjectKind, compare
-from raftcoord.testing.simulation.records import Outcome, took
+from raftcoord.testing.simulation.kinds.variable import EXPIRING_VARIABLES, VARIABLES, Variables
+from raftcoord.testing.simulation.model.store import ANYTHING, ObjectKind, OperationResult, compare
+from raftcoord.testing.simulation.records import Outcome, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 _KEY: Final = b""  # the place of all objects together
 _ENTRIES_MAX: Final = 300  # of a page
 
 
-class _Found:
+class _VariablesMatcher:
     """Equal to what tells the same of these variables, whatever it tells of other kinds."""
 
     def __init__(self, variables: list[Any]) -> None:
@@ -38,7 +38,7 @@ class _Found:
 
     def __eq__(self, other: object) -> bool:
         entries = [ops.Entry(*entry) for entry in other] if isinstance(other, list) else []
-        told = [
+        actual = [
             [entry.name, entry.value, entry.revision, [session for session, _ in entry.holders]]
             for entry in entries
             if entry.kind == Variables.tag
@@ -47,7 +47,7 @@ class _Found:
             [name, value, revision, [] if owner is None else [owner]]
             for name, value, revision, owner in self._variables
         ]
-        return compare(expected, told, lambda number: None)
+        return compare(expected, actual, lambda number: None)
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -71,7 +71,7 @@ class Store(ObjectKind):
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         return [ops.List(None, "", None, "variables", 1000, with_values=True)]
 
-    def read_list(self, state: list[Any] | None, operation: ops.List) -> Answer:
+    def read_list(self, state: list[Any] | None, operation: ops.List) -> OperationResult:
         after = "" if operation.after is None else unpack_value(operation.after)
         names = [unpack_value(fields[0]) for fields in state or []]
         texts = sorted(text for text in names if text > after and text.startswith(operation.prefix))
@@ -101,17 +101,17 @@ class Store(ObjectKind):
         last = pack_name(page[-1]) if len(texts) > len(page) else None
         return Code.OK, [ANYTHING, last, entries]
 
-    def read_find(self, state: Any, operation: ops.Find) -> Answer:
+    def read_find(self, state: Any, operation: ops.Find) -> OperationResult:
         by_name = {fields[0]: fields for fields in state or []}
-        return Code.OK, _Found([by_name[name] for name in operation.names if name in by_name])
+        return Code.OK, _VariablesMatcher([by_name[name] for name in operation.names if name in by_name])
 
-    def read_time_of_day(self, state: Any, operation: ops.TimeOfDay) -> Answer:
+    def read_time_of_day(self, state: Any, operation: ops.TimeOfDay) -> OperationResult:
         return Code.OK, ANYTHING
 
-    def read_changes(self, state: Any, operation: ops.Changes) -> Answer:
+    def read_changes(self, state: Any, operation: ops.Changes) -> OperationResult:
         return ANYTHING, ANYTHING  # what a replica remembers is its own; callers check the order
 
-    def read_read_together(self, state: list[Any] | None, operation: ops.ReadTogether) -> Answer:
+    def read_read_together(self, state: list[Any] | None, operation: ops.ReadTogether) -> OperationResult:
         known = {name: (value, revision) for name, value, revision, _ in state or []}
         for condition in operation.conditions:
             revision = known.get(condition.name, (None, None))[1]
@@ -119,35 +119,35 @@ class Store(ObjectKind):
                 return Code.CONFLICT, None
         return Code.OK, [ANYTHING, *known.get(operation.variable, (None, None))]
 
-    def do_commit(self, session_id: int, sequence: int, operation: ops.Commit) -> Answer:
+    def do_commit(self, session_id: int, sequence: int, operation: ops.Commit) -> OperationResult:
         held = {
             hold.fence.value
             for kind in self.store.kinds.values()
             for hold in kind.held()
             if hold.session == session_id
         }
-        for place, condition in enumerate(operation.conditions):
+        for position, condition in enumerate(operation.conditions):
             if isinstance(condition, ops.Holds):
                 is_met = condition.fence in held
             else:
                 is_met = self.store.of(Variables).matches(condition.name, condition.expected)
             if not is_met:
-                return Code.CONFLICT, [place, None]
+                return Code.CONFLICT, [position, None]
         trial = copy.deepcopy(self.store)
-        for place, change in enumerate(operation.changes):
-            answer = trial.attempt(session_id, sequence, change)
-            if answer is None or answer[0] != Code.OK:
-                code, payload = answer or (Code.WAITING, None)
-                return code, [len(operation.conditions) + place, payload]
-        answers = [self.store.attempt(session_id, sequence, change) for change in operation.changes]
-        return Code.OK, [answer and answer[1] for answer in answers]
+        for position, change in enumerate(operation.changes):
+            result = trial.attempt(session_id, sequence, change)
+            if result is None or result[0] != Code.OK:
+                code, payload = result or (Code.WAITING, None)
+                return code, [len(operation.conditions) + position, payload]
+        results = [self.store.attempt(session_id, sequence, change) for change in operation.changes]
+        return Code.OK, [result and result[1] for result in results]
 
     do_commit_in_order = do_commit
 
 
 async def _list(caller: Caller, step: Step, value: str) -> None:
     async def read() -> list[str]:
-        names = Names(
+        names = NameListing(
             caller.objects.client, kind="variable", values=step.count > 1, page_names_max=step.count
         )
         return [str(info.name) async for info in names]
@@ -164,11 +164,11 @@ async def _watch(caller: Caller, step: Step, value: str) -> None:
     different times.
     """
     objects = caller.objects
-    watch = objects.kept(("watch", step.count), lambda: Watch(objects.client, FOLDER))
-    seen: dict[Any, int] = objects.kept(("watched", step.count), dict)
-    known: dict[Any, Any] = objects.kept(("folder", step.count), dict)
+    watch = objects.get_or_create(("watch", step.count), lambda: Watch(objects.client, PREFIX))
+    seen: dict[Any, int] = objects.get_or_create(("watched", step.count), dict)
+    known: dict[Any, Any] = objects.get_or_create(("folder", step.count), dict)
 
-    async def learn(timeout_s: float) -> None:
+    async def poll_changes(timeout_s: float) -> None:
         record = await caller.call(step, "watch_folder", None, watch.next_changes(timeout_s))
         for change in record.result if isinstance(record.result, list) else ():
             if change.value is not aio.UNSET and change.revision <= seen.get(change.name, 0):
@@ -179,26 +179,26 @@ async def _watch(caller: Caller, step: Step, value: str) -> None:
     async def read() -> dict[Any, Any]:
         return {
             info.name: info.value
-            async for info in Names(objects.client, FOLDER, kind="variable", values=True)
+            async for info in NameListing(objects.client, PREFIX, kind="variable", values=True)
         }
 
-    await learn(seconds(step) or 1)
+    await poll_changes(step_timeout_s(step) or 1)
     now = asyncio.get_running_loop().time
-    until = now() + FOLLOWS_S
+    until = now() + CONVERGENCE_S
     patient = msgspec.structs.replace(step, timeout_ms=None)  # `read` has the timeout of its client
     while watch.is_complete:
-        there = await caller.call(patient, "read_folder", None, read())
-        followed = {name: value for name, value in known.items() if value is not aio.UNSET}
-        if not took(there) or there.result == followed:
+        listing = await caller.call(patient, "read_folder", None, read())
+        watched = {name: value for name, value in known.items() if value is not aio.UNSET}
+        if not succeeded(listing) or listing.result == watched:
             return
         if now() > until:
-            caller.fail("changes are whole", f"{followed} was learned of a folder that has {there.result}")
-        await learn(0.1)
+            caller.fail("changes are whole", f"{watched} was learned of a folder that has {listing.result}")
+        await poll_changes(0.1)
 
 
-async def _change_in_folder(caller: Caller, step: Step, value: str) -> None:
+async def _change_under_prefix(caller: Caller, step: Step, value: str) -> None:
     """Set one variable, and delete the other."""
-    for name in IN_FOLDER:
+    for name in PREFIXED_NAMES:
         variable = aio.Variable[str](name, client=caller.objects.client)
         work = variable.set(value) if (name == step.name) == (step.count < 3) else variable.delete()
         await caller.call(msgspec.structs.replace(step, name=name), "change_in_folder", None, work)
@@ -206,7 +206,7 @@ async def _change_in_folder(caller: Caller, step: Step, value: str) -> None:
 
 def _account(caller: Caller, name: str) -> aio.Variable[int]:
     objects = caller.objects
-    return objects.kept(("account", name), lambda: aio.Variable(name, client=objects.client))
+    return objects.get_or_create(("account", name), lambda: aio.Variable(name, client=objects.client))
 
 
 async def _transfer(caller: Caller, step: Step, value: str) -> None:
@@ -233,10 +233,10 @@ async def _balance(caller: Caller, step: Step, value: str) -> None:
 
 def _stage(caller: Caller, name: str) -> aio.Queue[str]:
     objects, maxsize = caller.objects, 3 if name == STAGES[1] else None
-    return objects.kept(("stage", name), lambda: aio.Queue(name, maxsize, objects.client))
+    return objects.get_or_create(("stage", name), lambda: aio.Queue(name, maxsize, objects.client))
 
 
-async def _pass_on(caller: Caller, step: Step, value: str) -> None:
+async def _forward_item(caller: Caller, step: Step, value: str) -> None:
     """Acknowledge an item, and put what follows from it; neither if the claim is lost."""
     client = caller.objects.client
     inbox, outbox = _stage(caller, STAGES[0]), _stage(caller, STAGES[1])
@@ -255,17 +255,17 @@ async def _pass_on(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, "pass_on", None, work())
 
 
-FOLLOWS_S: Final = 12.0  # longer than all faults, and than a client needs to find another replica
-FOLDER: Final = "f/"
-IN_FOLDER: Final = (f"{FOLDER}1", f"{FOLDER}2")
+CONVERGENCE_S: Final = 12.0  # longer than all faults, and than a client needs to find another replica
+PREFIX: Final = "f/"
+PREFIXED_NAMES: Final = (f"{PREFIX}1", f"{PREFIX}2")
 ACCOUNTS: Final = ("a1", "a2")
 STAGES: Final = ("inbox", "outbox")
 _THEMES: Final = (
     Theme(
         "folder",
-        IN_FOLDER,
+        PREFIXED_NAMES,
         (
-            Call("change_in_folder", 4, _change_in_folder),
+            Call("change_in_folder", 4, _change_under_prefix),
             Call("watch_folder", 3, _watch, waits=True, cancelled=False),
         ),
         changes=("change_in_folder",),
@@ -281,7 +281,7 @@ _THEMES: Final = (
     Theme(
         "stages",
         STAGES[:1],
-        (Call("pass_on", 3, _pass_on, cancelled=True, hold_ms=(0, 5, 100, 800)),),
+        (Call("pass_on", 3, _forward_item, cancelled=True, hold_ms=(0, 5, 100, 800)),),
         changes=("pass_on",),
         reads=("pass_on",),
     ),
@@ -290,7 +290,7 @@ _THEMES: Final = (
     ),
     Theme(
         "mortal names",
-        MORTAL,
+        EXPIRING_VARIABLES,
         (Call("list_mortal", 3, _list),),
         changes=("set_for_a_while",),
         reads=("list_mortal",),

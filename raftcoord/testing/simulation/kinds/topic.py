@@ -30,11 +30,11 @@ from raftcoord.objects.topic.state import READ_BYTES_MAX
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, Operation
 from raftcoord.protocol.values import pack_name, unpack_value
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
-from raftcoord.testing.simulation.model.store import Answer, Model, Number, ObjectKind, Offset
-from raftcoord.testing.simulation.objects import number_in
-from raftcoord.testing.simulation.records import History, Outcome, Record, took
+from raftcoord.testing.simulation.model.store import Model, Number, ObjectKind, Offset, OperationResult
+from raftcoord.testing.simulation.objects import numeric_suffix
+from raftcoord.testing.simulation.records import History, Outcome, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
@@ -48,11 +48,11 @@ class Topic:
     newest: ops.Publish  # which says what is retained
     start: Number = field(default_factory=Number)
     messages: list[tuple[bytes, int]] = field(default_factory=list)  # all there ever were, with their time
-    gone: int = 0  # so many of them are not kept any more
+    trimmed: int = 0  # so many of them are not kept any more
 
     @property
     def kept(self) -> list[tuple[bytes, int]]:
-        return self.messages[self.gone :]
+        return self.messages[self.trimmed :]
 
     @property
     def size_bytes(self) -> int:
@@ -65,7 +65,7 @@ class Topic:
             is_much = len(self.kept) > 1 and self.size_bytes > retained.bytes_max
             if not (is_old or is_much or len(self.kept) > retained.count_max):
                 break
-            self.gone += 1
+            self.trimmed += 1
 
 
 # Start, number of messages gone, number of messages ever, and these messages. The list is shared with the
@@ -82,31 +82,31 @@ class Topics(ObjectKind):
     def __init__(self, store: Model) -> None:
         super().__init__(store)
         self.table: dict[bytes, Topic] = {}
-        self.ever: dict[bytes, list[Topic]] = {}  # the deleted ones as well
+        self.history: dict[bytes, list[Topic]] = {}  # the deleted ones as well
 
     def names(self) -> Iterable[bytes]:
         return self.table
 
     def state(self, name: bytes) -> State | None:
         topic = self.table.get(name)
-        return None if topic is None else (topic.start, topic.gone, len(topic.messages), topic.messages)
+        return None if topic is None else (topic.start, topic.trimmed, len(topic.messages), topic.messages)
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
         return [ops.Status(name), ops.Read(name, 0, BATCH_ITEMS_MAX, wait=False)]
 
-    def due(self) -> Iterable[tuple[int, int, bytes]]:
+    def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
         for name, topic in self.table.items():
             if topic.kept and topic.newest.age_ms_max:
-                yield topic.kept[0][1] + topic.newest.age_ms_max, topic.start.known, name
+                yield topic.kept[0][1] + topic.newest.age_ms_max, topic.start.assigned, name
 
     def expire(self, name: bytes) -> None:
         self.table[name].trim(self.store.now_ms)
 
-    def do_publish(self, session_id: int, sequence: int, operation: ops.Publish) -> Answer:
+    def do_publish(self, session_id: int, sequence: int, operation: ops.Publish) -> OperationResult:
         name = operation.name
         if name not in self.table:
             self.table[name] = Topic(operation)
-            self.ever.setdefault(name, []).append(self.table[name])
+            self.history.setdefault(name, []).append(self.table[name])
         topic = self.table[name]
         first = len(topic.messages)
         topic.messages += [(value, self.store.now_ms) for value in operation.values]
@@ -114,33 +114,35 @@ class Topics(ObjectKind):
         topic.trim(self.store.now_ms)
         return Code.OK, [Offset(topic.start, first), Offset(topic.start, len(topic.messages))]
 
-    def do_delete(self, session_id: int, sequence: int, operation: ops.Delete) -> Answer:
+    def do_delete(self, session_id: int, sequence: int, operation: ops.Delete) -> OperationResult:
         existed = self.table.pop(operation.name, None) is not None
-        for wait in self.line(operation.name):
+        for wait in self.wait_queue(operation.name):
             self.store.finish(wait, (Code.CLOSED, None))
         return Code.OK, existed
 
-    def read_read(self, state: State | None, operation: ops.Read) -> Answer | None:
+    def read_read(self, state: State | None, operation: ops.Read) -> OperationResult | None:
         offset = operation.offset
-        if offset and (state is None or offset < state[0].known):
+        if offset and (state is None or offset < state[0].assigned):
             return Code.CLOSED, None
         if state is not None:
-            start, gone, count, messages = state
-            wanted = offset - start.known if offset else 0
-            begin = max(wanted, gone)
-            values = [value for value, _ in messages[begin : min(begin + operation.count_max, count)]]
+            start, trimmed, count, messages = state
+            wanted = offset - start.assigned if offset else 0
+            start_offset = max(wanted, trimmed)
+            values = [
+                value for value, _ in messages[start_offset : min(start_offset + operation.count_max, count)]
+            ]
             while len(values) > 1 and sum(map(len, values)) > READ_BYTES_MAX:
                 values.pop()
             if values:
-                return Code.OK, [Offset(start, begin + len(values)), begin - wanted, values]
+                return Code.OK, [Offset(start, start_offset + len(values)), start_offset - wanted, values]
         return None if operation.wait else (Code.EMPTY, None)
 
-    def read_status(self, state: State | None, operation: ops.Status) -> Answer:
+    def read_status(self, state: State | None, operation: ops.Status) -> OperationResult:
         if state is None:
             return Code.OK, [0, 0, 0]
-        start, gone, count, messages = state
-        size_bytes = sum(len(value) for value, _ in messages[gone:count])
-        return Code.OK, [Offset(start, gone), Offset(start, count), size_bytes]
+        start, trimmed, count, messages = state
+        size_bytes = sum(len(value) for value, _ in messages[trimmed:count])
+        return Code.OK, [Offset(start, trimmed), Offset(start, count), size_bytes]
 
 
 # What clients do.
@@ -150,8 +152,8 @@ PREFETCH: Final = 3  # of a subscription: less than some topics keep, and more t
 
 
 def _publisher(caller: Caller, name: str) -> aio.Pub:
-    count, age_ms = number_in(name, "last"), number_in(name, "aged")
-    return caller.objects.kept(
+    count, age_ms = numeric_suffix(name, "last"), numeric_suffix(name, "aged")
+    return caller.objects.get_or_create(
         ("publisher", name),
         lambda: caller.objects.new(
             aio.Pub,
@@ -188,7 +190,7 @@ async def _publish_in_step(caller: Caller, step: Step, value: str) -> None:
     for name in names:
         status = _publisher(caller, name).status()
         record = await caller.call(Step(kind=step.kind, name=name), "topic_status", None, status)
-        ends.append(record.result.next_offset if took(record) else 0)
+        ends.append(record.result.next_offset if succeeded(record) else 0)
     behind = abs(ends[0] - ends[1])
     if all(ends) and 0 < behind <= CATCH_UP_MAX:
         name, values = names[ends.index(min(ends))], [f"{value}.{number}" for number in range(behind)]
@@ -218,11 +220,16 @@ async def _read(caller: Caller, step: Step, value: str) -> None:
     objects, offsets = caller.objects, caller.host.notes
     reader = ("reader", caller.thread, step.name)
     for _ in range(step.count):
-        subscription = objects.kept(reader, lambda: _subscription(caller, step.name, offsets.get(reader)))
-        before = _place(subscription)
+        subscription = objects.get_or_create(
+            reader, lambda: _subscription(caller, step.name, offsets.get(reader))
+        )
+        before = _position(subscription)
         record = await caller.call(step, "read_topic", offsets.get(reader), _next(subscription, step))
         if record.outcome is not Outcome.OK:
-            if _place(subscription)[1:] != before[1:] or before[0] not in (None, _place(subscription)[0]):
+            if _position(subscription)[1:] != before[1:] or before[0] not in (
+                None,
+                _position(subscription)[0],
+            ):
                 caller.fail("topics", f"{record} moved the subscription from {before}")
             return
         if isinstance(record.result, TopicDeleted):
@@ -239,18 +246,18 @@ async def _read_in_step(caller: Caller, step: Step, value: str) -> None:
     await asyncio.gather(*(_read(caller, one, value) for one in steps))
 
 
-def _subscription(caller: Caller, name: str, begin: int | None) -> aio.Sub:
+def _subscription(caller: Caller, name: str, start_offset: int | None) -> aio.Sub:
     """Return a new subscription from an offset on, or with what is kept; many of them read from followers."""
     return aio.Sub(
         name,
-        "start" if begin is None else begin,
+        "start" if start_offset is None else start_offset,
         client=caller.objects.client,
         prefetch=PREFETCH,
         read_from_followers=(caller.objects.number + caller.thread) % 2 == 0 or name in _IN_STEP.names,
     )
 
 
-def _place(subscription: aio.Sub) -> tuple[int | None, int]:
+def _position(subscription: aio.Sub) -> tuple[int | None, int]:
     """Return where a subscription stands, None before it knows, and how many messages it missed."""
     return subscription._offset, subscription.missed
 
@@ -258,7 +265,7 @@ def _place(subscription: aio.Sub) -> tuple[int | None, int]:
 async def _next(subscription: aio.Sub, step: Step) -> tuple[int, int, Any]:
     """Return offset, number of messages missed before it, and value of the next message."""
     missed = subscription.missed
-    value = await subscription.get(seconds(step))
+    value = await subscription.get(step_timeout_s(step))
     return subscription.offset - 1, subscription.missed - missed, value
 
 
@@ -312,7 +319,7 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterable[H
     for name in {record.name for record in records}:
         topic = topics.table.get(pack_name(name))
         known[name] = KnownTopic(
-            messages=_messages(topics.ever.get(pack_name(name), [])),
+            messages=_messages(topics.history.get(pack_name(name), [])),
             start=None if topic is None else topic.start.value,
         )
     check_topics(records, known, fair_clocks)
@@ -339,24 +346,26 @@ def check_topics(records: list[Record], known: Mapping[str, KnownTopic], fair_cl
     for (_, _, name), reads in readers.items():
         topic = known.get(name, _NO_TOPIC)
         _check_reader(reads, topic.messages, topic.start)
-        age_ms = number_in(name, "aged")
+        age_ms = numeric_suffix(name, "aged")
         if age_ms and fair_clocks:
             _check_age(reads, topic.messages, published_at, age_ms / 1000)
 
 
 def _messages(topics: list[Topic]) -> _Messages:
     return {
-        topic.start.known + place: (unpack_value(value), place >= topic.gone)
+        topic.start.assigned + position: (unpack_value(value), position >= topic.trimmed)
         for topic in topics
-        for place, (value, _) in enumerate(topic.messages)
+        for position, (value, _) in enumerate(topic.messages)
     }
 
 
 def _check_publish(record: Record, log: _Messages) -> None:
     offsets = [offset for offset, (value, _) in log.items() if value in record.argument]
     values = [log[offset][0] for offset in offsets]
-    is_there = values == record.argument and offsets == list(range(offsets[0], offsets[0] + len(offsets)))
-    if values and (not is_there or record.outcome is Outcome.FAILED):
+    is_contiguous = values == record.argument and offsets == list(
+        range(offsets[0], offsets[0] + len(offsets))
+    )
+    if values and (not is_contiguous or record.outcome is Outcome.FAILED):
         raise Violation("topics", f"{record}: the log has {values} under {offsets}")
     if record.outcome is Outcome.OK and list(record.result) != offsets:
         raise Violation("topics", f"{record}: the log has it under {offsets}")
@@ -364,27 +373,27 @@ def _check_publish(record: Record, log: _Messages) -> None:
 
 def _check_reader(reads: list[Record], log: _Messages, start: int | None) -> None:
     """Check the reads of one reader; `start` is the first offset of the topic that was never deleted."""
-    following: int | None = None  # the offset at which the reader stands; None when it begins
+    next_offset: int | None = None  # the offset at which the reader stands; None when it begins
     for read in reads:
         if read.outcome is not Outcome.OK:
             continue
-        if not took(read):  # deleted: it begins anew
+        if not succeeded(read):  # deleted: it begins anew
             if start is not None and read.argument >= start:
                 raise Violation("topics", f"{read} was told of a deletion that never was")
-            following = None
+            next_offset = None
             continue
         offset, missed, value = read.result
         if offset not in log or log[offset][0] != value:
             raise Violation("topics", f"{read}: the log has {log.get(offset)} there")
-        if following is not None and offset - missed != following:
-            raise Violation("topics", f"{read} should have begun at {following}")
+        if next_offset is not None and offset - missed != next_offset:
+            raise Violation("topics", f"{read} should have begun at {next_offset}")
         if any(log.get(offset - back, (None, False))[1] for back in range(1, missed + 1)):
             raise Violation("topics", f"{read} was told to have missed what is kept")
-        following = offset + 1
+        next_offset = offset + 1
 
 
 def _check_age(reads: list[Record], log: _Messages, published_at: dict[Any, float], age_s: float) -> None:
-    for read in filter(took, reads):
+    for read in filter(succeeded, reads):
         offset, missed, _ = read.result
         for one in range(offset - missed, offset):
             value, _ = log[one]

@@ -15,11 +15,18 @@ from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
 from raftcoord.protocol.values import pack_value, unpack_value
 from raftcoord.testing import linearizability as search
 from raftcoord.testing import models
-from raftcoord.testing.simulation.caller import Caller, seconds
+from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.model import limits
-from raftcoord.testing.simulation.model.store import ANYTHING, Answer, Hold, Model, Number, ObjectKind
-from raftcoord.testing.simulation.records import History, Outcome, Record, by_name, operation_of
+from raftcoord.testing.simulation.model.store import (
+    ANYTHING,
+    Hold,
+    Model,
+    Number,
+    ObjectKind,
+    OperationResult,
+)
+from raftcoord.testing.simulation.records import History, Outcome, Record, group_by_name, operation_of
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.
@@ -67,10 +74,10 @@ class Variables(ObjectKind):
             if variable.owner is not None and variable.revision in fences:
                 self.unset(name)
 
-    def due(self) -> Iterable[tuple[int, int, bytes]]:
+    def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
         for name, variable in self.table.items():
             if variable.deadline_ms is not None:
-                yield variable.deadline_ms, variable.revision.known, name
+                yield variable.deadline_ms, variable.revision.assigned, name
 
     def expire(self, name: bytes) -> None:
         self.unset(name)
@@ -83,12 +90,12 @@ class Variables(ObjectKind):
         if done_ms:
             self._assign(name, pack_value(done_ms), None)
 
-    def read_get(self, state: tuple[bytes, Number] | None, operation: ops.Get) -> Answer | None:
+    def read_get(self, state: tuple[bytes, Number] | None, operation: ops.Get) -> OperationResult | None:
         if state is not None:
             return Code.OK, state
         return None if operation.wait else (Code.UNSET, None)
 
-    def read_watch(self, state: tuple[bytes, Number] | None, operation: ops.Watch) -> Answer | None:
+    def read_watch(self, state: tuple[bytes, Number] | None, operation: ops.Watch) -> OperationResult | None:
         revision = 0 if state is None else state[1].value
         if revision != operation.seen_revision:
             return Code.OK, state or (None, 0)
@@ -101,7 +108,7 @@ class Variables(ObjectKind):
     def _deadline_ms(self, ttl_ms: int) -> int | None:
         return self.store.now_ms + ttl_ms if ttl_ms else None
 
-    def do_set(self, session_id: int, sequence: int, operation: ops.Set) -> Answer:
+    def do_set(self, session_id: int, sequence: int, operation: ops.Set) -> OperationResult:
         revision = self._assign(operation.name, operation.value, self._deadline_ms(operation.ttl_ms))
         if operation.ephemeral:
             self.table[operation.name].owner = session_id
@@ -116,7 +123,9 @@ class Variables(ObjectKind):
             return current.revision.value == condition
         return current.value == condition or self._equal(current.value, condition)
 
-    def do_compare_and_set(self, session_id: int, sequence: int, operation: ops.CompareAndSet) -> Answer:
+    def do_compare_and_set(
+        self, session_id: int, sequence: int, operation: ops.CompareAndSet
+    ) -> OperationResult:
         holds = self.matches(operation.name, operation.condition)
         if holds:
             deadline_ms = self._deadline_ms(operation.ttl_ms)
@@ -130,7 +139,7 @@ class Variables(ObjectKind):
         except BadRequest:
             return False
 
-    def do_add(self, session_id: int, sequence: int, operation: ops.Add) -> Answer:
+    def do_add(self, session_id: int, sequence: int, operation: ops.Add) -> OperationResult:
         current = self.table.get(operation.name)
         numbers = []
         for blob in (pack_value(0) if current is None else current.value, operation.delta):
@@ -148,20 +157,20 @@ class Variables(ObjectKind):
         deadline_ms = self._deadline_ms(operation.ttl_ms) if current is None else current.deadline_ms
         return Code.OK, [total, self._assign(operation.name, total, deadline_ms)]
 
-    def read_ttl(self, state: tuple[bytes, Number] | None, operation: ops.Ttl) -> Answer:
+    def read_ttl(self, state: tuple[bytes, Number] | None, operation: ops.Ttl) -> OperationResult:
         return (Code.UNSET, None) if state is None else (Code.OK, ANYTHING)
 
-    def do_touch(self, session_id: int, sequence: int, operation: ops.Touch) -> Answer:
+    def do_touch(self, session_id: int, sequence: int, operation: ops.Touch) -> OperationResult:
         current = self.table.get(operation.name)
         if current is not None:
             current.deadline_ms = self._deadline_ms(operation.ttl_ms)
         return Code.OK, current is not None
 
-    def do_reserve(self, session_id: int, sequence: int, operation: ops.Reserve) -> Answer:
+    def do_reserve(self, session_id: int, sequence: int, operation: ops.Reserve) -> OperationResult:
         if self.store.version > 2:
             limits: Any = self.store.kinds["limit"]
-            told: Answer = limits.tell(session_id, sequence, operation)
-            return told
+            result: OperationResult = limits.reserve_legacy(session_id, sequence, operation)
+            return result
         current, now_us = self.table.get(operation.name), self.store.now_ms * 1000
         taken_until = now_us
         if current is not None:
@@ -194,9 +203,9 @@ class Variables(ObjectKind):
         del self.table[name]
         return until
 
-    def known(self, name: bytes) -> bool:
+    def is_in_use(self, name: bytes) -> bool:
         """Whether a variable is set, or somebody waits for it."""
-        return name in self.table or bool(self.line(name))
+        return name in self.table or bool(self.wait_queue(name))
 
     def schedule_done_ms(self, name: bytes) -> int:
         """Return what a schedule has stored here before version 3; 0 if that is no such time."""
@@ -211,7 +220,7 @@ class Variables(ObjectKind):
 
     def note_schedule(self, name: bytes, done_ms: int) -> None:
         """Tell programs of release 0.2.0 until when a schedule is done."""
-        if not self.known(name) and limits.is_full(self):
+        if not self.is_in_use(name) and limits.is_full(self):
             return
         if name not in self.table or self.schedule_done_ms(name) not in (0, done_ms):
             self._assign(name, pack_value(done_ms), None)
@@ -221,7 +230,7 @@ class Variables(ObjectKind):
         if done_ms and self.schedule_done_ms(name) == done_ms:
             self.unset(name)
 
-    def do_delete(self, session_id: int, sequence: int, operation: ops.Delete) -> Answer:
+    def do_delete(self, session_id: int, sequence: int, operation: ops.Delete) -> OperationResult:
         current = self.table.get(operation.name)
         if operation.revision and (current is None or current.revision.value != operation.revision):
             return Code.CONFLICT, self.state(operation.name)
@@ -238,19 +247,19 @@ def _handle(caller: Caller, name: str) -> aio.Variable:
     objects = caller.objects
     kind = {"v": str, "n": int}.get(name[0]) if objects.number % 2 else None
     typed = {} if kind is None else {"type": kind}
-    return objects.kept(("variable", name), lambda: objects.new(aio.Variable, name, **typed))
+    return objects.get_or_create(("variable", name), lambda: objects.new(aio.Variable, name, **typed))
 
 
-def _seen(caller: Caller) -> dict[str, aio.Versioned]:
+def _last_read(caller: Caller) -> dict[str, aio.Versioned]:
     """Return what the process read last, by name."""
-    return caller.objects.kept("variables seen", dict)
+    return caller.objects.get_or_create("variables seen", dict)
 
 
 async def _set(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, "set", value, _handle(caller, step.name).set(value))
 
 
-async def _set_for_a_while(caller: Caller, step: Step, value: str) -> None:
+async def _set_with_ttl(caller: Caller, step: Step, value: str) -> None:
     ttl_s = step.hold_ms / 1000
     work = _handle(caller, step.name).set(value, ttl=ttl_s)
     await caller.call(step, "set_for_a_while", (value, ttl_s), work)
@@ -262,21 +271,21 @@ async def _set_ephemeral(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _get(caller: Caller, step: Step, value: str) -> None:
-    work = _handle(caller, step.name).get_versioned(seconds(step))
+    work = _handle(caller, step.name).get_versioned(step_timeout_s(step))
     record = await caller.call(step, "get", None, work)
     if record.outcome is Outcome.OK:
-        _seen(caller)[step.name] = record.result
+        _last_read(caller)[step.name] = record.result
 
 
 async def _compare_and_set(caller: Caller, step: Step, value: str) -> None:
-    seen = _seen(caller).get(step.name)
+    seen = _last_read(caller).get(step.name)
     expected = aio.UNSET if seen is None else seen.value
     work = _handle(caller, step.name).compare_and_set(expected, value)
     await caller.call(step, "compare_and_set", (expected, value), work)
 
 
 async def _compare_revision_and_set(caller: Caller, step: Step, value: str) -> None:
-    seen = _seen(caller).get(step.name)
+    seen = _last_read(caller).get(step.name)
     revision = 0 if seen is None else seen.revision
     work = _handle(caller, step.name).compare_and_set(value=value, revision=revision)
     await caller.call(step, "compare_revision_and_set", (revision, value), work)
@@ -290,22 +299,22 @@ async def _update(caller: Caller, step: Step, value: str) -> None:
     def function(present: int) -> int:
         return present + step.count
 
-    work = _handle(caller, step.name).update(function, seconds(step), default=0)
+    work = _handle(caller, step.name).update(function, step_timeout_s(step), default=0)
     await caller.call(step, "update", step.count, work)
 
 
-async def _add_for_a_while(caller: Caller, step: Step, value: str) -> None:
+async def _add_with_ttl(caller: Caller, step: Step, value: str) -> None:
     ttl_s = step.hold_ms / 1000
     work = _handle(caller, step.name).add(step.count, ttl=ttl_s)
     await caller.call(step, "add_for_a_while", (step.count, ttl_s), work)
 
 
-async def _update_for_a_while(caller: Caller, step: Step, value: str) -> None:
+async def _update_with_ttl(caller: Caller, step: Step, value: str) -> None:
     def function(present: int) -> int:
         return present + step.count
 
     ttl_s = step.hold_ms / 1000
-    work = _handle(caller, step.name).update(function, seconds(step), default=0, ttl=ttl_s)
+    work = _handle(caller, step.name).update(function, step_timeout_s(step), default=0, ttl=ttl_s)
     await caller.call(step, "update_for_a_while", (step.count, ttl_s), work)
 
 
@@ -317,7 +326,7 @@ async def _take_count(caller: Caller, step: Step, value: str) -> None:
         return aio.UNSET
 
     async def take() -> Any:
-        await _handle(caller, step.name).update(function, seconds(step), default=aio.UNSET)
+        await _handle(caller, step.name).update(function, step_timeout_s(step), default=aio.UNSET)
         return seen[-1]
 
     await caller.call(step, "take_count", None, take())
@@ -337,8 +346,8 @@ async def _ttl(caller: Caller, step: Step, value: str) -> None:
 
 async def _reserve(caller: Caller, step: Step, value: str) -> None:
     objects = caller.objects
-    limit = objects.kept("rate limit", lambda: objects.new(aio.RateLimit, "rate", 3, "300ms"))
-    await caller.call(step, "reserve", None, limit.acquire(step.count, seconds(step)))
+    limit = objects.get_or_create("rate limit", lambda: objects.new(aio.RateLimit, "rate", 3, "300ms"))
+    await caller.call(step, "reserve", None, limit.acquire(step.count, step_timeout_s(step)))
 
 
 async def _delete(caller: Caller, step: Step, value: str) -> None:
@@ -346,16 +355,16 @@ async def _delete(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _watch(caller: Caller, step: Step, value: str) -> None:
-    seen = _seen(caller).get(step.name)
+    seen = _last_read(caller).get(step.name)
     revision = 0 if seen is None else seen.revision
-    work = _handle(caller, step.name).next_change(revision, seconds(step))
+    work = _handle(caller, step.name).next_change(revision, step_timeout_s(step))
     await caller.call(step, "watch", revision, work)
 
 
-LIVES_MS: Final = (20, 100, 300, 1000, 3000)
+TTLS_MS: Final = (20, 100, 300, 1000, 3000)
 VARIABLES: Final = ("v1", "v2")
 COUNTERS: Final = ("n1", "n2")
-MORTAL: Final = ("w1", "w2")
+EXPIRING_VARIABLES: Final = ("w1", "w2")
 _THEMES: Final = (
     Theme(
         "variable",
@@ -383,9 +392,9 @@ _THEMES: Final = (
     Theme("update", COUNTERS, (Call("update", 4, _update, waits=True),), changes=("update",), reads=("get",)),
     Theme(  # variables that are unset by themselves
         "mortal",
-        MORTAL,
+        EXPIRING_VARIABLES,
         (
-            Call("set_for_a_while", 4, _set_for_a_while, cancelled=True, hold_ms=LIVES_MS),
+            Call("set_for_a_while", 4, _set_with_ttl, cancelled=True, hold_ms=TTLS_MS),
             Call("set_ephemeral", 3, _set_ephemeral, cancelled=True),
             Call("get_mortal", 4, _get, waits=True),
             Call("watch_mortal", 1, _watch, waits=True),
@@ -398,7 +407,7 @@ _THEMES: Final = (
         "touched",
         ("t1", "t2"),
         (
-            Call("touch", 3, _touch, hold_ms=LIVES_MS),
+            Call("touch", 3, _touch, hold_ms=TTLS_MS),
             Call("ttl", 3, _ttl),
             Call("set_touched", 2, _set_touched),
             Call("reserve", 3, _reserve, waits=True, cancelled=False),
@@ -410,8 +419,8 @@ _THEMES: Final = (
         "limit",
         ("l1", "l2"),
         (
-            Call("add_for_a_while", 5, _add_for_a_while, cancelled=True, hold_ms=LIVES_MS),
-            Call("update_for_a_while", 2, _update_for_a_while, waits=True, hold_ms=LIVES_MS),
+            Call("add_for_a_while", 5, _add_with_ttl, cancelled=True, hold_ms=TTLS_MS),
+            Call("update_for_a_while", 2, _update_with_ttl, waits=True, hold_ms=TTLS_MS),
             Call("take_count", 2, _take_count, waits=True),
             Call("get_limit", 3, _get, waits=True),
         ),
@@ -435,12 +444,14 @@ _CHANGES: Final[dict[str, Callable[[Any], Any]]] = {
     "take_count": lambda argument: models.Take(),
     "delete": lambda argument: models.Delete(),
 }
-_FOR_A_WHILE: Final = ("set_for_a_while", "add_for_a_while", "update_for_a_while")
+_TTL_CALLS: Final = ("set_for_a_while", "add_for_a_while", "update_for_a_while")
 
 
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
-    for name, own in by_name(records, {*_CHANGES, "get", "watch"}):
-        operations = [operation for record in own for operation in _operations(record, fair_clocks)]
+    for name, object_records in group_by_name(records, {*_CHANGES, "get", "watch"}):
+        operations = [
+            operation for record in object_records for operation in _operations(record, fair_clocks)
+        ]
         yield f"variable {name}", models.RegisterModel(), operations
 
 
@@ -449,10 +460,10 @@ def _operations(record: Record, fair_clocks: bool) -> Iterator[search.Operation]
         return
     if record.kind in _CHANGES:
         yield operation_of(record, _CHANGES[record.kind](record.argument), record.result)
-        if record.kind in (*_FOR_A_WHILE, "set_ephemeral"):
+        if record.kind in (*_TTL_CALLS, "set_ephemeral"):
             # It is unset later, or something else is set before that. The cluster's time is not fast.
-            lives_s = record.argument[1] if record.kind in _FOR_A_WHILE and fair_clocks else 0
-            unset_at = record.call_at + lives_s
+            ttl_s = record.argument[1] if record.kind in _TTL_CALLS and fair_clocks else 0
+            unset_at = record.call_at + ttl_s
             yield search.Operation(
                 client=record.client, call_at=unset_at, input=models.Delete(), output=search.UNKNOWN
             )

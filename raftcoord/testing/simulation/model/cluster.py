@@ -8,7 +8,7 @@ from raftcoord.protocol.cluster import BeginCluster, BeginComparison, EndCompari
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation
 from raftcoord.testing.simulation.faults.mixed_versions import Mark
-from raftcoord.testing.simulation.model.store import Answer
+from raftcoord.testing.simulation.model.store import OperationResult
 
 
 class ClusterModel:
@@ -25,11 +25,11 @@ class ClusterModel:
     def __repr__(self) -> str:
         return f"<ClusterModel version={self.version} comparisons={self.comparisons}>"
 
-    def happened(self) -> dict[str, int]:
+    def event_counts(self) -> dict[str, int]:
         """Return how often the log changed something for the whole cluster."""
         return {"marked": self.marks, "agreed": self.agreements}
 
-    def apply(self, operation: LeaderOperation[Any]) -> Answer:
+    def apply(self, operation: LeaderOperation[Any]) -> OperationResult:
         """Return what an operation answers."""
         if isinstance(operation, RaiseVersion):
             self.version = max(self.version, operation.version)

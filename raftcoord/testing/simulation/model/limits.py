@@ -17,7 +17,7 @@ from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.sessions import CloseSession
 
 if TYPE_CHECKING:
-    from raftcoord.testing.simulation.model.store import Answer, Model, ObjectKind
+    from raftcoord.testing.simulation.model.store import Model, ObjectKind, OperationResult
 
 # As in production; see `testing/simulation/scenarios/knobs.py`.
 SESSIONS_MAX = 100_000
@@ -56,24 +56,26 @@ def names_in(operation: Operation[Any]) -> list[bytes]:
 
 def is_session_full(model: Model, session_id: int, operation: Operation[Any]) -> bool:
     """Whether a session has so many answers and waits that this operation is put off."""
-    count = len(model.sessions[session_id].answers) + _count_waits(model, session_id)
+    count = len(model.sessions[session_id].results) + _count_waits(model, session_id)
     if isinstance(operation, CloseSession):
         return False
     return count >= OPEN_SEQUENCES_MAX * (2 if operation.gives_back else 1)
 
 
-def refusal(model: Model, session_id: int, operation: Operation[Any], limit: Answer | None) -> Answer | None:
+def rejection(
+    model: Model, session_id: int, operation: Operation[Any], limit: OperationResult | None
+) -> OperationResult | None:
     """Return what a new operation is refused with; `limit` is what the store named a bound for."""
-    if model.fullness.refuses(operation.stores):
+    if model.fullness.rejects(operation.stores):
         return Code.STORE_FULL, None
-    return limit if limit is not None and may_refuse(model, session_id, operation) else None
+    return limit if limit is not None and may_reject(model, session_id, operation) else None
 
 
-def may_refuse(model: Model, session_id: int, operation: Operation[Any]) -> bool:
+def may_reject(model: Model, session_id: int, operation: Operation[Any]) -> bool:
     """Whether a bound is reached for which this operation may be refused."""
     if isinstance(operation, Commit):
-        alone = any(may_refuse(model, session_id, change) for change in operation.changes)
-        return alone or _are_too_many(model, session_id, operation.changes)
+        alone = any(may_reject(model, session_id, change) for change in operation.changes)
+        return alone or _exceed_limit_together(model, session_id, operation.changes)
     is_of_limit = isinstance(operation, Reserve) and model.version > 2
     kind = model.kinds.get("limit" if is_of_limit else name_of(type(operation)).partition("_")[0])
     if kind is None:
@@ -87,7 +89,7 @@ def may_refuse(model: Model, session_id: int, operation: Operation[Any]) -> bool
             operation.waits
             and any(
                 length >= WAITERS_PER_OBJECT_MAX and name in names
-                for (name, _), length in _lines(kind).items()
+                for (name, _), length in _wait_queue_lengths(kind).items()
             )
         )
         or (takes and not may_hold(model, session_id, 1))
@@ -99,7 +101,7 @@ def may_hold(model: Model, session_id: int, count: int) -> bool:
     return _count_held(model, session_id) + _count_waits(model, session_id) + count <= HOLDS_PER_SESSION_MAX
 
 
-def _are_too_many(model: Model, session_id: int, changes: Iterable[Operation[Any]]) -> bool:
+def _exceed_limit_together(model: Model, session_id: int, changes: Iterable[Operation[Any]]) -> bool:
     """Whether the changes of a transaction pass a bound together that none of them passes alone."""
     new: Counter[str] = Counter()
     grants = 0
@@ -108,30 +110,30 @@ def _are_too_many(model: Model, session_id: int, changes: Iterable[Operation[Any
         new[tag] += len(set(names_in(change)) - _names_of(model.kinds[tag]))
         grants += getattr(change, "ephemeral", False)
     made = [(len(_names_of(model.kinds[tag])), count) for tag, count in new.items()]
-    if any(count and there + count > OBJECTS_PER_KIND_MAX for there, count in made):
+    if any(count and existing + count > OBJECTS_PER_KIND_MAX for existing, count in made):
         return True
     return grants > 0 and not may_hold(model, session_id, grants)
 
 
-def passed(model: Model) -> str | None:
+def exceeded_limit(model: Model) -> str | None:
     """Return which bound the store is over, if there is one."""
     if min(OBJECTS_PER_KIND_MAX, WAITERS_PER_OBJECT_MAX, HOLDS_PER_SESSION_MAX) > _REACHED_IN_A_RUN:
         return None
     for kind in model.kinds.values():
         if len(_names_of(kind)) > OBJECTS_PER_KIND_MAX:
             return f"{len(_names_of(kind))} {kind.tag}"
-        if any(length > WAITERS_PER_OBJECT_MAX for length in _lines(kind).values()):
-            return f"lines of {kind.tag}: {_lines(kind)}"
+        if any(length > WAITERS_PER_OBJECT_MAX for length in _wait_queue_lengths(kind).values()):
+            return f"lines of {kind.tag}: {_wait_queue_lengths(kind)}"
     for session_id in model.sessions:
         if _count_held(model, session_id) > HOLDS_PER_SESSION_MAX:
             return f"what session {session_id} holds: {_count_held(model, session_id)}"
     return None
 
 
-def stored_form(answer: Answer | None) -> Answer | None:
+def stored_form(result: OperationResult | None) -> OperationResult | None:
     """Return what the log answers to a read that had to wait: nothing large, as sessions store it."""
-    if answer is None or answer[0] != Code.OK or _bytes_of(answer[1]) <= LARGE_ANSWER_BYTES:
-        return answer
+    if result is None or result[0] != Code.OK or _bytes_of(result[1]) <= LARGE_ANSWER_BYTES:
+        return result
     return Code.READ_AGAIN, None
 
 
@@ -150,9 +152,11 @@ def _names_of(kind: ObjectKind) -> set[bytes]:
     return {*kind.names(), *(name for wait in kind.waits() for name in names_in(wait.operation))}
 
 
-def _lines(kind: ObjectKind) -> Counter[tuple[bytes, int]]:
+def _wait_queue_lengths(kind: ObjectKind) -> Counter[tuple[bytes, int]]:
     """Return how many wait in each line; a queue has two of them."""
-    return Counter((name, kind.turn(wait)) for wait in kind.waits() for name in names_in(wait.operation))
+    return Counter(
+        (name, kind.wait_priority(wait)) for wait in kind.waits() for name in names_in(wait.operation)
+    )
 
 
 def _count_held(model: Model, session_id: int) -> int:

@@ -20,19 +20,19 @@ from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
 from raftcoord.objects.queue.operations import ClaimMany
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import Fullness
+from raftcoord.protocol.fullness import QuotaState
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
 from raftcoord.testing.simulation.model import limits
 
-Answer: TypeAlias = "tuple[Code, Any]"
-Place: TypeAlias = "tuple[str, bytes]"  # kind of object, name
+OperationResult: TypeAlias = "tuple[Code, Any]"
+ObjectKey: TypeAlias = "tuple[str, bytes]"  # kind of object, name
 EXPIRIES_PER_BATCH_MAX = 10_000
 RELEASED_PER_BATCH_MAX = 1000
-WAITING: Answer = (Code.WAITING, None)
-CANCELLED: Answer = (Code.CANCELLED, None)
-NOT_HOLDER: Answer = (Code.NOT_HOLDER, None)
-_SESSIONS: Place = ("session", b"")
+WAITING: OperationResult = (Code.WAITING, None)
+CANCELLED: OperationResult = (Code.CANCELLED, None)
+NOT_HOLDER: OperationResult = (Code.NOT_HOLDER, None)
+_SESSIONS: ObjectKey = ("session", b"")
 
 
 class Number:
@@ -45,7 +45,7 @@ class Number:
         return f"Number({self.value})"
 
     @property
-    def known(self) -> int:
+    def assigned(self) -> int:
         """Its value, which the machine has named by now."""
         assert self.value is not None
         return self.value
@@ -89,7 +89,7 @@ def compare(expected: Any, actual: Any, on_new: Callable[[Any], None]) -> bool:
     return bool(actual == expected) and isinstance(actual, bool) == isinstance(expected, bool)
 
 
-def was_seen(expected: Any, actual: Any, *, learns: bool = True) -> bool:
+def matches_read(expected: Any, actual: Any, *, learns: bool = True) -> bool:
     """Tell whether a read saw this state; only then, and if it `learns`, it names the numbers of this one."""
     unknown = [number for number in _numbers(expected) if number.value is None]
     is_seen = compare(expected, actual, lambda number: None)
@@ -104,21 +104,21 @@ def has_unknown_numbers(expected: Any) -> bool:
     return any(number.value is None for number in _numbers(expected))
 
 
-def _numbers(answer: Any) -> Iterator[Number]:
+def _numbers(result: Any) -> Iterator[Number]:
     """Yield all numbers in an answer."""
-    if isinstance(answer, Number):
-        yield answer
-    elif isinstance(answer, Offset):
-        yield answer.start
-    elif isinstance(answer, list | tuple):
-        for part in answer:
+    if isinstance(result, Number):
+        yield result
+    elif isinstance(result, Offset):
+        yield result.start
+    elif isinstance(result, list | tuple):
+        for part in result:
             yield from _numbers(part)
 
 
-def _names(answer: Any, number: Number) -> bool:
+def _contains_number(result: Any, number: Number) -> bool:
     """Whether an answer has this number."""
-    return answer is number or (
-        isinstance(answer, list | tuple) and any(_names(part, number) for part in answer)
+    return result is number or (
+        isinstance(result, list | tuple) and any(_contains_number(part, number) for part in result)
     )
 
 
@@ -136,16 +136,16 @@ class Wait:
         return kind_of(self.operation)
 
     @property
-    def place(self) -> Place:
+    def object_key(self) -> ObjectKey:
         """The object that it waits for; waits for one place are served in order."""
         if isinstance(self.operation, ClaimMany):  # it may pass others in one line while it waits in the next
             return self.kind, b"%d %d" % (self.session, self.sequence)
-        return place_of(self.operation)
+        return object_key_of(self.operation)
 
     @property
     def name(self) -> bytes:
         """The name of that object."""
-        return self.place[1]
+        return self.object_key[1]
 
 
 @dataclass(eq=False)
@@ -167,8 +167,8 @@ class Session:
 
     name: str = ""
     floor: int = 0
-    answers: dict[int, Answer] = field(default_factory=dict)
-    answered_waits: list[int] = field(default_factory=list)
+    results: dict[int, OperationResult] = field(default_factory=dict)
+    completed_waits: list[int] = field(default_factory=list)
 
 
 def kind_of(operation: Operation[Any]) -> str:
@@ -176,7 +176,7 @@ def kind_of(operation: Operation[Any]) -> str:
     return name_of(type(operation)).partition("_")[0]
 
 
-def place_of(operation: Operation[Any]) -> Place:
+def object_key_of(operation: Operation[Any]) -> ObjectKey:
     """Return the object that an operation is for; the name is empty if there may be several."""
     return kind_of(operation), getattr(operation, "name", b"")
 
@@ -216,15 +216,15 @@ class ObjectKind:
         """Return reads that replicas must answer as the model does when a run is over."""
         raise NotImplementedError
 
-    def turn(self, wait: Wait) -> int:
+    def wait_priority(self, wait: Wait) -> int:
         """Return a number: if two waits can be served, that with the lower one is, or else the older one."""
         return 0
 
     def rank(self, wait: Wait) -> tuple[int, bytes]:
         """Return the turn of a wait, and what comes before its age among those with the same turn."""
-        return self.turn(wait), b""
+        return self.wait_priority(wait), b""
 
-    def gave_up(self, wait: Wait) -> None:
+    def on_wait_abandoned(self, wait: Wait) -> None:
         """A wait has ended unserved: it was cancelled, or its session ended."""
 
     def end(self, ended: list[int], fences: set[Number]) -> None:
@@ -238,17 +238,17 @@ class ObjectKind:
         """Return the names of the objects of which this session holds what an idle client does not."""
         return ()
 
-    def confirmed(self, session_id: int, sequence: int) -> None:
+    def on_confirmed(self, session_id: int, sequence: int) -> None:
         """The client has this answer for good."""
 
-    def undo(self, session_id: int, target: int) -> Answer | None:
+    def undo(self, session_id: int, target: int) -> OperationResult | None:
         """Undo what was taken under this sequence, if something was."""
         return None
 
-    def forget(self) -> None:
+    def prune(self) -> None:
         """Forget objects of which nothing is left."""
 
-    def due(self) -> Iterable[tuple[int, int, bytes]]:
+    def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
         """Return deadline, number and name of all that changes by time."""
         return ()
 
@@ -265,7 +265,7 @@ class ObjectKind:
         own = session_id, sequence
         return list(takewhile(lambda wait: (wait.session, wait.sequence) != own, self.waits()))
 
-    def line(self, name: bytes) -> list[Wait]:
+    def wait_queue(self, name: bytes) -> list[Wait]:
         """Return the waits for one object, in order."""
         return [wait for wait in self.waits() if wait.name == name]
 
@@ -290,17 +290,19 @@ class Model:
         self.ending: dict[int, Session] = {}  # sessions that have ended, and of which waits are left
         self.expired: set[int] = set()  # sessions that ended because nothing was heard of them
         self.waits: list[Wait] = []
-        self.effects: list[tuple[Wait, Answer]] = []
+        self.effects: list[tuple[Wait, OperationResult]] = []
         self.served: dict[tuple[int, int], int] = {}  # in which order the machine served waits in this batch
-        self.is_guest: Callable[[int], bool] = lambda session: False  # its token permits only to read
+        self.is_read_only: Callable[[int], bool] = lambda session: False  # its token permits only to read
         self.sent_to_read: set[tuple[int, int]] = set()  # sessions and sequences without room for the answer
-        self.fullness = Fullness.HAS_ROOM
-        self.void: list[Number] = []  # fences that ended by a close, of which their holders are not told
+        self.fullness = QuotaState.HAS_ROOM
+        self.voided_fences: list[
+            Number
+        ] = []  # fences that ended by a close, of which their holders are not told
         self.now_ms = 0
         self.version = 1  # of the cluster
         self.owner_of: Callable[[int], str] = lambda session_id: ""  # the token of a session
         self.permits: Callable[[str, Operation[Any]], bool] = lambda owner, operation: True
-        self.room = self.room_for_waits = 0  # of sessions that end in this batch
+        self.release_budget = self.wait_budget = 0  # of sessions that end in this batch
 
     def of(self, kind: type[_K]) -> _K:
         """Return all objects of a kind."""
@@ -316,47 +318,47 @@ class Model:
         sequence: int,
         acked: Any,
         operation: Operation[Any],
-        limit: Answer | None = None,
-    ) -> Answer:
+        limit: OperationResult | None = None,
+    ) -> OperationResult:
         """Apply a command, unless `limit`, the store's refusal for a bound, is right; `effects` has waits."""
         self.effects = []
         session = self.sessions.get(session_id)
         if session is None:
             return Code.SESSION_LOST, None
         self._confirm(session_id, session, acked)
-        answer = self._once(session_id, sequence, operation, limit)
+        result = self._apply_deduplicated(session_id, sequence, operation, limit)
         self.serve_all()
-        return answer
+        return result
 
-    def _once(
-        self, session_id: int, sequence: int, operation: Operation[Any], limit: Answer | None
-    ) -> Answer:
+    def _apply_deduplicated(
+        self, session_id: int, sequence: int, operation: Operation[Any], limit: OperationResult | None
+    ) -> OperationResult:
         session = self.sessions[session_id]
-        if sequence in session.answers:
-            return session.answers[sequence]
+        if sequence in session.results:
+            return session.results[sequence]
         if self.wait_of(session_id, sequence):
             return WAITING
         if sequence <= session.floor:
             return Code.STALE, None
         if limits.is_session_full(self, session_id, operation):
             return limits.SESSION_FULL
-        if limit == limits.READERS_FULL and self.is_guest(session_id):
+        if limit == limits.READERS_FULL and self.is_read_only(session_id):
             return limit
-        refusal = limits.refusal(self, session_id, operation, limit)
-        answer = refusal or self.attempt(session_id, sequence, operation)
-        if answer is None:
+        rejection = limits.rejection(self, session_id, operation, limit)
+        result = rejection or self.attempt(session_id, sequence, operation)
+        if result is None:
             self.waits.append(Wait(session_id, sequence, operation))
             return WAITING
-        session.answers[sequence] = answer
-        return answer
+        session.results[sequence] = result
+        return result
 
-    def attempt(self, session_id: int, sequence: int, operation: Operation[Any]) -> Answer | None:
+    def attempt(self, session_id: int, sequence: int, operation: Operation[Any]) -> OperationResult | None:
         """Do what an operation asks for; None if it has to wait."""
         if operation.is_read:
-            answer = limits.stored_form(self.read(operation))
-            is_sent = answer is not None and (session_id, sequence) in self.sent_to_read
-            return (Code.READ_AGAIN, None) if is_sent and self.is_guest(session_id) else answer
-        done: Answer | None = self._method("do", operation)(session_id, sequence, operation)
+            result = limits.stored_form(self.read(operation))
+            is_sent = result is not None and (session_id, sequence) in self.sent_to_read
+            return (Code.READ_AGAIN, None) if is_sent and self.is_read_only(session_id) else result
+        done: OperationResult | None = self._method("do", operation)(session_id, sequence, operation)
         return done
 
     def _method(self, verb: str, operation: Operation[Any]) -> Callable[..., Any]:
@@ -366,30 +368,30 @@ class Model:
 
     # Reads.
 
-    def places(self) -> list[Place]:
+    def object_keys(self) -> list[ObjectKey]:
         """Return all objects that there are."""
         return [_SESSIONS, *((prefix, name) for prefix, kind in self.kinds.items() for name in kind.names())]
 
-    def state(self, place: Place) -> Any:
+    def state(self, key: ObjectKey) -> Any:
         """Return all that reads may see of an object; None when there is none."""
-        if place == _SESSIONS:
+        if key == _SESSIONS:
             return {number: session.name for number, session in self._all_sessions.items()}
-        return self.kinds[place[0]].state(place[1])
+        return self.kinds[key[0]].state(key[1])
 
-    def final_reads(self, place: Place) -> Iterable[Operation[Any]]:
+    def final_reads(self, key: ObjectKey) -> Iterable[Operation[Any]]:
         """Return what is read of an object when a run is over: see `ObjectKind`."""
-        return () if place == _SESSIONS else self.kinds[place[0]].final_reads(place[1])
+        return () if key == _SESSIONS else self.kinds[key[0]].final_reads(key[1])
 
-    def read(self, operation: Operation[Any]) -> Answer | None:
+    def read(self, operation: Operation[Any]) -> OperationResult | None:
         """Return what a read answers now; None when only a wait in the log can."""
-        return self.read_in(self.state(place_of(operation)), operation)
+        return self.read_in(self.state(object_key_of(operation)), operation)
 
-    def read_in(self, state: Any, operation: Operation[Any]) -> Answer | None:
+    def read_in(self, state: Any, operation: Operation[Any]) -> OperationResult | None:
         """Return what a read answers when its object is in this state."""
-        answer: Answer | None = self._method("read", operation)(state, operation)
-        return answer
+        result: OperationResult | None = self._method("read", operation)(state, operation)
+        return result
 
-    def read_client_names(self, names: dict[int, str] | None, operation: ClientNames) -> Answer:
+    def read_client_names(self, names: dict[int, str] | None, operation: ClientNames) -> OperationResult:
         return Code.OK, [(names or {}).get(session_id, "") for session_id in operation.sessions]
 
     # Confirmation.
@@ -397,36 +399,36 @@ class Model:
     def _confirm(self, session_id: int, session: Session, acked: Any) -> None:
         floor, *listed = acked if type(acked) is list else [acked]
         session.floor = max(session.floor, floor)
-        for sequence in list(session.answers):
-            if sequence > session.floor or (sequence in session.answered_waits and sequence not in listed):
+        for sequence in list(session.results):
+            if sequence > session.floor or (sequence in session.completed_waits and sequence not in listed):
                 continue
-            del session.answers[sequence]
+            del session.results[sequence]
             for kind in self.kinds.values():
-                kind.confirmed(session_id, sequence)
-            if sequence in session.answered_waits:
-                session.answered_waits.remove(sequence)
-        self._forget()
+                kind.on_confirmed(session_id, sequence)
+            if sequence in session.completed_waits:
+                session.completed_waits.remove(sequence)
+        self._prune()
 
     def counts(self) -> dict[str, int]:
         """Return how many of everything there are."""
         counts = {kind.tag: kind.count() for kind in self.kinds.values() if kind.has_objects}
         counts["sessions"] = len(self._all_sessions)
         counts["waiters"] = len(self.waits)
-        counts["answers"] = sum(len(session.answers) for session in self._all_sessions.values())
+        counts["answers"] = sum(len(session.results) for session in self._all_sessions.values())
         return counts
 
     @property
     def _all_sessions(self) -> dict[int, Session]:
         return self.sessions | self.ending
 
-    def gone_at_the_end(self) -> list[str]:
+    def transient_counts(self) -> list[str]:
         """Return which of the counts are 0 when all sessions have ended."""
         return ["sessions", "waiters", "answers", *(k.tag for k in self.kinds.values() if not k.may_remain)]
 
     def fences(self) -> set[int]:
         """Return the fences of all that sessions hold, or held until a close of which they are not told."""
         held = [hold.fence for kind in self.kinds.values() for hold in kind.held()]
-        return {fence.value for fence in (*held, *self.void) if fence.value is not None}
+        return {fence.value for fence in (*held, *self.voided_fences) if fence.value is not None}
 
     def held_by(self, session_id: int) -> list[bytes]:
         """Return the names of all objects of which this session holds what an idle client does not."""
@@ -445,7 +447,7 @@ class Model:
             due = sorted(
                 (deadline, number, name, prefix)
                 for prefix, kind in self.kinds.items()
-                for deadline, number, name in kind.due()
+                for deadline, number, name in kind.deadlines()
                 if deadline <= self.now_ms
             )
             if not due:
@@ -453,55 +455,65 @@ class Model:
             _, _, name, prefix = due[0]
             self.kinds[prefix].expire(name)
             self.serve_all()
-        room = self.room = self.room_for_waits = RELEASED_PER_BATCH_MAX if self.version > 1 else 2**63
+        budget = self.release_budget = self.wait_budget = (
+            RELEASED_PER_BATCH_MAX if self.version > 1 else 2**63
+        )
         known = self._all_sessions
-        self._release([], [hold for hold in self._held() if hold.session not in known], room)
-        self._go_on(sorted(self.ending)[:room])
-        self.room = self.room_for_waits = room
+        self._release([], [hold for hold in self._held() if hold.session not in known], budget)
+        self._clean_up_sessions(sorted(self.ending)[:budget])
+        self.release_budget = self.wait_budget = budget
 
     def next_deadline_ms(self) -> int | None:
         """Return when something changes by time."""
-        return min((due[0] for kind in self.kinds.values() for due in kind.due()), default=None)
+        return min((due[0] for kind in self.kinds.values() for due in kind.deadlines()), default=None)
 
     def end(self, session_ids: list[int]) -> None:
         """End these sessions."""
         self.effects = []
-        ended = [one for one in dict.fromkeys(session_ids) if one in self.sessions]
-        self.ending |= {one: self.sessions.pop(one) for one in ended}
-        self._go_on(ended)
+        ended = [session_id for session_id in dict.fromkeys(session_ids) if session_id in self.sessions]
+        self.ending |= {session_id: self.sessions.pop(session_id) for session_id in ended}
+        self._clean_up_sessions(ended)
 
-    def _go_on(self, ended: list[int]) -> None:
+    def _clean_up_sessions(self, ended: list[int]) -> None:
         """Let these sessions give up waits while there is room, and release what those without waits hold."""
-        for one in ended:
-            waits = sorted((wait for wait in self.waits if wait.session == one), key=lambda w: w.sequence)
-            for wait in waits[: self.room_for_waits]:
-                self._give_up(wait)
-                self.room_for_waits -= 1
-        gone = [one for one in ended if not any(wait.session == one for wait in self.waits)]
-        for one in gone:
-            del self.ending[one]
-        self.room = self._release(gone, [hold for hold in self._held() if hold.session in gone], self.room)
+        for session_id in ended:
+            waits = sorted(
+                (wait for wait in self.waits if wait.session == session_id), key=lambda w: w.sequence
+            )
+            for wait in waits[: self.wait_budget]:
+                self._abandon_wait(wait)
+                self.wait_budget -= 1
+        gone = [
+            session_id for session_id in ended if not any(wait.session == session_id for wait in self.waits)
+        ]
+        for session_id in gone:
+            del self.ending[session_id]
+        self.release_budget = self._release(
+            gone, [hold for hold in self._held() if hold.session in gone], self.release_budget
+        )
 
     def _held(self) -> Iterable[Hold]:
         return (hold for kind in self.kinds.values() for hold in kind.held())
 
-    def _release(self, ended: list[int], holds: list[Hold], room: int) -> int:
+    def _release(self, ended: list[int], holds: list[Hold], budget: int) -> int:
         """Release the newest of these holds while there is room for objects; return the room that is left."""
         fences = set()
         for hold in sorted(holds, key=lambda hold: self._age(hold.fence), reverse=True):
-            if room > 0:
+            if budget > 0:
                 fences.add(hold.fence)
-                room -= hold.objects
+                budget -= hold.objects
         for kind in self.kinds.values():
             kind.end(ended, fences)
         self.serve_all()
-        return room
+        return budget
 
     def _age(self, fence: Number) -> tuple[int, int]:
         """Return what is larger for newer fences; those without a value are of this batch, the newest."""
         if fence.value is not None:
             return 0, fence.value
-        keys = ((wait.session, wait.sequence) for wait, answer in self.effects if _names(answer, fence))
+        keys = (
+            (wait.session, wait.sequence) for wait, result in self.effects if _contains_number(result, fence)
+        )
         return 1, self.served.get(next(keys), -1)
 
     # Waiting.
@@ -510,56 +522,56 @@ class Model:
         """Return the wait under this sequence."""
         return next((w for w in self.waits if (w.session, w.sequence) == (session_id, sequence)), None)
 
-    def finish(self, wait: Wait, answer: Answer) -> None:
+    def finish(self, wait: Wait, result: OperationResult) -> None:
         """A wait has its final answer."""
         self.waits.remove(wait)
         session = self._all_sessions[wait.session]
-        session.answers[wait.sequence] = answer
-        session.answered_waits.append(wait.sequence)
-        self.effects.append((wait, answer))
+        session.results[wait.sequence] = result
+        session.completed_waits.append(wait.sequence)
+        self.effects.append((wait, result))
 
-    def _give_up(self, wait: Wait) -> None:
+    def _abandon_wait(self, wait: Wait) -> None:
         self.waits.remove(wait)
-        self.kinds[wait.kind].gave_up(wait)
+        self.kinds[wait.kind].on_wait_abandoned(wait)
 
     def serve_all(self) -> None:
         """Serve all waits that can be served now."""
         while any(map(self._serve, sorted(self.waits, key=lambda wait: self.kinds[wait.kind].rank(wait)))):
             pass
-        self._forget()
+        self._prune()
 
     def _serve(self, wait: Wait) -> bool:
-        answer = self.attempt(wait.session, wait.sequence, wait.operation)
-        if answer is not None:
-            self.finish(wait, answer)
-        return answer is not None
+        result = self.attempt(wait.session, wait.sequence, wait.operation)
+        if result is not None:
+            self.finish(wait, result)
+        return result is not None
 
-    def _forget(self) -> None:
+    def _prune(self) -> None:
         for kind in self.kinds.values():
-            kind.forget()
+            kind.prune()
 
     # Operations of sessions.
 
-    def do_confirm(self, session_id: int, sequence: int, operation: Confirm) -> Answer:
+    def do_confirm(self, session_id: int, sequence: int, operation: Confirm) -> OperationResult:
         return Code.OK, None
 
-    def do_close_session(self, session_id: int, sequence: int, operation: CloseSession) -> Answer:
+    def do_close_session(self, session_id: int, sequence: int, operation: CloseSession) -> OperationResult:
         self.end([session_id])
         return Code.OK, None
 
-    def do_cancel(self, session_id: int, sequence: int, operation: Cancel) -> Answer:
+    def do_cancel(self, session_id: int, sequence: int, operation: Cancel) -> OperationResult:
         session, target = self.sessions[session_id], operation.target
         wait = self.wait_of(session_id, target)
-        if target in session.answers:
-            return Code.OK, list(session.answers[target])
+        if target in session.results:
+            return Code.OK, list(session.results[target])
         if wait is not None:
-            self._give_up(wait)
-            session.answered_waits.append(target)
+            self._abandon_wait(wait)
+            session.completed_waits.append(target)
         elif target <= session.floor or target == sequence:
             return Code.STALE, None
-        session.answers[target] = CANCELLED
+        session.results[target] = CANCELLED
         return Code.OK, list(CANCELLED)
 
-    def do_return(self, session_id: int, sequence: int, operation: Return) -> Answer:
+    def do_return(self, session_id: int, sequence: int, operation: Return) -> OperationResult:
         undone = (kind.undo(session_id, operation.target) for kind in self.kinds.values())
-        return next((answer for answer in undone if answer is not None), (Code.OK, 0))
+        return next((result for result in undone if result is not None), (Code.OK, 0))

@@ -18,26 +18,34 @@ from raftcoord.protocol.authorization import (
 )
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import LeaderOperation, Operation
-from raftcoord.protocol.permissions import MissingPermission, Rights, needed_by
+from raftcoord.protocol.permissions import MissingPermission, Permissions, required_permissions
 from raftcoord.protocol.sessions import OpenSession
-from raftcoord.protocol.tokens import SECRET_BEARER
-from raftcoord.testing.simulation.model.store import Answer
+from raftcoord.protocol.tokens import SECRET_PRINCIPAL
+from raftcoord.testing.simulation.model.store import OperationResult
 from raftcoord.testing.world.violation import Violation
 
-NOBODY: Final = ""
-_DONE: Final[Answer] = (Code.OK, None)
+ANONYMOUS: Final = ""
+_DONE: Final[OperationResult] = (Code.OK, None)
 
 
-def _grants_of(rights: Rights) -> set[str]:
+def _permissions_of(rights: Permissions) -> set[str]:
     """Return each grant as a text of its own."""
     admin = {"admin"} if rights.admin else set[str]()
-    return {f"read {grant}" for grant in rights.reads} | {f"write {grant}" for grant in rights.writes} | admin
+    return (
+        {f"read {permission}" for permission in rights.reads}
+        | {f"write {permission}" for permission in rights.writes}
+        | admin
+    )
 
 
-def _has(held: str, needed: MissingPermission) -> bool:
+def _covers(held: str, needed: MissingPermission) -> bool:
     """Whether one grant is enough for something that an operation needs; only changes ask."""
-    verb, _, grant = held.partition(" ")
-    covers = grant == "*" or grant == needed.grant or (grant.endswith("/") and needed.grant.startswith(grant))
+    verb, _, permission = held.partition(" ")
+    covers = (
+        permission == "*"
+        or permission == needed.pattern
+        or (permission.endswith("/") and needed.pattern.startswith(permission))
+    )
     return verb == "write" and covers
 
 
@@ -53,33 +61,38 @@ class TokenModel:
     )
 
     def __init__(self) -> None:
-        self.grants: dict[str, set[str]] = {}
+        self.permissions: dict[str, set[str]] = {}
         self.seals: dict[str, list[bytes]] = {}
         self.access = Access.OPEN
         self.owners: dict[int, str] = {}
         self.lost: set[str] = set()
 
     def __repr__(self) -> str:
-        return f"<TokenModel {sorted(self.grants)} {self.access.name}>"
+        return f"<TokenModel {sorted(self.permissions)} {self.access.name}>"
 
     def admits(self, owner: str) -> bool:
         """Whether the log opens a session for this owner."""
-        if owner == NOBODY:
+        if owner == ANONYMOUS:
             if self.access is Access.CLOSED_BEYOND_LOOPBACK:
-                return not self.grants
+                return not self.permissions
             return self.access is not Access.CLOSED
-        return owner == SECRET_BEARER or owner in self.grants
+        return owner == SECRET_PRINCIPAL or owner in self.permissions
 
-    def only_reads(self, owner: str) -> bool:
+    def is_read_only(self, owner: str) -> bool:
         """Whether a token permits nothing but to read."""
-        return owner in self.grants and all(grant.startswith("read ") for grant in self.grants[owner])
+        return owner in self.permissions and all(
+            permission.startswith("read ") for permission in self.permissions[owner]
+        )
 
     def permits(self, owner: str, operation: Operation[Any]) -> bool:
         """Whether this owner may have an operation done."""
-        if owner in (NOBODY, SECRET_BEARER):
+        if owner in (ANONYMOUS, SECRET_PRINCIPAL):
             return self.admits(owner)
-        held = self.grants.get(owner, set())
-        return all(any(_has(grant, needed) for grant in held) for needed in needed_by(operation))
+        held = self.permissions.get(owner, set())
+        return all(
+            any(_covers(permission, needed) for permission in held)
+            for needed in required_permissions(operation)
+        )
 
     def check_owner(self, session: int, owner: str) -> None:
         """The client of a session has proved this token, and no other."""
@@ -87,25 +100,29 @@ class TokenModel:
             text = f"session {session} belongs to {self.owners[session]!r}, and not to {owner!r}"
             raise Violation("a session ends with its token", text)
 
-    def opened(self, operation: OpenSession | OpenTokenSession, known: int | None) -> str | None:
+    def owner_of_new_session(
+        self, operation: OpenSession | OpenTokenSession, existing_session: int | None
+    ) -> str | None:
         """Return the owner of a session that is opened; None if it must not be opened.
 
         Args:
             known: the session that was opened with the same nonce before.
         """
-        owner = operation.token if isinstance(operation, OpenTokenSession) else NOBODY
-        may_have_it = self.admits(owner) if known is None else self.owners[known] == owner
+        owner = operation.token if isinstance(operation, OpenTokenSession) else ANONYMOUS
+        may_have_it = (
+            self.admits(owner) if existing_session is None else self.owners[existing_session] == owner
+        )
         return owner if may_have_it else None
 
-    def apply(self, operation: LeaderOperation[Any]) -> Answer:
+    def apply(self, operation: LeaderOperation[Any]) -> OperationResult:
         """Return what an operation answers."""
-        nobody_was_admitted, self.lost = self.admits(NOBODY), set()
-        answer = self._apply(operation)
-        if nobody_was_admitted and not self.admits(NOBODY):
-            self.lost.add(NOBODY)
-        return answer
+        anonymous_was_admitted, self.lost = self.admits(ANONYMOUS), set()
+        result = self._apply(operation)
+        if anonymous_was_admitted and not self.admits(ANONYMOUS):
+            self.lost.add(ANONYMOUS)
+        return result
 
-    def _apply(self, operation: Any) -> Answer:
+    def _apply(self, operation: Any) -> OperationResult:
         if isinstance(operation, SetAccess):
             self.access = Access(operation.access)
             return _DONE
@@ -114,28 +131,28 @@ class TokenModel:
             return _DONE
         name = operation.name
         if isinstance(operation, AddToken):
-            new = _grants_of(operation.rights), operation.seals
+            new = _permissions_of(operation.rights), operation.seals
             if (
-                self.grants.setdefault(name, new[0]) != new[0]
+                self.permissions.setdefault(name, new[0]) != new[0]
                 or self.seals.setdefault(name, new[1]) != new[1]
             ):
                 return Code.CONFLICT, None
             return _DONE
         if isinstance(operation, RemoveToken):
-            if self.grants.pop(name, None) is None:
+            if self.permissions.pop(name, None) is None:
                 return Code.OK, False
             del self.seals[name]
             self.lost.add(name)
             return Code.OK, True
-        if name not in self.grants:
+        if name not in self.permissions:
             return Code.UNSET, None
         if isinstance(operation, GrantRights):
-            self.grants[name] = self.grants[name] | _grants_of(operation.rights)
+            self.permissions[name] = self.permissions[name] | _permissions_of(operation.rights)
         elif isinstance(operation, RotateToken):
             self.seals[name] = operation.seals
         elif isinstance(operation, RevokeRights):
-            taken = self.grants[name] & _grants_of(operation.rights)
-            self.grants[name] = self.grants[name] - taken
-            self.lost |= {name} if taken else set()
-            return Code.OK, bool(taken)
+            revoked = self.permissions[name] & _permissions_of(operation.rights)
+            self.permissions[name] = self.permissions[name] - revoked
+            self.lost |= {name} if revoked else set()
+            return Code.OK, bool(revoked)
         return _DONE

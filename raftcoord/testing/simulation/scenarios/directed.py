@@ -13,49 +13,49 @@ from msgspec.structs import replace
 
 from raftcoord.testing.simulation.scenarios.directed_clients import (
     QUICK,
-    anyone,
     broken_calls,
     cancelled_tasks,
-    common_endings,
-    crowded_endings,
+    clamped_session_ttls,
+    dns_failures,
     elections,
     ended_sessions,
-    granted_lives,
-    guests,
     idle_times,
-    late_answers,
+    large_session_cleanups,
     late_grants,
-    lost_names,
+    late_read_index_replies,
     one_theme,
     outages,
     quiet_callers,
+    random_replica,
+    read_only_clients,
     recipes,
-    unread_answers,
+    simultaneous_session_expiries,
+    unread_responses,
     writer,
 )
 from raftcoord.testing.simulation.scenarios.directed_programs import (
     commands,
-    cut_leaders,
     dask_programs,
     interrupted_threads,
+    isolated_leaders,
     program_blocks,
 )
 from raftcoord.testing.simulation.scenarios.directed_readers import (
-    changes_together,
     followers_read,
-    hasty_watches,
-    looks_at_nobody,
     many_names,
-    missed_folders,
-    old_looks,
+    missed_prefix_changes,
+    multi_change_transactions,
     old_messages,
+    short_timeout_watches,
+    stale_read_ages,
+    stale_reads_during_outage,
 )
 from raftcoord.testing.simulation.scenarios.directed_starts import (
-    handed_back,
-    interrupted_endings,
-    odd_strangers,
-    restless_beginnings,
-    silent_strangers,
+    faults_during_bootstrap,
+    idle_connection_floods,
+    interrupted_session_cleanups,
+    leadership_round_trips,
+    malformed_floods,
 )
 from raftcoord.testing.simulation.scenarios.scenario import (
     ClientPlan,
@@ -63,20 +63,20 @@ from raftcoord.testing.simulation.scenarios.scenario import (
     Scenario,
     Settings,
     Step,
-    in_order,
+    sort_faults,
 )
 from raftcoord.testing.simulation.workload import holding_client
-from raftcoord.testing.world.disk import GIVING_UP_MOMENTS
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.disk import REJOIN_FAILPOINTS
+from raftcoord.testing.world.scheduler import seeded_rng
 
 SHARE: Final = 0.2  # of all seeds
 SALT: Final = 7641  # with this one, no seed in tests/simulation/seeds.txt has such a scenario
 WINDOW: Final = 1000  # appends that a leader may send without an answer
 
 
-def collisions(seed: int) -> Scenario:
+def split_votes(seed: int) -> Scenario:
     """Candidates that campaign at the same time, and a voter whose answers come in the next term."""
-    rng = stream(seed, "collisions")
+    rng = seeded_rng(seed, "collisions")
     faults: list[Fault] = []
     for at_ms in range(400, 2500, 650):
         factor, far = rng.choice((5, 6, 7)), f"r{rng.randint(1, 5)}"
@@ -91,9 +91,9 @@ def collisions(seed: int) -> Scenario:
     )
 
 
-def lost_answers(seed: int) -> Scenario:
+def lost_append_replies(seed: int) -> Scenario:
     """Followers that hold, and know to be committed, much more than their leader has heard of."""
-    rng = stream(seed, "lost answers")
+    rng = seeded_rng(seed, "lost answers")
     stalls = [
         Fault(
             at_ms=at_ms,
@@ -124,7 +124,7 @@ def long_tails(seed: int) -> Scenario:
 
     Either they get a snapshot instead, or what they had sent arrives late.
     """
-    rng = stream(seed, "long tails")
+    rng = seeded_rng(seed, "long tails")
     gets_snapshot = seed % 2 == 1
     cuts = [
         Fault(
@@ -152,9 +152,9 @@ def long_tails(seed: int) -> Scenario:
     )
 
 
-def half_joined(seed: int) -> Scenario:
+def partial_membership_changes(seed: int) -> Scenario:
     """Leaders that crash when only some replicas have heard that another one has got its vote."""
-    rng = stream(seed, "half joined")
+    rng = seeded_rng(seed, "half joined")
     faults: list[Fault] = []
     for at_ms in (rng.randrange(350, 450), rng.randrange(1300, 1500)):
         nth = rng.choice((5, 6, 7, 8))  # the newcomer gets its vote with the third change
@@ -170,33 +170,35 @@ def half_joined(seed: int) -> Scenario:
     )
 
 
-def damages(seed: int) -> Scenario:
+def corruptions(seed: int) -> Scenario:
     """Disks that flip bits or forget their last syncs, each time the one that alone has the newest entries.
 
     One follower hears nothing for a while, the leader crashes, and the other follower's disk is damaged. So a
     majority is left that holds all that was acknowledged only if the damaged replica keeps its promise.
     """
     kinds = ("end", "end", "batch", "batch", "journal", "small", "starts")
-    return _damages(seed, stream(seed, "damages"), kinds)
+    return _corruption_scenario(seed, seeded_rng(seed, "damages"), kinds)
 
 
 def bad_sectors(seed: int) -> Scenario:
     """As `damages`, with disks that cannot read a sector, and say so."""
     kinds = ("batch", "batch", "journal", "snapshot")
-    return _damages(seed, stream(seed, "bad sectors"), kinds, is_told=True)
+    return _corruption_scenario(seed, seeded_rng(seed, "bad sectors"), kinds, is_read_error=True)
 
 
-def _damages(seed: int, rng: random.Random, kinds: tuple[str, ...], *, is_told: bool = False) -> Scenario:
+def _corruption_scenario(
+    seed: int, rng: random.Random, kinds: tuple[str, ...], *, is_read_error: bool = False
+) -> Scenario:
     faults: list[Fault] = []
     for at_ms in range(600, 4000, 1100):
-        late, damaged = rng.sample(("r1", "r2", "r3"), 2)
+        late, corrupted = rng.sample(("r1", "r2", "r3"), 2)
         what = rng.choice(kinds)
-        rot = {"what": what, "live": what == "small" and rng.random() < 0.5, "is_told": is_told}
+        rot = {"what": what, "live": what == "small" and rng.random() < 0.5, "is_told": is_read_error}
         cut = {"shape": "isolate", "reset": rng.random() < 0.5}
         faults += [
-            Fault(at_ms=at_ms - 50, kind="snapshot", target=damaged),
+            Fault(at_ms=at_ms - 50, kind="snapshot", target=corrupted),
             Fault(at_ms=at_ms, kind="partition", target=late, last_ms=rng.randrange(250, 450), options=cut),
-            Fault(at_ms=at_ms + 230, kind="rot", target=damaged, last_ms=900, options=rot),
+            Fault(at_ms=at_ms + 230, kind="rot", target=corrupted, last_ms=900, options=rot),
             Fault(at_ms=at_ms + 231, kind="crash", target="leader", last_ms=rng.choice((50, 400, 700))),
         ]
     return Scenario(
@@ -208,14 +210,14 @@ def _damages(seed: int, rng: random.Random, kinds: tuple[str, ...], *, is_told: 
     )
 
 
-def damaged_headers(seed: int) -> Scenario:
+def corrupt_headers(seed: int) -> Scenario:
     """As `damages`, and the page is damaged that says what a file of the journal is."""
-    return _damages(seed, stream(seed, "damaged headers"), ("header",))
+    return _corruption_scenario(seed, seeded_rng(seed, "damaged headers"), ("header",))
 
 
-def damaged_followers(seed: int) -> Scenario:
+def corrupt_followers(seed: int) -> Scenario:
     """Disks of followers are damaged, while the leader goes on: it must give them what they lack."""
-    rng = stream(seed, "damaged followers")
+    rng = seeded_rng(seed, "damaged followers")
     kinds = ("end", "batch", "journal", "header")
     return Scenario(
         seed=seed,
@@ -231,21 +233,21 @@ def damaged_followers(seed: int) -> Scenario:
     )
 
 
-def damaged_twice(seed: int) -> Scenario:
+def corrupt_twice(seed: int) -> Scenario:
     """As `damages`, and the disk is damaged once more before its replica has caught up.
 
     Its leader is down, so nobody can help it. It must still keep what it promised with the first log.
     """
-    rng = stream(seed, "damaged twice")
+    rng = seeded_rng(seed, "damaged twice")
     faults: list[Fault] = []
     for at_ms in range(600, 6000, 1800):
-        late, damaged = rng.sample(("r1", "r2", "r3"), 2)
+        late, corrupted = rng.sample(("r1", "r2", "r3"), 2)
         rot = {"what": rng.choice(("end", "batch", "journal")), "again": True}
         faults += [
             Fault(at_ms=at_ms, kind="partition", target=late, last_ms=700, options={"shape": "isolate"}),
-            Fault(at_ms=at_ms + 230, kind="rot", target=damaged, last_ms=1500, options=rot),
+            Fault(at_ms=at_ms + 230, kind="rot", target=corrupted, last_ms=1500, options=rot),
             Fault(at_ms=at_ms + 231, kind="crash", target="leader", last_ms=1200),
-            Fault(at_ms=at_ms + rng.choice((450, 550, 650)), kind="rot", target=damaged, options=rot),
+            Fault(at_ms=at_ms + rng.choice((450, 550, 650)), kind="rot", target=corrupted, options=rot),
         ]
     return Scenario(
         seed=seed,
@@ -261,7 +263,7 @@ def lost_votes(seed: int) -> Scenario:
 
     The old leader comes back, knows nothing of that term, and asks for the same vote.
     """
-    rng = stream(seed, "lost votes")
+    rng = seeded_rng(seed, "lost votes")
     faults: list[Fault] = []
     for at_ms in range(500, 4000, 1200):
         first = {"moment": "send:append_entries", "power": True}
@@ -269,7 +271,13 @@ def lost_votes(seed: int) -> Scenario:
         faults += [
             Fault(at_ms=at_ms, kind="crash", target="leader", last_ms=250),
             Fault(at_ms=at_ms + 3, kind="crash_at", target="anyone", last_ms=800, options=first),
-            Fault(at_ms=damaged_ms, kind="rot", target=anyone(rng), last_ms=700, options={"what": "batch"}),
+            Fault(
+                at_ms=damaged_ms,
+                kind="rot",
+                target=random_replica(rng),
+                last_ms=700,
+                options={"what": "batch"},
+            ),
         ]
     return Scenario(
         seed=seed,
@@ -282,7 +290,7 @@ def lost_votes(seed: int) -> Scenario:
 
 def failed_syncs(seed: int) -> Scenario:
     """Disks fail to sync a batch, which their replicas can still read until the power fails."""
-    rng = stream(seed, "failed syncs")
+    rng = seeded_rng(seed, "failed syncs")
     faults: list[Fault] = []
     for at_ms in range(400, 3400, 600):
         options = {
@@ -308,7 +316,7 @@ def power_cuts(seed: int) -> Scenario:
 
     Nobody may wait for what never arrived anywhere, and nobody may take damage for that.
     """
-    rng = stream(seed, "power cuts")
+    rng = seeded_rng(seed, "power cuts")
     replicas = rng.choice((1, 3))
     faults: list[Fault] = []
     for at_ms in range(500, 2600, 700):
@@ -317,8 +325,8 @@ def power_cuts(seed: int) -> Scenario:
             faults.append(Fault(at_ms=at_ms, kind="crash_at", target=name, last_ms=50, options=cut))
         if rng.random() < 0.5:
             options = {"what": rng.choice(("batch", "journal", "snapshot", "small"))}
-            damaged = f"r{rng.randint(1, replicas)}"
-            faults.append(Fault(at_ms=at_ms + 30, kind="rot", target=damaged, last_ms=500, options=options))
+            corrupted = f"r{rng.randint(1, replicas)}"
+            faults.append(Fault(at_ms=at_ms + 30, kind="rot", target=corrupted, last_ms=500, options=options))
     return Scenario(
         seed=seed,
         settings=Settings(replicas=replicas, latency_ms=1, election_timeout_ms=150, heartbeat_ms=30),
@@ -328,20 +336,28 @@ def power_cuts(seed: int) -> Scenario:
     )
 
 
-def moving_house(seed: int) -> Scenario:
+def membership_churn(seed: int) -> Scenario:
     """Members change while the old ones are cut off, lose their power or stand still."""
-    rng = stream(seed, "moving house")
+    rng = seeded_rng(seed, "moving house")
     faults: list[Fault] = []
     for at_ms in range(400, 3400, 750):
         action = rng.choice(("add", "replace", "replace", "remove", "lose_disk", "lose_folder"))
         options: dict[str, Any] = {"action": action}
-        faults.append(Fault(at_ms=at_ms, kind="members", target=anyone(rng), last_ms=100, options=options))
+        faults.append(
+            Fault(at_ms=at_ms, kind="members", target=random_replica(rng), last_ms=100, options=options)
+        )
         for _ in range(rng.choice((1, 2))):
             kind, last_ms = rng.choice(("partition", "crash", "pause")), rng.choice((100, 300, 600))
             options = {"power": rng.random() < 0.7} if kind == "crash" else {}
             delay_ms = rng.choice((1, 10, 50, 200))
             faults.append(
-                Fault(at_ms=at_ms + delay_ms, kind=kind, target=anyone(rng), last_ms=last_ms, options=options)
+                Fault(
+                    at_ms=at_ms + delay_ms,
+                    kind=kind,
+                    target=random_replica(rng),
+                    last_ms=last_ms,
+                    options=options,
+                )
             )
     return Scenario(
         seed=seed,
@@ -353,17 +369,17 @@ def moving_house(seed: int) -> Scenario:
             snapshot_log_entries=rng.choice((5, 1_000_000)),
         ),
         clients=(writer(60, 50),),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=3500,
     )
 
 
-def late_sleepers(seed: int) -> Scenario:
+def paused_during_power_loss(seed: int) -> Scenario:
     """A replica stands still while all others lose their power, and goes on when these have moved on."""
-    rng = stream(seed, "late sleepers")
+    rng = seeded_rng(seed, "late sleepers")
     faults: list[Fault] = []
     for at_ms in range(400, 3000, 900):
-        sleeper = anyone(rng)
+        sleeper = random_replica(rng)
         faults.append(Fault(at_ms=at_ms, kind="pause", target=sleeper, last_ms=rng.choice((200, 400, 700))))
         for name in ("r1", "r2", "r3"):
             if name != sleeper:
@@ -376,17 +392,17 @@ def late_sleepers(seed: int) -> Scenario:
         seed=seed,
         settings=QUICK,
         clients=(writer(60, 20), writer(60, 20)),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=3200,
     )
 
 
-def hidden_lives(seed: int) -> Scenario:
+def hidden_rollbacks(seed: int) -> Scenario:
     """An older folder comes back, and reaches only one replica, which has missed what it has done since.
 
     Two of five are down, so that one has to be told by another one.
     """
-    target = f"r{stream(seed, 'hidden lives').randint(1, 4)}"
+    target = f"r{seeded_rng(seed, 'hidden lives').randint(1, 4)}"
     return Scenario(
         seed=seed,
         settings=Settings(replicas=5, latency_ms=1, election_timeout_ms=150, heartbeat_ms=30),
@@ -398,7 +414,7 @@ def hidden_lives(seed: int) -> Scenario:
 
 def removed_tokens(seed: int) -> Scenario:
     """Tokens get another secret, and are removed while the older one still counts; leaders change."""
-    rng = stream(seed, "removed tokens")
+    rng = seeded_rng(seed, "removed tokens")
     faults = [Fault(at_ms=1, kind="token", options={"action": "begin"})]
     for at_ms in range(400, 2400, 330):
         name, keep_ms, after_ms = rng.choice(("c1", "c2")), rng.choice((15, 400)), rng.choice((5, 15))
@@ -416,7 +432,7 @@ def removed_tokens(seed: int) -> Scenario:
     )
 
 
-AGAIN: Final[tuple[tuple[str, str, int, dict[str, Any]], ...]] = (
+REPEATED_FAULTS: Final[tuple[tuple[str, str, int, dict[str, Any]], ...]] = (
     ("pause", "leader", 400, {}),
     ("pause", "r1", 400, {}),
     ("fill_disk", "r1", 400, {"left_bytes": -10_000_000}),
@@ -435,24 +451,26 @@ AGAIN: Final[tuple[tuple[str, str, int, dict[str, Any]], ...]] = (
 )
 
 
-def once_more(seed: int) -> Scenario:
+def repeated_faults(seed: int) -> Scenario:
     """The same rare event happens to the same processes four times, with work between and afterwards.
 
     State that a process forgets to reset shows the second time.
     """
-    rng = stream(seed, "once more")
-    return _again(seed, rng, rng.choice(AGAIN))
+    rng = seeded_rng(seed, "once more")
+    return _repeat_fault(seed, rng, rng.choice(REPEATED_FAULTS))
 
 
-def _again(seed: int, rng: random.Random, accident: tuple[str, str, int, dict[str, Any]]) -> Scenario:
-    kind, target, last_ms, options = accident
+def _repeat_fault(
+    seed: int, rng: random.Random, repeated_fault: tuple[str, str, int, dict[str, Any]]
+) -> Scenario:
+    kind, target, last_ms, options = repeated_fault
     every_ms = last_ms + rng.choice((400, 700))
-    begin_ms = rng.randrange(300, 500)
-    times = [begin_ms + number * every_ms for number in range(4)]
-    accidents = [
+    start_ms = rng.randrange(300, 500)
+    times = [start_ms + number * every_ms for number in range(4)]
+    faults = [
         Fault(at_ms=at_ms, kind=kind, target=target, last_ms=last_ms, options=options) for at_ms in times
     ]
-    asks = [  # while the disk is full, and when it is not any more, an operator wants a snapshot
+    snapshot_requests = [  # while the disk is full, and when it is not any more, an operator wants a snapshot
         Fault(at_ms=at_ms + after_ms, kind="snapshot", target="r1")
         for at_ms in times
         for after_ms in (last_ms // 2, every_ms - 20)
@@ -474,26 +492,26 @@ def _again(seed: int, rng: random.Random, accident: tuple[str, str, int, dict[st
             holding_client(times[-1] + every_ms, ttl_ms=800, hold_ms=1300),
             replace(writer(80, 40), ttl_ms=800),
         ),
-        faults=in_order((*accidents, *asks)),
+        faults=sort_faults((*faults, *snapshot_requests)),
         heal_ms=times[-1] + every_ms,
     )
 
 
 def full_disks(seed: int) -> Scenario:
     """The disk of one replica is full again and again, while it needs room for snapshots and its journal."""
-    return _again(seed, stream(seed, "full disks"), AGAIN[2])
+    return _repeat_fault(seed, seeded_rng(seed, "full disks"), REPEATED_FAULTS[2])
 
 
 def probes(seed: int) -> Scenario:
     """Replicas are probed over HTTP while a disk is full: to start them anew would not help."""
-    plain = full_disks(seed)
+    base = full_disks(seed)
     names = [f"{path} r{number}" for number in (1, 2, 3) for path in ("healthz", "readyz", "metrics")]
     steps = tuple(Step(kind="probe", name=name, think_ms=30) for name in names * 5)
-    clients = (*plain.clients, ClientPlan(threads=(steps,)))
-    return replace(plain, settings=replace(plain.settings, has_http=True), clients=clients)
+    clients = (*base.clients, ClientPlan(threads=(steps,)))
+    return replace(base, settings=replace(base.settings, has_http=True), clients=clients)
 
 
-def cuts_at_own(rng: random.Random, heal_ms: int, last_ms: int) -> list[Fault]:
+def isolations_on_internal_entries(rng: random.Random, heal_ms: int, last_ms: int) -> list[Fault]:
     """Cut leaders off, one after the other, each with something on the way that it logs for itself."""
     return [
         Fault(at_ms=at_ms, kind="cut_at_own", target="leader", last_ms=last_ms, options={"nth": nth})
@@ -502,13 +520,13 @@ def cuts_at_own(rng: random.Random, heal_ms: int, last_ms: int) -> list[Fault]:
     ]
 
 
-def lost_orders(seed: int) -> Scenario:
+def lost_internal_entries(seed: int) -> Scenario:
     """Leaders are cut off with something on the way that they log for themselves, and lead again later.
 
     What they logged is replaced. Each must begin anew with it: to say how full the store is, to end sessions,
     to compare the replicas.
     """
-    rng = stream(seed, "lost orders")
+    rng = seeded_rng(seed, "lost orders")
     fills = tuple(
         Step(kind=kind, name=name, size=2500 if kind == "set" else 0, think_ms=rng.choice((10, 30, 60)))
         for _ in range(25)
@@ -524,14 +542,14 @@ def lost_orders(seed: int) -> Scenario:
             verify_every_ms=rng.choice((0, 300)),
         ),
         clients=(ClientPlan(ttl_ms=3000, threads=(fills,)),),
-        faults=tuple(cuts_at_own(rng, 5000, last_ms=500)),
+        faults=tuple(isolations_on_internal_entries(rng, 5000, last_ms=500)),
         heal_ms=5500,
     )
 
 
 def silent_links(seed: int) -> Scenario:
     """Connections between replicas carry nothing any more, again and again, and no system tells them."""
-    rng = stream(seed, "silent links")
+    rng = seeded_rng(seed, "silent links")
     return Scenario(
         seed=seed,
         settings=Settings(latency_ms=1),
@@ -546,7 +564,7 @@ def silent_links(seed: int) -> Scenario:
 
 def silent_leaders(seed: int) -> Scenario:
     """Leaders stand still for nearly as long as a session lives: clients must soon look for the next one."""
-    hold_ms = stream(seed, "silent leaders").choice((300, 2500))
+    hold_ms = seeded_rng(seed, "silent leaders").choice((300, 2500))
     holder = (Step(kind="lock", name="l1", timeout_ms=9000, hold_ms=hold_ms, think_ms=100),) * 4
     return Scenario(
         seed=seed,
@@ -561,7 +579,7 @@ def silent_leaders(seed: int) -> Scenario:
 
 def late_backups(seed: int) -> Scenario:
     """An operator wants a backup while an older snapshot is being written, and clients write on."""
-    rng = stream(seed, "late backups")
+    rng = seeded_rng(seed, "late backups")
     backups = tuple(Fault(at_ms=at_ms, kind="backup") for at_ms in range(rng.randrange(300, 500), 3000, 230))
     return Scenario(
         seed=seed,
@@ -577,9 +595,9 @@ def late_backups(seed: int) -> Scenario:
     )
 
 
-def cut_comparisons(seed: int) -> Scenario:
+def interrupted_corruption_checks(seed: int) -> Scenario:
     """Replicas compare their states, which takes long, and have to write snapshots meanwhile."""
-    rng = stream(seed, "cut comparisons")
+    rng = seeded_rng(seed, "cut comparisons")
     tuning = {"snapshot_slice_bytes": 1, "snapshot_slice_parts": 1, "snapshot_write_bytes": 1}
     steps = tuple(Step(kind="set", name=f"v{rng.randint(1, 12)}", think_ms=15) for _ in range(70))
     return Scenario(
@@ -590,16 +608,16 @@ def cut_comparisons(seed: int) -> Scenario:
     )
 
 
-def cut_healings(seed: int) -> Scenario:
+def interrupted_healings(seed: int) -> Scenario:
     """A replica with an older or an empty folder gets its place back, and somebody crashes on the way.
 
     It crashes itself while it moves its folder, or before its first snapshot is whole; or the leader does,
     before or after the log has decided.
     """
-    rng = stream(seed, "cut healings")
+    rng = seeded_rng(seed, "cut healings")
     faults: list[Fault] = []
     for at_ms in (600, 2600):
-        target, down_ms = anyone(rng), rng.choice((50, 300))
+        target, down_ms = random_replica(rng), rng.choice((50, 300))
         if rng.random() < 0.3:
             cut = {"action": "crash_half_way", "nth": rng.randint(1, 6)}
             kind = "members"
@@ -617,23 +635,29 @@ def cut_healings(seed: int) -> Scenario:
     return _with_snapshots(seed, faults, replicas=3)
 
 
-_HEALING_STEPS: Final = (*GIVING_UP_MOMENTS, "identity_rename", "install_write", "install_rename")
+_HEALING_STEPS: Final = (*REJOIN_FAILPOINTS, "identity_rename", "install_write", "install_rename")
 
 
 def two_healings(seed: int) -> Scenario:
     """Two of five replicas lose their folders at the same time, and get their places back."""
-    rng = stream(seed, "two healings")
+    rng = seeded_rng(seed, "two healings")
     lose = {"action": "lose_folder", "two": True}
     faults = [
-        Fault(at_ms=1200, kind="members", target=anyone(rng), last_ms=rng.choice((20, 200)), options=lose),
+        Fault(
+            at_ms=1200,
+            kind="members",
+            target=random_replica(rng),
+            last_ms=rng.choice((20, 200)),
+            options=lose,
+        ),
         Fault(at_ms=rng.randrange(1300, 2500), kind="crash", target="leader", last_ms=rng.choice((50, 400))),
     ]
     return _with_snapshots(seed, faults, replicas=5)
 
 
-def damaged_sources(seed: int) -> Scenario:
+def corrupt_snapshot_sources(seed: int) -> Scenario:
     """The snapshot of a leader is damaged on its disk, and then a new member needs it."""
-    rng = stream(seed, "damaged sources")
+    rng = seeded_rng(seed, "damaged sources")
     rot = {"what": "snapshot", "live": True, "stays": True}
     faults = [
         Fault(at_ms=650, kind="snapshot", target="leader"),
@@ -643,10 +667,10 @@ def damaged_sources(seed: int) -> Scenario:
     return _with_snapshots(seed, faults, replicas=3, snapshot_log_entries=1_000_000)
 
 
-def cut_transfers(seed: int) -> Scenario:
+def interrupted_snapshot_transfers(seed: int) -> Scenario:
     """A follower needs a snapshot, and what it has of that is cut off again and again; it runs on."""
-    rng = stream(seed, "cut transfers")
-    target = anyone(rng)
+    rng = seeded_rng(seed, "cut transfers")
+    target = random_replica(rng)
     faults: list[Fault] = []
     for at_ms in range(400, 2600, 700):
         cut = {"shape": "isolate", "reset": True}
@@ -660,8 +684,8 @@ def cut_transfers(seed: int) -> Scenario:
 
 def missed_changes(seed: int) -> Scenario:
     """Members change while a replica hears nothing: its first snapshot tells it, and it must not forget."""
-    rng = stream(seed, "missed changes")
-    target, options = anyone(rng), {"action": rng.choice(("add", "replace"))}
+    rng = seeded_rng(seed, "missed changes")
+    target, options = random_replica(rng), {"action": rng.choice(("add", "replace"))}
     faults = [
         Fault(at_ms=450, kind="partition", target=target, last_ms=1100, options={"shape": "isolate"}),
         Fault(at_ms=rng.randrange(500, 600), kind="members", target="leader", options=options),
@@ -685,82 +709,82 @@ def _with_snapshots(
             trailing_log_bytes=0,
         ),
         clients=(writer(60, 50),),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=max(fault.at_ms for fault in faults) + 1500,
     )
 
 
 DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
-    "collisions": collisions,
-    "lost_answers": lost_answers,
+    "collisions": split_votes,
+    "lost_answers": lost_append_replies,
     "long_tails": long_tails,
-    "half_joined": half_joined,
-    "damages": damages,
+    "half_joined": partial_membership_changes,
+    "damages": corruptions,
     "bad_sectors": bad_sectors,
     "lost_votes": lost_votes,
     "failed_syncs": failed_syncs,
     "power_cuts": power_cuts,
-    "moving_house": moving_house,
-    "late_sleepers": late_sleepers,
-    "once_more": once_more,
-    "lost_orders": lost_orders,
+    "moving_house": membership_churn,
+    "late_sleepers": paused_during_power_loss,
+    "once_more": repeated_faults,
+    "lost_orders": lost_internal_entries,
     "silent_links": silent_links,
     "silent_leaders": silent_leaders,
     "broken_calls": broken_calls,
     "quiet_callers": quiet_callers,
     "late_backups": late_backups,
-    "crowded_endings": crowded_endings,
+    "crowded_endings": large_session_cleanups,
     "recipes": recipes,
     "elections": elections,
     "outages": outages,
-    "cut_healings": cut_healings,
+    "cut_healings": interrupted_healings,
     "two_healings": two_healings,
-    "damaged_sources": damaged_sources,
-    "cut_transfers": cut_transfers,
+    "damaged_sources": corrupt_snapshot_sources,
+    "cut_transfers": interrupted_snapshot_transfers,
     "missed_changes": missed_changes,
     "followers_read": followers_read,
-    "late_answers": late_answers,
+    "late_answers": late_read_index_replies,
     "ended_sessions": ended_sessions,
     "one_theme": one_theme,
     "many_names": many_names,
     "full_disks": full_disks,
-    "damaged_twice": damaged_twice,
-    "hidden_lives": hidden_lives,
+    "damaged_twice": corrupt_twice,
+    "hidden_lives": hidden_rollbacks,
     "removed_tokens": removed_tokens,
-    "damaged_headers": damaged_headers,
-    "damaged_followers": damaged_followers,
-    "cut_comparisons": cut_comparisons,
+    "damaged_headers": corrupt_headers,
+    "damaged_followers": corrupt_followers,
+    "cut_comparisons": interrupted_corruption_checks,
     "late_grants": late_grants,
-    "common_endings": common_endings,
-    "missed_folders": missed_folders,
+    "common_endings": simultaneous_session_expiries,
+    "missed_folders": missed_prefix_changes,
     "idle_times": idle_times,
-    "unread_answers": unread_answers,
+    "unread_answers": unread_responses,
     "cancelled_tasks": cancelled_tasks,
-    "hasty_watches": hasty_watches,
-    "old_looks": old_looks,
-    "changes_together": changes_together,
+    "hasty_watches": short_timeout_watches,
+    "old_looks": stale_read_ages,
+    "changes_together": multi_change_transactions,
     "old_messages": old_messages,
-    "looks_at_nobody": looks_at_nobody,
+    "looks_at_nobody": stale_reads_during_outage,
     "probes": probes,
-    "restless_beginnings": restless_beginnings,
-    "handed_back": handed_back,
-    "interrupted_endings": interrupted_endings,
-    "silent_strangers": silent_strangers,
-    "odd_strangers": odd_strangers,
-    "cut_leaders": cut_leaders,
+    "restless_beginnings": faults_during_bootstrap,
+    "handed_back": leadership_round_trips,
+    "interrupted_endings": interrupted_session_cleanups,
+    "silent_strangers": idle_connection_floods,
+    "odd_strangers": malformed_floods,
+    "cut_leaders": isolated_leaders,
     "program_blocks": program_blocks,
-    "granted_lives": granted_lives,
-    "lost_names": lost_names,
+    "granted_lives": clamped_session_ttls,
+    "lost_names": dns_failures,
     "interrupted_threads": interrupted_threads,
     "commands": commands,
     "dask_programs": dask_programs,
-    "guests": guests,
+    "guests": read_only_clients,
 }
 
 
 def directed(seed: int) -> Scenario | None:
     """Return one of these if the seed is to have one."""
-    if stream(seed, "directed", SALT).random() >= SHARE:
+    if seeded_rng(seed, "directed", SALT).random() >= SHARE:
         return None
     # So that a new one changes only the seeds that get it.
-    return DIRECTED[min(DIRECTED, key=lambda name: stream(seed, "directed", name).random())](seed)
+    return DIRECTED[min(DIRECTED, key=lambda name: seeded_rng(seed, "directed", name).random())](seed)

@@ -18,16 +18,16 @@ from raftcoord.testing.simulation.scenarios.scenario import (
     Scenario,
     Settings,
     Step,
-    in_order,
+    sort_faults,
 )
 from raftcoord.testing.simulation.scenarios.small_limits import small_bounds, small_store
-from raftcoord.testing.simulation.workload import mixed_thread, patient
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.simulation.workload import mixed_thread, with_unbounded_waits
+from raftcoord.testing.world.scheduler import seeded_rng
 
 THEME_SHARE: Final = 0.2  # of the seeds that have no other small scenario
 THEME_SALT: Final = 171194  # with this one, no seed in tests/simulation/seeds.txt has one
 QUICK: Final = Settings(latency_ms=1, election_timeout_ms=150, heartbeat_ms=30)
-ACCIDENTS: Final = ("", "kill_client", "pause_client", "cut_client", "crash", "transfer")
+FAULT_KINDS: Final = ("", "kill_client", "pause_client", "cut_client", "crash", "transfer")
 
 
 def writer(calls: int, think_ms: int, *, threads: int = 1) -> ClientPlan:
@@ -36,7 +36,7 @@ def writer(calls: int, think_ms: int, *, threads: int = 1) -> ClientPlan:
     return ClientPlan(ttl_ms=3000, threads=(steps,) * threads)
 
 
-def anyone(rng: random.Random) -> str:
+def random_replica(rng: random.Random) -> str:
     """Return one of three replicas."""
     return rng.choice(("r1", "r2", "r3"))
 
@@ -46,7 +46,7 @@ def one_theme(seed: int) -> Scenario:
 
     Elsewhere a seed hardly ever has a call, the bound that it meets, and the accident that matters to it.
     """
-    rng = stream(seed, "one theme")
+    rng = seeded_rng(seed, "one theme")
     theme, heal_ms, pace_ms = rng.choice(THEMES), 2500, rng.choice((10, 40, 150))
     closes = rng.random() < 0.5
     choices = [(call, theme.names) for call in theme.calls if closes or not call.closes]
@@ -58,13 +58,13 @@ def one_theme(seed: int) -> Scenario:
         for _ in range(4)
     )
     if rng.random() < 0.3:
-        clients = patient(clients, rng)
+        clients = with_unbounded_waits(clients, rng)
     tuning = small_bounds(seed, 0.5)
     if rng.random() < 0.5:
         tuning |= small_store(seed, clients, 0.5)
         if "bytes_of_a_get" in tuning:
             tuning["bytes_of_a_get"] = rng.choice((10, 20, 40))  # for one, two or four items
-    kind = "break_call" if rng.random() < 0.3 else rng.choice(ACCIDENTS)
+    kind = "break_call" if rng.random() < 0.3 else rng.choice(FAULT_KINDS)
     faults = [
         Fault(
             at_ms=at_ms,
@@ -94,12 +94,12 @@ def one_theme(seed: int) -> Scenario:
 
 def with_one_theme(seed: int) -> Scenario | None:
     """Return the scenario of `one_theme` if the seed is to have it: there are many themes."""
-    return one_theme(seed) if stream(seed, "one theme", THEME_SALT).random() < THEME_SHARE else None
+    return one_theme(seed) if seeded_rng(seed, "one theme", THEME_SALT).random() < THEME_SHARE else None
 
 
-def crowded_endings(seed: int) -> Scenario:
+def large_session_cleanups(seed: int) -> Scenario:
     """Sessions that wait for much and hold much end one soon after the other, and a batch ends little."""
-    rng = stream(seed, "crowded endings")
+    rng = seeded_rng(seed, "crowded endings")
     kinds = (("lock", "l1"), ("lock", "l2"), ("semaphore", "s3"), ("semaphore", "s3"))
     crowd = ClientPlan(
         ttl_ms=500,
@@ -117,14 +117,14 @@ def crowded_endings(seed: int) -> Scenario:
         seed=seed,
         settings=Settings(latency_ms=1, tuning={"released_per_batch": rng.choice((1, 2, 4))}),
         clients=(crowd, crowd, crowd, writer(100, 10)),
-        faults=in_order(deaths),
+        faults=sort_faults(deaths),
         heal_ms=3500,
     )
 
 
 def broken_calls(seed: int) -> Scenario:
     """Connections of clients break at any message of their short calls; these must leave nothing behind."""
-    rng = stream(seed, "broken calls")
+    rng = seeded_rng(seed, "broken calls")
     kinds = (("take", "q1"), ("lock", "l1"), ("semaphore", "s3"), ("claim_ack", "q1"), ("set", "v1"))
 
     def step(kind: str, name: str) -> Step:
@@ -147,9 +147,9 @@ def broken_calls(seed: int) -> Scenario:
     )
 
 
-def common_endings(seed: int) -> Scenario:
+def simultaneous_session_expiries(seed: int) -> Scenario:
     """Clients that hold or want the same locks die with the leader: the next one ends them in one batch."""
-    rng = stream(seed, "common endings")
+    rng = seeded_rng(seed, "common endings")
     kinds = (("lock", "l1", 1), ("lock", "l1", 1), ("lock", "l2", 1), ("multilock", "l1+l2", 2))
 
     def steps() -> tuple[Step, ...]:
@@ -177,7 +177,7 @@ def late_grants(seed: int) -> Scenario:
 
     Whether they have got it, they learn only from the answer to their cancellation.
     """
-    rng = stream(seed, "late grants")
+    rng = seeded_rng(seed, "late grants")
     kinds = (("lock", "l1"), ("lock", "l1"), ("semaphore", "s1"))
 
     def steps() -> tuple[Step, ...]:
@@ -212,7 +212,7 @@ def late_grants(seed: int) -> Scenario:
 
 def idle_times(seed: int) -> Scenario:
     """Nobody does anything for long, while variables are to end: the log must say how late it is."""
-    rng = stream(seed, "idle times")
+    rng = seeded_rng(seed, "idle times")
     steps = tuple(
         Step(
             kind="set_for_a_while",
@@ -227,9 +227,9 @@ def idle_times(seed: int) -> Scenario:
     )
 
 
-def unread_answers(seed: int) -> Scenario:
+def unread_responses(seed: int) -> Scenario:
     """Clients stand still while large answers are on their way, and read them later, or die."""
-    rng = stream(seed, "unread answers")
+    rng = seeded_rng(seed, "unread answers")
     sets, gets = Step(kind="set", name="v1", size=20_000), Step(kind="get", name="v1", think_ms=15)
     kinds = ("pause_client", "pause_client", "kill_client", "cut_client")
     return Scenario(
@@ -255,7 +255,7 @@ def quiet_callers(seed: int) -> Scenario:
     So nothing else confirms what came, or asks again for what did not. The replica may learn of the break
     only when the client is back.
     """
-    rng = stream(seed, "quiet callers")
+    rng = seeded_rng(seed, "quiet callers")
     kinds = (("lock", "l1"), ("take", "q1"), ("semaphore", "s3"))
 
     def steps() -> tuple[Step, ...]:
@@ -281,7 +281,7 @@ def quiet_callers(seed: int) -> Scenario:
         seed=seed,
         settings=Settings(latency_ms=2),
         clients=(*callers, ClientPlan(ttl_ms=3000, threads=(puts,))),
-        faults=in_order(breaks),
+        faults=sort_faults(breaks),
         heal_ms=3500,
     )
 
@@ -291,7 +291,7 @@ def ended_sessions(seed: int) -> Scenario:
 
     In the next one they wait for an item, and then do nothing else that would confirm it.
     """
-    rng = stream(seed, "ended sessions")
+    rng = seeded_rng(seed, "ended sessions")
     takes = (Step(kind="take", name="q1", think_ms=10, hold_ms=200, is_patient=True),) * 12
     puts = (Step(kind="put", name="q1", think_ms=60, timeout_ms=1000),) * 90
     cuts = [
@@ -303,7 +303,7 @@ def ended_sessions(seed: int) -> Scenario:
         seed=seed,
         settings=Settings(latency_ms=15),
         clients=(*[ClientPlan(ttl_ms=800, threads=(takes,))] * 5, ClientPlan(ttl_ms=3000, threads=(puts,))),
-        faults=in_order(cuts),
+        faults=sort_faults(cuts),
         heal_ms=6000,
     )
 
@@ -313,7 +313,7 @@ def recipes(seed: int) -> Scenario:
 
     In every other run the clocks of workers jump.
     """
-    rng = stream(seed, "recipes")
+    rng = seeded_rng(seed, "recipes")
     has_jumps = seed % 2 == 0
     runs = (
         Step(kind="run_schedule", name="s", hold_ms=600),
@@ -348,9 +348,9 @@ def elections(seed: int) -> Scenario:
 
     Of one election, the variable has another use. Another one has the name of a schedule.
     """
-    rng = stream(seed, "elections")
+    rng = seeded_rng(seed, "elections")
 
-    def stands(name: str, *kinds: str) -> tuple[Step, ...]:
+    def campaigns(name: str, *kinds: str) -> tuple[Step, ...]:
         return tuple(
             Step(
                 kind=rng.choice(kinds),
@@ -364,9 +364,9 @@ def elections(seed: int) -> Scenario:
 
     def worker() -> ClientPlan:
         elections = (
-            stands("e", "lead", "lead_by_name", "lead_as_released"),
-            stands(IN_USE, "lead", "lead_by_name"),
-            stands("s", "lead"),
+            campaigns("e", "lead", "lead_by_name", "lead_as_released"),
+            campaigns(IN_USE, "lead", "lead_by_name"),
+            campaigns("s", "lead"),
         )
         runs = tuple(
             Step(kind=kind, name="s", hold_ms=rng.choice((300, 900)))
@@ -393,12 +393,12 @@ def elections(seed: int) -> Scenario:
     )
 
 
-def late_answers(seed: int) -> Scenario:
+def late_read_index_replies(seed: int) -> Scenario:
     """A follower hears so late from its leader that it gives up its question, and asks another one.
 
     The answer to the first one still comes, and says how far the log was then. Later, followers stand still.
     """
-    rng = stream(seed, "late answers")
+    rng = seeded_rng(seed, "late answers")
     stalls = [
         Fault(
             at_ms=at_ms,
@@ -435,7 +435,7 @@ def late_answers(seed: int) -> Scenario:
 
 def outages(seed: int) -> Scenario:
     """Clients lose one session after the other while they wait for locks, leases and items, or hold some."""
-    rng = stream(seed, "outages")
+    rng = seeded_rng(seed, "outages")
     waits = (
         ("nested", "l1+l2+l3"),
         ("nested", "l2+l3"),
@@ -458,7 +458,7 @@ def outages(seed: int) -> Scenario:
             for kind, name in rng.choices((*waits, *others), k=25)
         )
 
-    def accident(at_ms: int) -> Fault:
+    def make_fault(at_ms: int) -> Fault:
         target, last_ms = f"c{rng.randint(1, 4)}", rng.choice((500, 900, 1500))
         kind = rng.choice(("cut_client", "cut_client", "pause_client", "crash"))
         return Fault(at_ms=at_ms, kind=kind, target="leader" if kind == "crash" else target, last_ms=last_ms)
@@ -474,14 +474,14 @@ def outages(seed: int) -> Scenario:
             *[ClientPlan(ttl_ms=600, threads=(steps(), steps())) for _ in range(4)],
             ClientPlan(ttl_ms=3000, threads=tuple(puts)),
         ),
-        faults=in_order([accident(at_ms) for at_ms in range(300, 4000, 300)]),
+        faults=sort_faults([make_fault(at_ms) for at_ms in range(300, 4000, 300)]),
         heal_ms=4500,
     )
 
 
 def cancelled_tasks(seed: int) -> Scenario:
     """Programs cancel all tasks of their loops again and again, those of their clients too, and go on."""
-    rng = stream(seed, "cancelled tasks")
+    rng = seeded_rng(seed, "cancelled tasks")
     kinds = (("take", "q1"), ("lock", "l1"), ("set", "v1"), ("get", "v1"))
 
     def steps() -> tuple[Step, ...]:
@@ -504,14 +504,14 @@ def cancelled_tasks(seed: int) -> Scenario:
             *[ClientPlan(ttl_ms=3000, threads=(steps(),)) for _ in range(3)],
             ClientPlan(threads=(puts,)),
         ),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=3300,
     )
 
 
-def lost_names(seed: int) -> Scenario:
+def dns_failures(seed: int) -> Scenario:
     """Name servers are silent, or know no host, while clients search for the next leader."""
-    rng = stream(seed, "lost names")
+    rng = seeded_rng(seed, "lost names")
     faults: list[Fault] = []
     for at_ms in range(300, 3500, 800):
         for number in rng.sample((1, 2, 3), 2):
@@ -533,14 +533,14 @@ def lost_names(seed: int) -> Scenario:
         seed=seed,
         settings=QUICK,
         clients=clients,
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=4500,
     )
 
 
-def granted_lives(seed: int) -> Scenario:
+def clamped_session_ttls(seed: int) -> Scenario:
     """Clients wish for other times to live than the replicas grant, hold locks, and are cut off."""
-    rng = stream(seed, "granted lives")
+    rng = seeded_rng(seed, "granted lives")
     is_shorter = rng.random() < 0.7
     tuning = {"replica_ttl_ms_max": 700} if is_shorter else {"replica_ttl_ms_min": 1500}
     locks = tuple(
@@ -560,9 +560,9 @@ def granted_lives(seed: int) -> Scenario:
     )
 
 
-def guests(seed: int) -> Scenario:
+def read_only_clients(seed: int) -> Scenario:
     """Clients that may only read wait for far too much, and send nonsense, while leaders change."""
-    rng = stream(seed, "guests")
+    rng = seeded_rng(seed, "guests")
     waits = tuple(
         Step(
             kind="wait_for_many", name="unset/", count=rng.choice((5, 20)), timeout_ms=rng.choice((300, 900))

@@ -8,11 +8,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftcoord.testing.simulation.kinds.commands import LIST, STATUS
-from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, anyone
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step, in_order
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, random_replica
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step, sort_faults
+from raftcoord.testing.world.scheduler import seeded_rng
 
-_LOOKS: Final = (
+_CLI_COMMANDS: Final = (
     "status",
     STATUS,
     STATUS,
@@ -43,7 +43,7 @@ _LOOKS: Final = (
 
 def interrupted_threads(seed: int) -> Scenario:
     """Threads are interrupted while they wait for locks, leases and items, and go on."""
-    rng = stream(seed, "interrupted threads")
+    rng = seeded_rng(seed, "interrupted threads")
     waits = (("lock", "l1"), ("read_lock", "l2"), ("write_lock", "l2"), ("semaphore", "s2"), ("take", "q1"))
 
     def step() -> Step:
@@ -60,17 +60,17 @@ def interrupted_threads(seed: int) -> Scenario:
         ClientPlan(ttl_ms=3000, is_synchronous=True, threads=(*threads[at : at + 3], puts))
         for at in range(0, len(threads), 3)
     ]
-    faults = (Fault(at_ms=rng.randrange(500, 1500), kind="crash", target=anyone(rng), last_ms=200),)
+    faults = (Fault(at_ms=rng.randrange(500, 1500), kind="crash", target=random_replica(rng), last_ms=200),)
     return Scenario(seed=seed, settings=QUICK, clients=tuple(plans), faults=faults, heal_ms=2500)
 
 
-def _accidents(rng: random.Random) -> tuple[Fault, ...]:
+def _replica_faults(rng: random.Random) -> tuple[Fault, ...]:
     """Replicas end, stand still, are cut off, or hand the lead over."""
     return tuple(
         Fault(
             at_ms=at_ms,
             kind=rng.choice(("crash", "pause", "transfer", "partition")),
-            target=rng.choice((anyone(rng), "leader")),
+            target=rng.choice((random_replica(rng), "leader")),
             last_ms=rng.choice((100, 600, 1500)),
         )
         for at_ms in range(400, 3000, 900)
@@ -79,7 +79,7 @@ def _accidents(rng: random.Random) -> tuple[Fault, ...]:
 
 def commands(seed: int) -> Scenario:
     """People run commands while replicas end, stand still or are cut off."""
-    rng = stream(seed, "commands")
+    rng = seeded_rng(seed, "commands")
     changes = (
         *(("set", "v1"), ("get", "v1"), ("delete", "v1"), ("add", "n1"), ("put", "q1"), ("take", "q1")),
         ("publish", "t1"),
@@ -87,7 +87,7 @@ def commands(seed: int) -> Scenario:
 
     def typed() -> Step:
         if rng.random() < 0.4:
-            return Step(kind="command", name=rng.choice(_LOOKS), think_ms=80)
+            return Step(kind="command", name=rng.choice(_CLI_COMMANDS), think_ms=80)
         if rng.random() < 0.2:
             return Step(kind="page", name=rng.choice(("overview", "clients", "find", "access")), think_ms=80)
         kind, name = rng.choice(changes)
@@ -98,13 +98,17 @@ def commands(seed: int) -> Scenario:
     steps = [Step(kind=kind, name=name, think_ms=30, timeout_ms=300) for kind, name in changes * 8]
     program = ClientPlan(ttl_ms=3000, threads=(tuple(steps),))
     return Scenario(
-        seed=seed, settings=QUICK, clients=(*people, program, operator), faults=_accidents(rng), heal_ms=4000
+        seed=seed,
+        settings=QUICK,
+        clients=(*people, program, operator),
+        faults=_replica_faults(rng),
+        heal_ms=4000,
     )
 
 
 def dask_programs(seed: int) -> Scenario:
     """Programs use the objects of Dask, with threads or on event loops, next to those of raftcoord."""
-    rng = stream(seed, "dask programs")
+    rng = seeded_rng(seed, "dask programs")
     kinds = (("set", "v1"), ("get", "v1"), ("put", "q1"), ("take", "q1"), ("lock", "l1"), ("semaphore", "s2"))
     of_dask = (*kinds, *kinds, ("publish", "t1"), ("read", "t1"), ("leave", "all"))
 
@@ -129,13 +133,13 @@ def dask_programs(seed: int) -> Scenario:
     ]
     others = ClientPlan(ttl_ms=3000, threads=(steps("", kinds),))
     return Scenario(
-        seed=seed, settings=QUICK, clients=(*programs, others), faults=_accidents(rng), heal_ms=4000
+        seed=seed, settings=QUICK, clients=(*programs, others), faults=_replica_faults(rng), heal_ms=4000
     )
 
 
 def program_blocks(seed: int) -> Scenario:
     """Threads hold locks and leases in `with` blocks, and make transactions, while sessions are lost."""
-    rng = stream(seed, "program blocks")
+    rng = seeded_rng(seed, "program blocks")
     kinds = (
         *(("with_lock", "l1"), ("lock", "l1"), ("with_reader", "l2"), ("write_lock", "l2")),
         *(("with_semaphore", "s2"), ("semaphore", "s2"), ("transfer_in_thread", "a1"), ("balance", "a1")),
@@ -158,13 +162,13 @@ def program_blocks(seed: int) -> Scenario:
         Fault(at_ms=at_ms, kind="cut_client", target=f"c{rng.randint(1, 3)}", last_ms=rng.choice((100, 900)))
         for at_ms in range(300, 3000, 700)
     ]
-    faults = in_order((*cuts, *_accidents(rng)))
+    faults = sort_faults((*cuts, *_replica_faults(rng)))
     return Scenario(seed=seed, settings=QUICK, clients=clients, faults=faults, heal_ms=4000)
 
 
-def cut_leaders(seed: int) -> Scenario:
+def isolated_leaders(seed: int) -> Scenario:
     """Leaders are cut off from everybody for long, while operators wait for their answers."""
-    rng = stream(seed, "cut leaders")
+    rng = seeded_rng(seed, "cut leaders")
     typed = (Step(kind="command", name="end-session 99999", think_ms=rng.choice((1, 5))),) * 40
     options = {"shape": "isolate", "clients": "all"}
     cut = Fault(

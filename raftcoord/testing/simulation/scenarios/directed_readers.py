@@ -10,23 +10,23 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, anyone, writer
+from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, random_replica, writer
 from raftcoord.testing.simulation.scenarios.scenario import (
     ClientPlan,
     Fault,
     Scenario,
     Settings,
     Step,
-    in_order,
+    sort_faults,
 )
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 _CHANGES: Final = ("add", "remove", "transfer", "partition")
 
 
 def many_names(seed: int) -> Scenario:
     """So many variables come and go that their names take several parts of the table, which lists show."""
-    rng = stream(seed, "many names")
+    rng = seeded_rng(seed, "many names")
 
     def steps() -> tuple[Step, ...]:
         kinds = rng.choices(("set", "delete", "list_names"), (5, 4, 2), k=60)
@@ -46,12 +46,12 @@ def many_names(seed: int) -> Scenario:
     )
 
 
-def missed_folders(seed: int) -> Scenario:
+def missed_prefix_changes(seed: int) -> Scenario:
     """A folder changes while its watchers are cut off, and all replicas are started anew before they return.
 
     From their snapshots they do not know what changed, and must say so.
     """
-    rng = stream(seed, "missed folders")
+    rng = seeded_rng(seed, "missed folders")
     changes = tuple(
         Step(
             kind="change_in_folder",
@@ -74,7 +74,7 @@ def missed_folders(seed: int) -> Scenario:
         seed=seed,
         settings=replace(QUICK, snapshot_log_entries=5, trailing_log_bytes=0),
         clients=(ClientPlan(ttl_ms=3000, threads=(changes,)), *[watcher] * 3, writer(60, 40)),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=3000,
     )
 
@@ -84,11 +84,11 @@ def followers_read(seed: int) -> Scenario:
 
     Or learners do, while the voters change and hand the leadership on.
     """
-    rng = stream(seed, "followers read")
+    rng = seeded_rng(seed, "followers read")
     if is_late := seed % 3 == 1:
         tuning = {"apply_slice": -1, "batch_commands": 1, "batches_in_flight": 9}
         settings = Settings(latency_ms=1, tuning=tuning)
-        faults = [_moment(rng, at_ms) for at_ms in range(300, 2500, 70)]
+        faults = [_brief_stall(rng, at_ms) for at_ms in range(300, 2500, 70)]
     elif seed % 3 == 0:
         settings = replace(QUICK, spares=4, latency_ms=2, has_zones=True)
         faults = [_change(rng, 200, "learner"), _change(rng, 300, "learner")]
@@ -120,20 +120,20 @@ def _change(rng: random.Random, at_ms: int, what: str) -> Fault:
     return Fault(at_ms=at_ms, kind="members", target=rng.choice(("leader", "follower")), options=change)
 
 
-def _moment(rng: random.Random, at_ms: int) -> Fault:
+def _brief_stall(rng: random.Random, at_ms: int) -> Fault:
     """Return a moment in which a replica stands still, or hears nothing of its leader."""
-    last_ms, name = rng.choice((10, 30, 60)), anyone(rng)
+    last_ms, name = rng.choice((10, 30, 60)), random_replica(rng)
     if rng.random() < 0.5:
         return Fault(at_ms=at_ms, kind="pause", target=name, last_ms=last_ms)
     return Fault(at_ms=at_ms, kind="stall", target="leader", last_ms=last_ms, options={"other": name})
 
 
-def hasty_watches(seed: int) -> Scenario:
+def short_timeout_watches(seed: int) -> Scenario:
     """A folder changes a few times while it is listed page by page, and readers give up early and come again.
 
     No later change makes up for one that they have missed.
     """
-    rng = stream(seed, "hasty watches")
+    rng = seeded_rng(seed, "hasty watches")
     names = [f"f/{number}" for number in range(3, 7)]
     changes = tuple(
         Step(kind="set", name=name, think_ms=rng.choice((0, 200)))
@@ -158,29 +158,29 @@ def hasty_watches(seed: int) -> Scenario:
     )
 
 
-def old_looks(seed: int) -> Scenario:
+def stale_read_ages(seed: int) -> Scenario:
     """People look at replicas that are cut off, have just started, or are far behind: how old is that?"""
-    rng = stream(seed, "old looks")
+    rng = seeded_rng(seed, "old looks")
     counts = (Step(kind="count_up", name="own/", think_ms=60, timeout_ms=500),) * 90
-    looks = (Step(kind="look", name="own/", think_ms=150),) * 30
+    stale_reads = (Step(kind="look", name="own/", think_ms=150),) * 30
     faults = []
     for at_ms in range(600, 5500, 1600):
         kind, last_ms = rng.choice(("partition", "crash", "pause")), rng.choice((400, 1500))
         options = {"shape": "pair", "clients": "some"} if kind == "partition" else {}
-        target = rng.choice((anyone(rng), "leader"))
+        target = rng.choice((random_replica(rng), "leader"))
         faults.append(Fault(at_ms=at_ms, kind=kind, target=target, last_ms=last_ms, options=options))
     return Scenario(
         seed=seed,
         settings=QUICK,
-        clients=(ClientPlan(ttl_ms=3000, threads=(counts, looks)),) * 3,
+        clients=(ClientPlan(ttl_ms=3000, threads=(counts, stale_reads)),) * 3,
         faults=tuple(faults),
         heal_ms=6000,
     )
 
 
-def changes_together(seed: int) -> Scenario:
+def multi_change_transactions(seed: int) -> Scenario:
     """Transactions change objects several times, and read what others change; others look through queues."""
-    rng = stream(seed, "changes together")
+    rng = seeded_rng(seed, "changes together")
     kinds = {"list_items": 2, "change_together": 4, "fill_together": 4, "wait_for_pulse": 1}
 
     def steps() -> tuple[Step, ...]:
@@ -208,26 +208,26 @@ def changes_together(seed: int) -> Scenario:
         seed=seed,
         settings=replace(QUICK, snapshot_log_entries=rng.choice((10, 1_000_000))),
         clients=tuple(ClientPlan(ttl_ms=3000, threads=(steps(), accounts)) for _ in range(3)),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=3000,
     )
 
 
-def looks_at_nobody(seed: int) -> Scenario:
+def stale_reads_during_outage(seed: int) -> Scenario:
     """People look at the store while for a moment no replica runs."""
-    rng = stream(seed, "looks at nobody")
-    looks = (Step(kind="look", name="own/", think_ms=20),) * 60
+    rng = seeded_rng(seed, "looks at nobody")
+    stale_reads = (Step(kind="look", name="own/", think_ms=20),) * 60
     faults = [
         Fault(at_ms=at_ms, kind="crash_many", target="all", last_ms=rng.choice((100, 400)))
         for at_ms in range(500, 3000, 800)
     ]
-    clients = (ClientPlan(ttl_ms=3000, threads=(looks,)),) * 2
+    clients = (ClientPlan(ttl_ms=3000, threads=(stale_reads,)),) * 2
     return Scenario(seed=seed, settings=QUICK, clients=clients, faults=tuple(faults), heal_ms=3500)
 
 
 def old_messages(seed: int) -> Scenario:
     """Messages get too old one after the other, and nobody publishes any more."""
-    rng = stream(seed, "old messages")
+    rng = seeded_rng(seed, "old messages")
     messages = tuple(
         Step(kind="publish", name=name, think_ms=rng.choice((50, 250, 600)))
         for name in rng.choices(("aged300", "aged900"), k=8)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, crowded_endings, writer
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, in_order
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, large_session_cleanups, writer
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, sort_faults
+from raftcoord.testing.world.scheduler import seeded_rng
 
 
-def restless_beginnings(seed: int) -> Scenario:
+def faults_during_bootstrap(seed: int) -> Scenario:
     """Founders end, and lose their connections, while they meet for the first time."""
-    rng = stream(seed, "restless beginnings")
+    rng = seeded_rng(seed, "restless beginnings")
     faults = [
         Fault(
             at_ms=rng.randrange(1, 120),
@@ -25,14 +25,14 @@ def restless_beginnings(seed: int) -> Scenario:
         seed=seed,
         settings=replace(QUICK, latency_ms=rng.choice((1, 8))),
         clients=(writer(10, 30),),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=500,
     )
 
 
-def handed_back(seed: int) -> Scenario:
+def leadership_round_trips(seed: int) -> Scenario:
     """A new member joins while the lead goes to another replica, and soon back to the first one."""
-    rng = stream(seed, "handed back")
+    rng = seeded_rng(seed, "handed back")
     faults: list[Fault] = []
     for at_ms in range(400, 2500, 700):
         faults.append(Fault(at_ms=at_ms, kind="members", target="leader", options={"action": "add"}))
@@ -42,28 +42,28 @@ def handed_back(seed: int) -> Scenario:
         seed=seed,
         settings=replace(QUICK, spares=3),
         clients=(writer(60, 40),),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=3200,
     )
 
 
-def interrupted_endings(seed: int) -> Scenario:
+def interrupted_session_cleanups(seed: int) -> Scenario:
     """Replicas start from snapshots that were written while sessions with many waits came to their end."""
-    rng, plain = stream(seed, "interrupted endings"), crowded_endings(seed)
+    rng, base = seeded_rng(seed, "interrupted endings"), large_session_cleanups(seed)
     crashes = [
         Fault(at_ms=at_ms + rng.choice((2, 10, 40)), kind="crash_many", target="all", last_ms=50)
         for at_ms in range(500, 3300, 800)
     ]
     return replace(
-        plain,
-        settings=replace(plain.settings, snapshot_log_entries=1, trailing_log_bytes=0, sync_ms=0.05),
-        faults=in_order((*plain.faults, *crashes)),
+        base,
+        settings=replace(base.settings, snapshot_log_entries=1, trailing_log_bytes=0, sync_ms=0.05),
+        faults=sort_faults((*base.faults, *crashes)),
     )
 
 
-def odd_strangers(seed: int) -> Scenario:
+def malformed_floods(seed: int) -> Scenario:
     """Strangers flood both ports of replicas with odd frames while these lose each other, and meet again."""
-    rng = stream(seed, "odd strangers")
+    rng = seeded_rng(seed, "odd strangers")
     faults = []
     for at_ms in range(200, 2600, 400):
         options = {"count": rng.choice((3, 8)), "talk": True}
@@ -75,14 +75,14 @@ def odd_strangers(seed: int) -> Scenario:
         seed=seed,
         settings=replace(QUICK, tuning={"strangers_at_once": 6, "replica_connections": 3}),
         clients=(writer(60, 30),) * 2,
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=4300,
     )
 
 
-def silent_strangers(seed: int) -> Scenario:
+def idle_connection_floods(seed: int) -> Scenario:
     """Strangers connect to replicas and say nothing, until there is no connection left for clients."""
-    rng = stream(seed, "silent strangers")
+    rng = seeded_rng(seed, "silent strangers")
     faults = []
     for at_ms in range(100, 2500, 400):
         name = f"r{rng.randint(1, 3)}"

@@ -18,15 +18,15 @@ from raftcoord.testing.simulation.faults.tokens import with_tokens
 from raftcoord.testing.simulation.scenarios.directed import DIRECTED, directed
 from raftcoord.testing.simulation.scenarios.directed_clients import with_one_theme
 from raftcoord.testing.simulation.scenarios.membership import (
-    with_lost_folders,
+    with_lost_directories,
     with_member_changes,
-    with_older_folders,
+    with_rollbacks,
     with_second_cluster,
 )
-from raftcoord.testing.simulation.scenarios.rare_cases import with_extras
-from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, Settings, in_order
+from raftcoord.testing.simulation.scenarios.rare_cases import with_rare_cases
+from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, Settings, sort_faults
 from raftcoord.testing.simulation.workload import busy_readers, mixed_clients
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 DEPOSED_SHARE: Final = 0.25  # of all seeds with several replicas
 SLOW_ELECTIONS_SHARE: Final = 0.1
@@ -53,14 +53,14 @@ TUNING: Final[dict[str, tuple[int, ...]]] = {
 
 def generate(seed: int) -> Scenario:
     """Return the scenario of a seed."""
-    plain = _with_synchronous_clients(directed(seed) or with_one_theme(seed) or generate_mixed(seed))
-    return _with_recovery(plain) if stream(seed, "recovery share").random() < RECOVERED_SHARE else plain
+    base = _with_synchronous_clients(directed(seed) or with_one_theme(seed) or generate_mixed(seed))
+    return _with_recovery(base) if seeded_rng(seed, "recovery share").random() < RECOVERED_SHARE else base
 
 
-def _with_recovery(plain: Scenario) -> Scenario:
+def _with_recovery(base: Scenario) -> Scenario:
     """Have a cluster be lost and recovered in the end."""
-    settings = msgspec.structs.replace(plain.settings, has_recovery=True)
-    return msgspec.structs.replace(plain, settings=settings)
+    settings = msgspec.structs.replace(base.settings, has_recovery=True)
+    return msgspec.structs.replace(base, settings=settings)
 
 
 def generate_recovery(seed: int) -> Scenario:
@@ -68,19 +68,19 @@ def generate_recovery(seed: int) -> Scenario:
     return _with_recovery(Scenario(seed=seed, settings=Settings(), clients=(), faults=(), heal_ms=0))
 
 
-def _with_synchronous_clients(plain: Scenario) -> Scenario:
+def _with_synchronous_clients(base: Scenario) -> Scenario:
     """Have some clients use the synchronous objects."""
-    rng = stream(plain.seed, "synchronous clients")
+    rng = seeded_rng(base.seed, "synchronous clients")
     if rng.random() >= SYNCHRONOUS_SHARE:
-        return plain
-    clients = (msgspec.structs.replace(plan, is_synchronous=rng.random() < 0.7) for plan in plain.clients)
-    return msgspec.structs.replace(plain, clients=tuple(clients))
+        return base
+    clients = (msgspec.structs.replace(plan, is_synchronous=rng.random() < 0.7) for plan in base.clients)
+    return msgspec.structs.replace(base, clients=tuple(clients))
 
 
 def generate_mixed(seed: int) -> Scenario:
     """Return a scenario in which anything may happen."""
     changing = with_second_cluster(with_member_changes(_with_steady_members(seed)))
-    return with_tokens(with_lost_folders(with_older_folders(changing)))
+    return with_tokens(with_lost_directories(with_rollbacks(changing)))
 
 
 def generate_tokens(seed: int) -> Scenario:
@@ -90,14 +90,14 @@ def generate_tokens(seed: int) -> Scenario:
 
 def generate_changes(seed: int) -> Scenario:
     """Return the scenario of a seed, with members that change, or folders that come back, in any case."""
-    plain = _with_steady_members(seed)
-    if seed % 13 == 12 and plain.settings.replicas > 1:
-        return with_lost_folders(plain, always=True)
+    base = _with_steady_members(seed)
+    if seed % 13 == 12 and base.settings.replicas > 1:
+        return with_lost_directories(base, always=True)
     if seed % 5 == 4:
-        return with_second_cluster(plain, always=True)
-    if (seed % 3 == 1 or seed % 7 == 0) and plain.settings.replicas > 1:
-        return with_older_folders(plain, always=True)
-    return with_member_changes(plain, always=True)
+        return with_second_cluster(base, always=True)
+    if (seed % 3 == 1 or seed % 7 == 0) and base.settings.replicas > 1:
+        return with_rollbacks(base, always=True)
+    return with_member_changes(base, always=True)
 
 
 PROFILES: Final[dict[str, Callable[[int], Scenario]]] = {
@@ -110,8 +110,10 @@ PROFILES: Final[dict[str, Callable[[int], Scenario]]] = {
 
 
 def _with_steady_members(seed: int) -> Scenario:
-    rng = stream(seed, "scenario")
-    settings = msgspec.structs.replace(_settings(rng), has_zones=stream(seed, "zones").random() < ZONES_SHARE)
+    rng = seeded_rng(seed, "scenario")
+    settings = msgspec.structs.replace(
+        _settings(rng), has_zones=seeded_rng(seed, "zones").random() < ZONES_SHARE
+    )
     heal_ms = rng.randrange(2500, 7000)
     profile = rng.random() if settings.replicas > 1 else 1.0
     if profile < DEPOSED_SHARE:
@@ -148,7 +150,7 @@ def _with_steady_members(seed: int) -> Scenario:
         faults = _faults(rng, settings, len(clients), heal_ms)
     if any(fault.kind == "jump_clock" and not fault.target.startswith("c") for fault in faults):
         settings = msgspec.structs.replace(settings, fair_clocks=False)
-    scenario = with_extras(
+    scenario = with_rare_cases(
         Scenario(seed=seed, settings=settings, clients=clients, faults=faults, heal_ms=heal_ms)
     )
     if settings.latency_ms < SLOW_NETWORK_MS:
@@ -279,7 +281,7 @@ def _laggards(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fau
             )
         at_ms += last_ms + rng.randrange(100, 600)
     in_time = (fault for fault in faults if fault.at_ms < heal_ms)
-    return in_order(in_time)
+    return sort_faults(in_time)
 
 
 # Faults.
@@ -305,7 +307,7 @@ def _faults(rng: random.Random, settings: Settings, clients: int, heal_ms: int) 
                 options=options,
             )
         )
-    return in_order(faults)
+    return sort_faults(faults)
 
 
 FAULT_WEIGHTS: Final[dict[str, int]] = {

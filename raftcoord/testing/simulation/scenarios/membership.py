@@ -11,35 +11,35 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.testing.simulation.faults.split_brain import REACHED_MS
-from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, in_order
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, sort_faults
+from raftcoord.testing.world.scheduler import seeded_rng
 
 SHARE: Final = 0.12  # of all seeds
 SPARES: Final = 4
-OLDER_FOLDERS_SHARE: Final = 0.08  # of those without
+ROLLBACKS_SHARE: Final = 0.08  # of those without
 SECOND_CLUSTER_SHARE: Final = 0.02  # of all seeds; nothing else goes wrong in them
 TWINS_SHARE: Final = 0.01  # likewise; nothing else goes wrong in them
-LOST_FOLDERS_SHARE: Final = 0.05  # of those without any of these
+LOST_DIRECTORIES_SHARE: Final = 0.05  # of those without any of these
 OLDER_COPIES_SHARE: Final = 0.4  # of those with lost folders
 _ACTIONS: Final = {"add": 4, "remove": 3, "replace": 3, "lose_disk": 3, "move_all": 1, "crash_half_way": 4}
 
 
-def with_member_changes(plain: Scenario, *, always: bool = False) -> Scenario:
+def with_member_changes(base: Scenario, *, always: bool = False) -> Scenario:
     """Return a scenario with what happens to its members, if the seed is one of those."""
-    if any(fault.kind == "install" for fault in plain.faults):
-        return plain  # who joins would need the release that the others have by then
-    rng = stream(plain.seed, "members")
+    if any(fault.kind == "install" for fault in base.faults):
+        return base  # who joins would need the release that the others have by then
+    rng = seeded_rng(base.seed, "members")
     if rng.random() >= SHARE and not always:
-        return plain
-    faults = [_fault(rng, plain) for _ in range(rng.choice((2, 4, 7)))]
+        return base
+    faults = [_fault(rng, base) for _ in range(rng.choice((2, 4, 7)))]
     return msgspec.structs.replace(
-        plain,
-        settings=msgspec.structs.replace(plain.settings, spares=SPARES),
-        faults=in_order((*plain.faults, *faults)),
+        base,
+        settings=msgspec.structs.replace(base.settings, spares=SPARES),
+        faults=sort_faults((*base.faults, *faults)),
     )
 
 
-def _fault(rng: random.Random, plain: Scenario) -> Fault:
+def _fault(rng: random.Random, base: Scenario) -> Fault:
     action = rng.choices(list(_ACTIONS), list(_ACTIONS.values()))[0]
     options: dict[str, Any] = {"action": action}
     if action == "add" and rng.random() < 0.25:
@@ -49,82 +49,82 @@ def _fault(rng: random.Random, plain: Scenario) -> Fault:
             (1, 1, 2, 3, 4, 5, 7, 8)
         )  # a newcomer gets its vote with the third change
     return Fault(
-        at_ms=rng.randrange(300, plain.heal_ms),
+        at_ms=rng.randrange(300, base.heal_ms),
         kind="members",
         target=rng.choice(("leader", "follower", "follower")),
-        last_ms=round(rng.choice((0.5, 2, 6)) * plain.settings.election_timeout_ms),
+        last_ms=round(rng.choice((0.5, 2, 6)) * base.settings.election_timeout_ms),
         options=options,
     )
 
 
-def with_second_cluster(plain: Scenario, *, always: bool = False) -> Scenario:
+def with_second_cluster(base: Scenario, *, always: bool = False) -> Scenario:
     """Return a scenario in which a replica that began alone loses its folder, if the seed is one of those.
 
     Nothing else goes wrong in it: whoever is to object must be able to.
     """
-    rng = stream(plain.seed, "second clusters")
+    rng = seeded_rng(base.seed, "second clusters")
     if rng.random() >= SECOND_CLUSTER_SHARE and not always:
-        return plain
+        return base
     others, last_ms = rng.choice(("running", "unreachable", "down")), rng.choice((4000, 5000))
     add = Fault(at_ms=300, kind="members", target="leader", options={"action": "add"})
     again = Fault(at_ms=3500, kind="begin_again", target="r1", last_ms=last_ms, options={"others": others})
     return msgspec.structs.replace(
-        plain,
+        base,
         settings=msgspec.structs.replace(
-            plain.settings, replicas=1, spares=SPARES, replica_rates=plain.settings.replica_rates[:1]
+            base.settings, replicas=1, spares=SPARES, replica_rates=base.settings.replica_rates[:1]
         ),
         faults=(add, msgspec.structs.replace(add, at_ms=1000), again),
         heal_ms=again.at_ms + 2 * last_ms + REACHED_MS + 1000,
     )
 
 
-def with_older_folders(plain: Scenario, *, always: bool = False) -> Scenario:
+def with_rollbacks(base: Scenario, *, always: bool = False) -> Scenario:
     """Return a scenario with folders that are older, or used twice, if the seed is one of those."""
-    rng = stream(plain.seed, "folders")
-    share, replicas = rng.random(), plain.settings.replicas
-    if plain.settings.spares or replicas == 1:
-        return plain
-    if share < TWINS_SHARE or (always and plain.seed % 7 == 0):
+    rng = seeded_rng(base.seed, "folders")
+    share, replicas = rng.random(), base.settings.replicas
+    if base.settings.spares or replicas == 1:
+        return base
+    if share < TWINS_SHARE or (always and base.seed % 7 == 0):
         twin = Fault(at_ms=rng.randrange(500, 1500), kind="twin", target="follower", last_ms=4000)
-        return msgspec.structs.replace(plain, faults=(twin,))
-    if share >= TWINS_SHARE + OLDER_FOLDERS_SHARE and not always:
-        return plain
+        return msgspec.structs.replace(base, faults=(twin,))
+    if share >= TWINS_SHARE + ROLLBACKS_SHARE and not always:
+        return base
     faults = [
         Fault(
-            at_ms=rng.randrange(300, max(301, plain.heal_ms - 2000)),
+            at_ms=rng.randrange(300, max(301, base.heal_ms - 2000)),
             kind="older_folder",
             target=rng.choice(("leader", "follower", f"r{rng.randint(1, replicas)}")),
             last_ms=rng.choice((700, 1500, 3000)),
         )
         for _ in range(rng.choice((1, 2, 4)))
     ]
-    return msgspec.structs.replace(plain, faults=in_order((*plain.faults, *faults)))
+    return msgspec.structs.replace(base, faults=sort_faults((*base.faults, *faults)))
 
 
-def with_lost_folders(plain: Scenario, *, always: bool = False) -> Scenario:
+def with_lost_directories(base: Scenario, *, always: bool = False) -> Scenario:
     """Return a scenario in which replicas lose their folders, and heal, if the seed is one of those."""
-    rng, settings = stream(plain.seed, "lost folders"), plain.settings
+    rng, settings = seeded_rng(base.seed, "lost folders"), base.settings
     is_other = settings.spares or settings.replicas < 3 or settings.of_first_release
-    others = {"install", "older_folder", "twin"}.intersection(fault.kind for fault in plain.faults)
-    if (rng.random() >= LOST_FOLDERS_SHARE and not always) or is_other or others:
-        return plain
+    others = {"install", "older_folder", "twin"}.intersection(fault.kind for fault in base.faults)
+    if (rng.random() >= LOST_DIRECTORIES_SHARE and not always) or is_other or others:
+        return base
     faults = []
-    for at_ms in sorted(rng.sample(range(600, plain.heal_ms), rng.choice((1, 1, 2)))):
+    for at_ms in sorted(rng.sample(range(600, base.heal_ms), rng.choice((1, 1, 2)))):
         options = {"action": "lose_folder", "again_ms": rng.choice((0, 0, 300, 1000, 1500, 2000))}
         target, last_ms = rng.choice(("leader", "follower")), rng.choice((50, 500))
         faults.append(Fault(at_ms=at_ms, kind="members", target=target, last_ms=last_ms, options=options))
         if rng.random() < 0.5:
             options = {"action": "crash_half_way", "nth": rng.choice((1, 2, 3, 4, 5, 7))}
             faults.append(Fault(at_ms=at_ms, kind="members", target="leader", last_ms=600, options=options))
-    older = stream(plain.seed, "older copies that heal")
+    older = seeded_rng(base.seed, "older copies that heal")
     if older.random() < OLDER_COPIES_SHARE:
-        at_ms, last_ms = older.randrange(600, plain.heal_ms), older.choice((300, 700, 1500))
+        at_ms, last_ms = older.randrange(600, base.heal_ms), older.choice((300, 700, 1500))
         options = {"heals": True}
         faults.append(
             Fault(at_ms=at_ms, kind="older_folder", target="follower", last_ms=last_ms, options=options)
         )
     return msgspec.structs.replace(
-        plain,
+        base,
         settings=msgspec.structs.replace(settings, spares=1),
-        faults=in_order((*plain.faults, *faults)),
+        faults=sort_faults((*base.faults, *faults)),
     )

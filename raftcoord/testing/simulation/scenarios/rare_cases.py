@@ -11,131 +11,131 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.storage.journal.segment import SEGMENT_BYTES_MIN
-from raftcoord.testing.simulation.scenarios.directed import cuts_at_own
-from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, in_order
+from raftcoord.testing.simulation.scenarios.directed import isolations_on_internal_entries
+from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Settings, sort_faults
 from raftcoord.testing.simulation.scenarios.small_limits import small_bounds, small_store, ttl_bound
 from raftcoord.testing.simulation.workload import (
     holding_client,
     idle_clients,
-    patient,
     watching_client,
+    with_unbounded_waits,
 )
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 WATCHER_SHARE: Final = 0.08
 TORN_WRITES_SHARE: Final = 0.1
-PATIENT_SHARE: Final = 0.12
+UNBOUNDED_WAITS_SHARE: Final = 0.12
 STALLS_SHARE: Final = 0.1
 SMALL_BOUNDS_SHARE: Final = 0.4
-COMPARING_SHARE: Final = 0.4
+CORRUPTION_CHECK_SHARE: Final = 0.4
 RELEASES_SHARE: Final = 0.1
 FIRST_RELEASE_SHARE: Final = 0.08
 SMALL_STORE_SHARE: Final = 0.12
 SINGLE_LINKS_SHARE: Final = 0.1  # of those with five replicas
 FULL_DISKS_SHARE: Final = 0.1
-COMEBACKS_SHARE: Final = 0.05
+LEADERSHIP_ROUND_TRIPS_SHARE: Final = 0.05
 LONG_SNAPSHOTS_SHARE: Final = 0.05
-DAMAGES_SHARE: Final = 0.08
+CORRUPTIONS_SHARE: Final = 0.08
 IDLE_SHARE: Final = 0.03
 BACKUPS_SHARE: Final = 0.15
 TTL_BOUNDS_SHARE: Final = 0.25
 FOLLOWER_READS_SHARE: Final = 0.3
-LOST_ORDERS_SHARE: Final = 0.06  # of those with several replicas
-RELAPSES_SHARE: Final = 0.06
-RELAPSES_HEAL_MS: Final = 8000
+LOST_INTERNAL_ENTRIES_SHARE: Final = 0.06  # of those with several replicas
+REPEATED_FAULTS_SHARE: Final = 0.06
+REPEATED_FAULTS_HEAL_MS: Final = 8000
 CLIENTS_MAX: Final = 5
 
 
-def with_extras(plain: Scenario) -> Scenario:
+def with_rare_cases(base: Scenario) -> Scenario:
     """Return the scenario of a seed with what it has besides."""
-    seed = plain.seed
-    if (idle := stream(seed, "idle")).random() < IDLE_SHARE:
-        return _idle(plain, idle)
-    clients, faults, heal_ms = _with_relapses(plain)
+    seed = base.seed
+    if (idle := seeded_rng(seed, "idle")).random() < IDLE_SHARE:
+        return _idle(base, idle)
+    clients, faults, heal_ms = _with_repeated_faults(base)
     watcher, torn, patience, stalls = (
-        stream(seed, what) for what in ("watcher", "torn writes", "patience", "stalls")
+        seeded_rng(seed, what) for what in ("watcher", "torn writes", "patience", "stalls")
     )
     if watcher.random() < WATCHER_SHARE and len(clients) < CLIENTS_MAX:
         clients = (*clients, watching_client(watcher, heal_ms))
     if torn.random() < TORN_WRITES_SHARE:
         faults += _torn_writes(torn, heal_ms)
-    if patience.random() < PATIENT_SHARE:
-        clients = patient(clients, patience)
-        faults += _silences(stream(seed, "silences"), len(plain.clients), heal_ms)
+    if patience.random() < UNBOUNDED_WAITS_SHARE:
+        clients = with_unbounded_waits(clients, patience)
+        faults += _client_partitions(seeded_rng(seed, "silences"), len(base.clients), heal_ms)
     if stalls.random() < STALLS_SHARE:
-        faults += _stalls(stalls, plain.clients, heal_ms)
-    if (damages := stream(seed, "damages")).random() < DAMAGES_SHARE:
-        faults += _damages(damages, plain.settings.replicas, heal_ms)
+        faults += _stalls(stalls, base.clients, heal_ms)
+    if (damages := seeded_rng(seed, "damages")).random() < CORRUPTIONS_SHARE:
+        faults += _corruptions(damages, base.settings.replicas, heal_ms)
         scrub_every_ms = damages.choice((0, 700, 1500))
     else:
         scrub_every_ms = 0
-    replicas, comparing = plain.settings.replicas, stream(seed, "comparing")
+    replicas, comparing = base.settings.replicas, seeded_rng(seed, "comparing")
     of_first_release, changes = _other_releases(seed, replicas, heal_ms)
     faults += changes
     settings = msgspec.structs.replace(
-        plain.settings,
-        store_bytes_max=_store_bytes_max(stream(seed, "small store")),
+        base.settings,
+        store_bytes_max=_store_bytes_max(seeded_rng(seed, "small store")),
         scrub_every_ms=scrub_every_ms,
         of_first_release=of_first_release,
     )
-    if (comebacks := stream(seed, "comebacks")).random() < COMEBACKS_SHARE:
+    if (comebacks := seeded_rng(seed, "comebacks")).random() < LEADERSHIP_ROUND_TRIPS_SHARE:
         settings = msgspec.structs.replace(settings, latency_ms=1.0, bytes_per_s=50_000_000)
-        faults += _comebacks(comebacks, settings, heal_ms)
-    if (snapshots := stream(seed, "long snapshots")).random() < LONG_SNAPSHOTS_SHARE:
+        faults += _leadership_round_trips(comebacks, settings, heal_ms)
+    if (snapshots := seeded_rng(seed, "long snapshots")).random() < LONG_SNAPSHOTS_SHARE:
         settings = _long_snapshots(snapshots, settings, clients)
-    if comparing.random() < COMPARING_SHARE:
+    if comparing.random() < CORRUPTION_CHECK_SHARE:
         settings = msgspec.structs.replace(settings, verify_every_ms=comparing.choice((100, 300, 1000)))
-    if replicas > 1 and (orders := stream(seed, "lost orders")).random() < LOST_ORDERS_SHARE:
+    if replicas > 1 and (orders := seeded_rng(seed, "lost orders")).random() < LOST_INTERNAL_ENTRIES_SHARE:
         last_ms = 3 * settings.election_timeout_ms
-        faults += cuts_at_own(orders, heal_ms, last_ms)
-    if replicas == 5 and (links := stream(seed, "single links")).random() < SINGLE_LINKS_SHARE:
+        faults += isolations_on_internal_entries(orders, heal_ms, last_ms)
+    if replicas == 5 and (links := seeded_rng(seed, "single links")).random() < SINGLE_LINKS_SHARE:
         faults += _single_links(links, heal_ms)
-    if (full_disks := stream(seed, "full disks")).random() < FULL_DISKS_SHARE:
+    if (full_disks := seeded_rng(seed, "full disks")).random() < FULL_DISKS_SHARE:
         faults += _full_disks(full_disks, settings.replicas, heal_ms)
         # So small that replicas need new files of the journal meanwhile.
         settings = msgspec.structs.replace(settings, segment_bytes=SEGMENT_BYTES_MIN)
-    if (reading := stream(seed, "follower reads")).random() < FOLLOWER_READS_SHARE:
+    if (reading := seeded_rng(seed, "follower reads")).random() < FOLLOWER_READS_SHARE:
         clients = tuple(
             msgspec.structs.replace(plan, reads_from_followers=reading.random() < 0.7) for plan in clients
         )
-    tuning, backups = _tuning(seed, plain.clients, clients, heal_ms)
+    tuning, backups = _tuning(seed, base.clients, clients, heal_ms)
     return msgspec.structs.replace(
-        plain,
+        base,
         settings=msgspec.structs.replace(settings, tuning=settings.tuning | tuning),
         clients=clients,
-        faults=in_order((*plain.faults, *faults, *backups)),
+        faults=sort_faults((*base.faults, *faults, *backups)),
         heal_ms=heal_ms,
     )
 
 
-def _with_relapses(plain: Scenario) -> tuple[tuple[ClientPlan, ...], list[Fault], int]:
+def _with_repeated_faults(base: Scenario) -> tuple[tuple[ClientPlan, ...], list[Fault], int]:
     """Return the clients, the relapses of some seeds, and when all is healed."""
-    relapses, heal_ms = stream(plain.seed, "relapses"), plain.heal_ms
-    if relapses.random() >= RELAPSES_SHARE or len(plain.clients) >= CLIENTS_MAX - 1:
-        return plain.clients, [], heal_ms
-    heal_ms = max(heal_ms, RELAPSES_HEAL_MS)
-    ttl_ms = 3000 if plain.settings.latency_ms > 10 else relapses.choice((500, 3000))
-    clients = (*plain.clients, holding_client(heal_ms, ttl_ms=ttl_ms))
-    return clients, _relapses(relapses, f"c{len(clients)}", ttl_ms, heal_ms), heal_ms
+    relapses, heal_ms = seeded_rng(base.seed, "relapses"), base.heal_ms
+    if relapses.random() >= REPEATED_FAULTS_SHARE or len(base.clients) >= CLIENTS_MAX - 1:
+        return base.clients, [], heal_ms
+    heal_ms = max(heal_ms, REPEATED_FAULTS_HEAL_MS)
+    ttl_ms = 3000 if base.settings.latency_ms > 10 else relapses.choice((500, 3000))
+    clients = (*base.clients, holding_client(heal_ms, ttl_ms=ttl_ms))
+    return clients, _repeated_faults(relapses, f"c{len(clients)}", ttl_ms, heal_ms), heal_ms
 
 
 def _tuning(
-    seed: int, plain: tuple[ClientPlan, ...], clients: tuple[ClientPlan, ...], heal_ms: int
+    seed: int, base: tuple[ClientPlan, ...], clients: tuple[ClientPlan, ...], heal_ms: int
 ) -> tuple[dict[str, Any], list[Fault]]:
     """Return bounds that differ from those of a plain scenario, and the backups that are taken."""
-    tuning = small_bounds(seed) if stream(seed, "bounds").random() < SMALL_BOUNDS_SHARE else {}
-    if stream(seed, "store").random() < SMALL_STORE_SHARE:
+    tuning = small_bounds(seed) if seeded_rng(seed, "bounds").random() < SMALL_BOUNDS_SHARE else {}
+    if seeded_rng(seed, "store").random() < SMALL_STORE_SHARE:
         tuning |= small_store(seed, clients)
-    if (wishes := stream(seed, "times to live")).random() < TTL_BOUNDS_SHARE:
-        tuning |= ttl_bound(wishes, plain)
-    if (backups := stream(seed, "backups")).random() >= BACKUPS_SHARE:
+    if (wishes := seeded_rng(seed, "times to live")).random() < TTL_BOUNDS_SHARE:
+        tuning |= ttl_bound(wishes, base)
+    if (backups := seeded_rng(seed, "backups")).random() >= BACKUPS_SHARE:
         return tuning, []
     count, tuning["backup_piece_bytes"] = backups.choice((1, 3, 8)), backups.choice((100, 1000, 1 << 18))
     times = [backups.randrange(50, heal_ms) for _ in range(count)]
     return tuning, [Fault(at_ms=at_ms, kind="backup", target="leader") for at_ms in times]
 
 
-def _relapses(rng: random.Random, client: str, ttl_ms: int, heal_ms: int) -> list[Fault]:
+def _repeated_faults(rng: random.Random, client: str, ttl_ms: int, heal_ms: int) -> list[Fault]:
     """What is rare happens to the same process again and again, with work between and afterwards.
 
     State that a process forgets to reset shows the second time.
@@ -179,7 +179,7 @@ def _torn_writes(rng: random.Random, heal_ms: int) -> tuple[Fault, ...]:
     )
 
 
-def _damages(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault, ...]:
+def _corruptions(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault, ...]:
     """Disks on which bits flip, one after the other, most of them right after a crash of several replicas."""
     faults: list[Fault] = []
     for _ in range(rng.choice((2, 4, 6))):
@@ -201,7 +201,7 @@ def _damages(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault, ..
     return tuple(fault for fault in faults if fault.at_ms < heal_ms)
 
 
-def _silences(rng: random.Random, clients: int, heal_ms: int) -> tuple[Fault, ...]:
+def _client_partitions(rng: random.Random, clients: int, heal_ms: int) -> tuple[Fault, ...]:
     """Clients that hear nothing for so long that they connect anew, and keep their sessions."""
     return tuple(
         Fault(
@@ -230,7 +230,7 @@ def _stalls(rng: random.Random, clients: tuple[ClientPlan, ...], heal_ms: int) -
 
 def _other_releases(seed: int, replicas: int, heal_ms: int) -> tuple[int, tuple[Fault, ...]]:
     """Choose how many replicas begin with release 0.1.0, and which releases are installed later."""
-    releases, first = stream(seed, "releases"), stream(seed, "first release")
+    releases, first = seeded_rng(seed, "releases"), seeded_rng(seed, "first release")
     if first.random() < FIRST_RELEASE_SHARE:
         count = first.choice((1, replicas, replicas, replicas))
         changes = _releases(first, replicas, heal_ms, "first", first.choice(("this", "this", "next")))
@@ -326,7 +326,7 @@ def _store_bytes_max(rng: random.Random) -> int:
     return rng.choice((4000, 8000, 20_000)) if rng.random() < SMALL_STORE_SHARE else 0
 
 
-def _comebacks(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fault, ...]:
+def _leadership_round_trips(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fault, ...]:
     """Leaders that hand over and soon lead again, while a far replica still answers what they sent before."""
     faults: list[Fault] = []
     for _ in range(rng.choice((1, 2, 3)) if settings.replicas > 1 else 0):
@@ -355,17 +355,17 @@ def _long_snapshots(rng: random.Random, settings: Settings, clients: tuple[Clien
     )
 
 
-def _idle(plain: Scenario, rng: random.Random) -> Scenario:
+def _idle(base: Scenario, rng: random.Random) -> Scenario:
     """Return a run in which hardly anything happens but that variables reach the end of their time."""
     heal_ms = rng.choice((6000, 9000, 12_000))
     faults = [
         Fault(at_ms=rng.randrange(500, heal_ms), kind=kind, target="leader", last_ms=rng.choice((100, 1000)))
         for kind in rng.choice(((), (), ("crash",), ("transfer",), ("crash", "transfer")))
-        if plain.settings.replicas > 1
+        if base.settings.replicas > 1
     ]
     return msgspec.structs.replace(
-        plain,
+        base,
         clients=idle_clients(rng, heal_ms),
-        faults=in_order(faults),
+        faults=sort_faults(faults),
         heal_ms=heal_ms,
     )

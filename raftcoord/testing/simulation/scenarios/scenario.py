@@ -111,7 +111,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     options: dict[str, Any] = {}
 
 
-def in_order(faults: Iterable[Fault]) -> tuple[Fault, ...]:
+def sort_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     """Return faults as a scenario has them: by the time at which they begin."""
     return tuple(sorted(faults, key=lambda fault: fault.at_ms))
 

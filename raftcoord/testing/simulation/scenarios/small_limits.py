@@ -10,12 +10,12 @@ import random
 from raftcoord.testing.simulation.scenarios.knobs import BOUNDS, REPLICA_LIMITS, STORE_BOUNDS
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan
 from raftcoord.testing.simulation.workload import largest_request_bytes
-from raftcoord.testing.world.scheduler import stream
+from raftcoord.testing.world.scheduler import seeded_rng
 
 
 def small_bounds(seed: int, share: float = 0.2) -> dict[str, int]:
     """Choose how much is done at a time, and at once; each bound is small in this share of the seeds."""
-    draws = ((name, bound, stream(seed, "bound", name)) for name, bound in BOUNDS.items())
+    draws = ((name, bound, seeded_rng(seed, "bound", name)) for name, bound in BOUNDS.items())
     return {name: rng.choice(bound.small) for name, bound, rng in draws if rng.random() < share}
 
 
@@ -26,7 +26,7 @@ def small_store(seed: int, clients: tuple[ClientPlan, ...], share: float = 0.25)
     """
     small = {name: bound.small for name, bound in STORE_BOUNDS.items()}
     small |= {name: values for name, (_, values) in REPLICA_LIMITS.items() if values}
-    draws = ((name, values, stream(seed, "store", name)) for name, values in small.items())
+    draws = ((name, values, seeded_rng(seed, "store", name)) for name, values in small.items())
     steps = [step for plan in clients for thread in plan.threads for step in thread]
     needed = {
         "sessions": len(clients),
@@ -41,8 +41,8 @@ def small_store(seed: int, clients: tuple[ClientPlan, ...], share: float = 0.25)
 
 def ttl_bound(rng: random.Random, clients: tuple[ClientPlan, ...]) -> dict[str, int]:
     """Return a bound of the replicas that gives some clients another time to live than they ask for."""
-    wishes = [plan.ttl_ms for plan in clients]
-    shortest, longest = min(wishes), max(wishes)
+    requested_ttls_ms = [plan.ttl_ms for plan in clients]
+    shortest, longest = min(requested_ttls_ms), max(requested_ttls_ms)
     if shortest == longest:
         return {"replica_ttl_ms_min": 2 * longest}
     return {"replica_ttl_ms_max": shortest} if rng.random() < 0.7 else {"replica_ttl_ms_min": longest}
