@@ -1,6 +1,6 @@
 """To which cluster each replica belongs that has answered.
 
-The founders say it (`protocol/founders.py`). Replicas of release 0.1.0 do not tell them. They belong to those
+The founders say it (`protocol/cluster_identity.py`). Replicas of release 0.1.0 do not tell them. They belong to those
 with whom they are connected. If one of them is connected with nobody, it counts as a member of the others
 unless that is impossible.
 
@@ -15,8 +15,8 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
+from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.errors import RequestImpossible
-from raftcoord.protocol.founders import describe_cluster
 
 Status: TypeAlias = dict[str, Any]  # as a replica answers
 _K = TypeVar("_K")

@@ -20,7 +20,7 @@ from typing import Final
 
 from raftcoord.backup.backup_file import PART_SUFFIX, Backup, BackupError, BackupInfo, open_backup
 from raftcoord.backup.restore import format_utc_time
-from raftcoord.protocol.founders import describe_cluster
+from raftcoord.protocol.cluster_identity import describe_cluster
 
 
 @dataclass(frozen=True, slots=True)

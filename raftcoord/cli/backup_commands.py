@@ -25,8 +25,8 @@ from raftcoord.cli.operator import make_admin, operator_options
 from raftcoord.cli.options import Duration, combine_options
 from raftcoord.cli.output import echo, echo_best_effort
 from raftcoord.console.texts import name_text
+from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.errors import RaftcoordError
-from raftcoord.protocol.founders import describe_cluster
 from raftcoord.runtime.clock import wall_clock_ms
 
 RETRY_S: Final = 60.0  # after a backup failed, if --every is longer than that

@@ -14,7 +14,7 @@ from raftcoord.cli.tables import make_table, table_console
 from raftcoord.console.commands import DEFAULT_FORMATTER, CommandFormatter
 from raftcoord.console.health import find_problems, replica_label, replica_role
 from raftcoord.console.texts import json_text
-from raftcoord.protocol.founders import describe_cluster
+from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.sanitize import escape_controls
 
 _QUOTA_NOTES = {

@@ -23,7 +23,7 @@ from typing import Any, Final, Self, TypeVar
 
 from raftcoord.admin.clusters import find_leader
 from raftcoord.admin.observer import ObserveError, RequestRefused, fetch_status
-from raftcoord.local.cluster_folder import ClusterDirectory, ClusterSettings, DirectoryError
+from raftcoord.local.cluster_directory import ClusterDirectory, ClusterSettings, DirectoryError
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.ports import ReservedPort, reserve
 from raftcoord.local.replica_process import STOP_WAIT_S, ProcessState, ReplicaProcess

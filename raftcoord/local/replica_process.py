@@ -18,7 +18,7 @@ from enum import Enum
 from pathlib import Path
 from typing import BinaryIO
 
-from raftcoord.local.cluster_folder import write_private
+from raftcoord.local.cluster_directory import write_private
 from raftcoord.local.lifeline import Lifeline
 
 LOG_BYTES_MAX = 16 * 1024 * 1024  # a longer log is truncated when the replica starts

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftcoord.local.cluster_folder import protect_from_tmpfiles
+from raftcoord.local.cluster_directory import protect_from_tmpfiles
 from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.local.ports import listener_uids
 from raftcoord.runtime.file_lock import try_lock

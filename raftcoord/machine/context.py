@@ -28,7 +28,7 @@ from raftcoord.machine.sizes import (
     size_of_stored,
 )
 from raftcoord.machine.snapshot import CopyOnWrite, SnapshotObject
-from raftcoord.machine.waiting import (
+from raftcoord.machine.wait_queue import (
     BROADCAST_EXEMPT_WAITERS,
     BROADCAST_WAITERS_MAX,
     WAIT_QUEUE_LENGTH_MAX,

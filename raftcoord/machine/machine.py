@@ -41,11 +41,11 @@ from raftcoord.machine.snapshot import (
     write_slices,
 )
 from raftcoord.machine.tokens import Tokens
-from raftcoord.protocol import fullness
+from raftcoord.protocol import quota
 from raftcoord.protocol.authorization import OpenTokenSession
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.requests import DECODE_ERRORS, Command, Operations, entry_decoder
 from raftcoord.protocol.sessions import (
     Cancel,
@@ -204,17 +204,17 @@ class Machine:
     @property
     def quota_state(self) -> QuotaState:
         """How full the store is, as the log says."""
-        return QuotaState(self._context.metadata.get(fullness.QUOTA_STATE_KEY, 0))
+        return QuotaState(self._context.metadata.get(quota.QUOTA_STATE_KEY, 0))
 
     @property
     def store_limit(self) -> int | None:
         """The limit of the store that the log names, 0 for none; None if it names none yet."""
-        return self._context.metadata.get(fullness.STORE_LIMIT_KEY)
+        return self._context.metadata.get(quota.STORE_LIMIT_KEY)
 
     @property
     def counts_detected_limits(self) -> bool:
         """Whether limits of the store count that were only detected (`SetStoreLimit`)."""
-        return bool(self._context.metadata.get(fullness.DETECTED_LIMITS_KEY))
+        return bool(self._context.metadata.get(quota.DETECTED_LIMITS_KEY))
 
     def next_deadline_ms(self) -> int | None:
         """Return the time at which a batch, even an empty one, would change an object; None: never.
@@ -296,7 +296,7 @@ class Machine:
         if session.is_reader and not self._has_room_for_reader(session, operation):
             context.account_results(session)
             return _READER_QUOTA_EXCEEDED
-        if context.metadata.get(fullness.QUOTA_STATE_KEY) and self.quota_state.rejects(operation.stores):
+        if context.metadata.get(quota.QUOTA_STATE_KEY) and self.quota_state.rejects(operation.stores):
             result = _STORE_FULL  # behind the stored answers: what took effect is never told to be refused
         else:
             result = handler(session, sequence, operation)
@@ -331,12 +331,12 @@ class Machine:
         return DONE
 
     def _set_quota_state(self, operation: SetFullness) -> Result:
-        self._context.metadata[fullness.QUOTA_STATE_KEY] = operation.fullness
+        self._context.metadata[quota.QUOTA_STATE_KEY] = operation.fullness
         return DONE
 
     def _set_store_limit(self, operation: SetStoreLimit) -> Result:
-        self._context.metadata[fullness.STORE_LIMIT_KEY] = operation.bytes_max
-        self._context.metadata[fullness.DETECTED_LIMITS_KEY] = int(operation.counts_detected)
+        self._context.metadata[quota.STORE_LIMIT_KEY] = operation.bytes_max
+        self._context.metadata[quota.DETECTED_LIMITS_KEY] = int(operation.counts_detected)
         return DONE
 
     # Sessions.

@@ -16,7 +16,7 @@ from raftcoord.machine.session import Loan, Session
 from raftcoord.machine.sizes import FIXED_SIZE_TYPES, OBJECT_BYTES, size_of
 from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.table import Table
-from raftcoord.machine.waiting import Waiter, Waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, ReadOperation, ReadOrWaitOperation
 from raftcoord.protocol.requests import operation_converter

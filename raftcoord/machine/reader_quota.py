@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from raftcoord.machine.session import Session
-from raftcoord.protocol.fullness import STORE_LIMIT_KEY
+from raftcoord.protocol.quota import STORE_LIMIT_KEY
 
 ROOM_BYTES_MIN: Final = 16 * 1024 * 1024  # some 10,000 calls of one token can wait in a half of it
 STORE_LIMIT_DIVISOR: Final = 4  # it is the limit of the store, divided by this, if that is more

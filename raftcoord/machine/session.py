@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from raftcoord.machine.outcome import STALE, WAITING, Result
 from raftcoord.machine.sizes import FIXED_SIZE_TYPES, SLOT_BYTES, size_of
-from raftcoord.machine.waiting import Kind, Waiter
+from raftcoord.machine.wait_queue import Kind, Waiter
 from raftcoord.protocol.operation import Operation
 
 OPEN_SEQUENCES_MAX: Final = 100_000

@@ -19,7 +19,7 @@ from typing import Final
 
 from raftcoord.machine.context import Context
 from raftcoord.machine.session import Hold, Session
-from raftcoord.machine.waiting import Kind
+from raftcoord.machine.wait_queue import Kind
 from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE
 
 RELEASED_PER_BATCH_MAX: Final = 1000  # objects, and as many waits; more would hold up calls and heartbeats

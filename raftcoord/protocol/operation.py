@@ -79,7 +79,7 @@ class Operation(Struct, Generic[ResultT], array_like=True, forbid_unknown_fields
         hint: what the client logs if an endless wait lasts: for one that may wait for nothing by mistake.
         since: the version of the cluster from which on it may be logged (`versions.py`). Only the leader
             checks that, before the log: if each replica judged for itself, their states could differ.
-        stores: decides whether a full store refuses it (see `fullness.py`).
+        stores: decides whether a full store refuses it (see `quota.py`).
     """
 
     label: ClassVar[str] = "operation"

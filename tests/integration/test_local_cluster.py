@@ -19,7 +19,7 @@ from waiting import eventually
 
 from raftcoord import Client, Pub, Sub, TopicDeleted
 from raftcoord.admin.observer import ObserveError
-from raftcoord.local.cluster_folder import ClusterDirectory
+from raftcoord.local.cluster_directory import ClusterDirectory
 from raftcoord.local.lifeline import Lifeline
 from raftcoord.local.local_cluster import LocalCluster, LocalClusterError
 from raftcoord.local.ports import reserve
@@ -270,7 +270,7 @@ def test_a_cluster_is_not_ready_because_another_one_answers_on_its_ports(
 def test_a_kept_folder_belongs_to_one_cluster_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftcoord.local.cluster_folder.LOCK_WAIT_S", 0.1)
+    monkeypatch.setattr("raftcoord.local.cluster_directory.LOCK_WAIT_S", 0.1)
     with LocalCluster(1, tmp_path) as first:
         identity = first.status(0)["identity"]
         address = first.address

@@ -31,8 +31,8 @@ from random_operations import (
 from raftcoord.machine import Applied, Machine
 from raftcoord.objects.kinds import KINDS
 from raftcoord.objects.queue.operations import Claim, ClaimMany
-from raftcoord.protocol.fullness import QuotaState
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ExpireSessions, OpenSession
 

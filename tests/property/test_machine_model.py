@@ -34,7 +34,7 @@ from raftcoord.objects.queue.operations import ALL, RETRY_DELAY_MS_MAX, Get
 from raftcoord.objects.store.operations import Commit
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import QuotaState, SetFullness
+from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.requests import Command
 from raftcoord.protocol.sessions import ClientNames, ExpireSessions, OpenSession
 from raftcoord.protocol.versions import THIS_RELEASE

@@ -16,8 +16,8 @@ from raftcoord.objects.semaphore.operations import Status
 from raftcoord.protocol.errors import NotHolder, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
 from raftcoord.testing.simulation.checked_world import CheckedWorld
+from raftcoord.testing.simulation.client_objects import BelievedGrant, ClientObjects
 from raftcoord.testing.simulation.clients import ClientHost
-from raftcoord.testing.simulation.objects import BelievedGrant, ClientObjects
 from raftcoord.testing.simulation.records import Outcome
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step
 from raftcoord.testing.simulation.simulation import simulate

@@ -29,10 +29,10 @@ from raftcoord.testing.raft_checks.read_index import (
 from raftcoord.testing.simulation import checked_world
 from raftcoord.testing.simulation.checked_host import CheckedHost
 from raftcoord.testing.simulation.checked_world import CheckedWorld
+from raftcoord.testing.simulation.client_objects import BelievedGrant
 from raftcoord.testing.simulation.clients import ClientHost
 from raftcoord.testing.simulation.faults import nemesis
 from raftcoord.testing.simulation.faults.bit_rot import BitFlip
-from raftcoord.testing.simulation.objects import BelievedGrant
 from raftcoord.testing.simulation.scenarios.scenario import Scenario
 from raftcoord.testing.simulation.simulation import simulate
 from raftcoord.testing.world.faulty_disk import FaultyDisk, Inode

@@ -18,7 +18,7 @@ from raftcoord.machine.context import Context
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.waiting import Waiter, Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters
 from raftcoord.objects.barrier.operations import Arrive, Break, Leave, Reset, Status
 from raftcoord.protocol.errors import Code
 

@@ -16,7 +16,7 @@ from raftcoord.machine.context import Context
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import DONE, OK, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.waiting import Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.event.operations import Clear, IsSet, Set, Wait
 from raftcoord.protocol.errors import Code
 

@@ -26,7 +26,7 @@ from raftcoord.machine.context import TOO_MANY_WAITERS, Context
 from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectView
 from raftcoord.machine.outcome import DONE, OK, UPGRADE_NEEDED, WAITING, Result
 from raftcoord.machine.session import Session
-from raftcoord.machine.waiting import Waiter, Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters
 from raftcoord.objects.limit.operations import GiveBack, Take, Until
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code

@@ -32,7 +32,7 @@ from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import OBJECT_BYTES, SLOT_BYTES, size_of
 from raftcoord.machine.snapshot import SnapshotObject
 from raftcoord.machine.table import Table
-from raftcoord.machine.waiting import Waiter, Waiters, list_waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters, list_waiters
 from raftcoord.objects.lock.operations import Acquire, Release, Status
 from raftcoord.objects.lock.operations import Waiters as ListWaiters
 from raftcoord.protocol.operation import HOLDERS_MAX

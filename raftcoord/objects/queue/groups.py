@@ -20,7 +20,7 @@ from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind
 from raftcoord.machine.outcome import OK, WAITING, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES
-from raftcoord.machine.waiting import Waiter, Waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters
 from raftcoord.objects.queue.items import Claim
 from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, Options
 from raftcoord.objects.queue.queue import Queue

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.sizes import size_of as size_of_field
-from raftcoord.machine.waiting import Kind
+from raftcoord.machine.wait_queue import Kind
 
 _LEGACY_POSITION_BASE: Final = -(2**61)  # as a position
 _LOAN_BYTES: Final = SLOT_BYTES + size_of_field([0, "queues", [b"", 0, 0, []]])
@@ -38,7 +38,7 @@ BareItem: TypeAlias = "bytes | TrackedItem | LabelledItem"  # nearly all of them
 
 
 class PositionedItem(NamedTuple):
-    """An item with its place in the line (see `line.py`); only clusters of version 3 have these.
+    """An item with its place in the line (see `ready_items.py`); only clusters of version 3 have these.
 
     Attributes:
         expires_ms: when it is dropped if it waits; 0 for never.

@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.sorted_list import SortedList
-from raftcoord.machine.waiting import Waiter, Waiters, encode_waiters, list_waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters, list_waiters
 from raftcoord.objects.queue.items import (
     Claim,
     DelayedItem,
@@ -28,8 +28,8 @@ from raftcoord.objects.queue.items import (
     size_of,
     without_position,
 )
-from raftcoord.objects.queue.line import ReadyItems
 from raftcoord.objects.queue.operations import NO_OPTIONS, Get, Options, TimedOptions
+from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 

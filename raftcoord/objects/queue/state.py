@@ -23,7 +23,7 @@ from raftcoord.machine.outcome import DONE, NOT_HOLDER, OK, UPGRADE_NEEDED, Resu
 from raftcoord.machine.session import Loan as BaseLoan
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
-from raftcoord.machine.waiting import Waiter, Waiters, list_waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters, list_waiters
 from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
     Claim,
@@ -66,7 +66,7 @@ from raftcoord.objects.queue.operations import (
 )
 from raftcoord.objects.queue.operations import Claim as ClaimItem
 from raftcoord.objects.queue.queue import DedupKeys, Queue
-from raftcoord.protocol import fullness
+from raftcoord.protocol import quota
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import HOLDERS_MAX
 from raftcoord.protocol.versions import (
@@ -486,7 +486,7 @@ class Queues(ObjectKind[Queue]):
             queue = self.add(name, Queue(name, incarnation, self.context.cow.generation))
         else:
             self.context.touch(queue)
-        if declared is not None and not self.context.metadata.get(fullness.QUOTA_STATE_KEY):
+        if declared is not None and not self.context.metadata.get(quota.QUOTA_STATE_KEY):
             self.set_options(queue, queue.options.with_defaults(declared))
         return queue
 

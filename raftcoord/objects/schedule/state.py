@@ -26,7 +26,7 @@ from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, O
 from raftcoord.machine.outcome import OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
-from raftcoord.machine.waiting import Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.queue import items
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.schedule.operations import (
@@ -42,7 +42,7 @@ from raftcoord.objects.schedule.operations import (
     headers_of,
     item_of,
 )
-from raftcoord.protocol import fullness
+from raftcoord.protocol import quota
 from raftcoord.protocol.errors import Code
 
 QUEUED_MAX: Final = 10_000  # what is kept puts nothing into a longer queue: perhaps nobody reads it
@@ -248,7 +248,7 @@ class Schedules(ObjectKind[Schedule]):
     def blocking_code(self, schedule: Schedule, count: int) -> int:
         """Return the code of what stands against so many items now; 0 if nothing does."""
         definition = schedule.definition
-        if self.context.metadata.get(fullness.QUOTA_STATE_KEY):
+        if self.context.metadata.get(quota.QUOTA_STATE_KEY):
             return int(Code.STORE_FULL)
         if not self.is_permitted(schedule):
             return int(Code.DENIED)

@@ -21,7 +21,7 @@ from raftcoord.machine.object_kind import HOLDERS_SHOWN_MAX, TOO_MANY_OBJECTS, O
 from raftcoord.machine.outcome import DONE, HELD, NOT_HOLDER, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES
-from raftcoord.machine.waiting import Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
 from raftcoord.protocol.errors import Code
 

@@ -21,7 +21,7 @@ from raftcoord.machine.outcome import BEHIND, OK, UPGRADE_NEEDED, Result
 from raftcoord.machine.revision_times import RevisionTimes
 from raftcoord.machine.session import Session
 from raftcoord.machine.snapshot import SnapshotObject
-from raftcoord.machine.waiting import Waiter
+from raftcoord.machine.wait_queue import Waiter
 from raftcoord.objects.queue.operations import Put
 from raftcoord.objects.store.listing import names_in_order
 from raftcoord.objects.store.operations import (
@@ -44,8 +44,8 @@ from raftcoord.objects.variable.operations import Set
 from raftcoord.objects.variable.packed import ValueComparator
 from raftcoord.objects.variable.state import Variables
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.folders import prefix_key, prefix_keys_of
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
+from raftcoord.protocol.prefixes import prefix_key, prefix_keys_of
 from raftcoord.protocol.versions import DEFERRED_WAKEUPS_SINCE, TRANSACTION_VALUE_LIMIT_SINCE
 
 _ENTRIES_MAX: Final = 300  # of a page, whatever was asked for

@@ -29,7 +29,7 @@ from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectVi
 from raftcoord.machine.outcome import BEHIND, OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES, size_of
-from raftcoord.machine.waiting import Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.topic.operations import Delete, Publish, Read, Status
 from raftcoord.protocol.errors import Code
 

@@ -21,7 +21,7 @@ from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind, ObjectVi
 from raftcoord.machine.outcome import OK, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import OBJECT_BYTES
-from raftcoord.machine.waiting import Waiter, Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiter, Waiters, encode_waiters
 from raftcoord.objects.variable.operations import (
     Add,
     CompareAndSet,

@@ -43,8 +43,8 @@ from raftcoord.objects.queue.operations import Items
 from raftcoord.objects.store.operations import Changes, Find, List, TimeOfDay
 from raftcoord.objects.topic.operations import Read, Status
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.folders import prefix_key, prefix_keys_of
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.prefixes import prefix_key, prefix_keys_of
 from raftcoord.protocol.requests import LONG_POLL_S, ReceivedRequest
 from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.server.api.read_barrier import ReadBarrier

@@ -2,7 +2,7 @@
 
 The store is full when it holds more than the limit that counts (`server/host/store_limit.py`), or when no majority of the
 replicas has room for its next snapshot. The state machine then refuses to store more, on all replicas
-(`protocol/fullness.py`).
+(`protocol/quota.py`).
 
 Invariants:
   1. Nothing is refused here. If a client repeats a command which has taken effect, it must get the first
@@ -21,8 +21,8 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.machine import Machine
-from raftcoord.protocol.fullness import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.operation import LeaderOperation
+from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.requests import Command
 from raftcoord.raft.interface import Engine
 from raftcoord.runtime import Clock

@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from raftcoord.protocol.addresses import is_loopback, parse_address
-from raftcoord.protocol.fullness import QuotaState
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.runtime import Network
 from raftcoord.runtime.load_shedding import from_busiest_host, peer_host
 from raftcoord.runtime.tls import Certificate, channel_binding

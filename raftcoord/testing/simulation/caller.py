@@ -24,7 +24,7 @@ from raftcoord.protocol.errors import (
     StoreFull,
     UnsupportedVersion,
 )
-from raftcoord.testing.simulation.objects import ClientObjects
+from raftcoord.testing.simulation.client_objects import ClientObjects
 from raftcoord.testing.simulation.records import Outcome, Record
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Step
 from raftcoord.testing.world.process import SimClock

@@ -21,9 +21,9 @@ from raftcoord.runtime import Runtime
 from raftcoord.sync.client import clients_in_use
 from raftcoord.testing.simulation.caller import Caller
 from raftcoord.testing.simulation.checks.oracle import Oracle
+from raftcoord.testing.simulation.client_objects import BelievedGrant, ClientObjects
 from raftcoord.testing.simulation.faults.tokens import token_of
 from raftcoord.testing.simulation.kinds import CALLS
-from raftcoord.testing.simulation.objects import BelievedGrant, ClientObjects
 from raftcoord.testing.simulation.records import Outcome, Record
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan
 from raftcoord.testing.world.disk import HostDisk, ProcessDisk

@@ -17,7 +17,7 @@ from raftcoord.testing.simulation.checked_world import CheckedWorld
 from raftcoord.testing.simulation.faults.disaster_recovery import RecoveryWorld
 from raftcoord.testing.simulation.faults.nemesis import ALL_MOMENTS, FAULTS
 from raftcoord.testing.simulation.kinds import CALLS
-from raftcoord.testing.simulation.kinds.recipes import with_host_clocks
+from raftcoord.testing.simulation.kinds.election import with_host_clocks
 from raftcoord.testing.simulation.os_patches import with_http, with_os_patches
 from raftcoord.testing.simulation.scenarios.generate import generate
 from raftcoord.testing.simulation.scenarios.knobs import REPLICA_LIMITS, TUNABLE, tuned

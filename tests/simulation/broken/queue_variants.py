@@ -17,9 +17,9 @@ from raftcoord.objects.queue.items import (
     value_of,
     without_position,
 )
-from raftcoord.objects.queue.line import ReadyItems
 from raftcoord.objects.queue.operations import Options
 from raftcoord.objects.queue.queue import DedupKeys, Queue
+from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.objects.queue.state import Queues
 
 # Claims.

@@ -9,7 +9,7 @@ from broken.registry import patched, variant
 from raftcoord.machine import Machine
 from raftcoord.machine.object_kind import ObjectKind
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import QuotaState
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.requests import UndecodedRequest
 from raftcoord.raft.compaction import Compaction
 from raftcoord.server import runner

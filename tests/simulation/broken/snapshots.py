@@ -10,7 +10,7 @@ from broken.registry import Unsynced, patched, variant
 from raftcoord.machine.machine import Machine
 from raftcoord.machine.session import Session
 from raftcoord.machine.snapshot import CopyOnWrite
-from raftcoord.machine.waiting import Waiters, encode_waiters
+from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.queue import queue
 from raftcoord.objects.variable import state as variable
 from raftcoord.raft.compaction import Compaction

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.local.cluster_folder import ClusterDirectory
+from raftcoord.local.cluster_directory import ClusterDirectory
 from raftcoord.local.shared_cluster import register_cluster
 from raftcoord.runtime import RealDisk
 from raftcoord.storage.journal.journal import Journal

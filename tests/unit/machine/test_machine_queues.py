@@ -16,8 +16,8 @@ from raftcoord.objects.queue.queue import GET_BYTES_MAX
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
-from raftcoord.protocol.fullness import QuotaState, SetFullness
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX, SEQUENCE_MAX, Operation
+from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.sessions import Cancel
 from raftcoord.protocol.values import VALUE_BYTES_MAX
 

@@ -21,9 +21,9 @@ from raftcoord.protocol.authorization import (
 )
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import SetStoreLimit
 from raftcoord.protocol.operation import LeaderOperation
 from raftcoord.protocol.permissions import Permissions
+from raftcoord.protocol.quota import SetStoreLimit
 from raftcoord.protocol.sessions import Cancel, CloseSession, Confirm
 from raftcoord.protocol.tokens import SEAL_BYTES
 

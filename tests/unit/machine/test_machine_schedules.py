@@ -24,7 +24,7 @@ from raftcoord.objects.variable.operations import Get as Read
 from raftcoord.objects.variable.operations import Set
 from raftcoord.protocol.cluster import RaiseVersion
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import QuotaState, SetFullness
+from raftcoord.protocol.quota import QuotaState, SetFullness
 from raftcoord.protocol.values import pack_value, unpack_value
 
 NAME, JOBS = b"\xa4tick", b"\xa4jobs"

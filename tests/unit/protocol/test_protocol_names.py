@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftcoord.protocol.errors import ValueTooLarge
-from raftcoord.protocol.folders import prefix_key, prefix_keys_of
+from raftcoord.protocol.prefixes import prefix_key, prefix_keys_of
 from raftcoord.protocol.values import NAME_BYTES_MAX, Name, pack_name
 
 

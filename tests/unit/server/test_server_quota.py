@@ -19,7 +19,7 @@ from raftcoord.objects.lock import operations as lock
 from raftcoord.objects.queue import operations as queue
 from raftcoord.objects.variable import operations as variable
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import QuotaState
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.versions import THIS_RELEASE, Release
 from raftcoord.raft.interface import PeerStatus
 from raftcoord.runtime import Runtime

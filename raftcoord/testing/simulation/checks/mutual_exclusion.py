@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, Protocol
 
 from raftcoord.protocol.errors import NotHolder, OutcomeUnknown, RaftcoordError
 from raftcoord.testing.simulation.caller import Caller
-from raftcoord.testing.simulation.objects import BelievedGrant
+from raftcoord.testing.simulation.client_objects import BelievedGrant
 from raftcoord.testing.simulation.records import Outcome, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation

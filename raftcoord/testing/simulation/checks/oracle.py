@@ -23,8 +23,8 @@ from raftcoord.objects.schedule.operations import TakeTurns
 from raftcoord.objects.store.operations import Commit
 from raftcoord.protocol.authorization import OpenTokenSession
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
+from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.requests import Command, entry_decoder
 from raftcoord.protocol.sessions import CloseSession, ExpireSessions, OpenSession
 from raftcoord.testing.simulation.kinds import MODELS

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from raftcoord.machine import Machine
-from raftcoord.protocol.fullness import QuotaState
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.testing.raft_checks.probe import size_of_store, state_of, untracked_deadlines
 from raftcoord.testing.simulation.checks.oracle import Oracle
 from raftcoord.testing.simulation.model.store import compare

@@ -22,16 +22,16 @@ from raftcoord.objects.kinds import KINDS as STATES
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.kinds import (
     backup_files,
-    blocks,
-    commands,
+    cli_commands,
     dask_objects,
+    election,
     multi_change,
     outages,
     read_only_clients,
-    recipes,
     schedule,
     services,
     stale_reads,
+    sync_blocks,
 )
 from raftcoord.testing.simulation.model.store import ObjectKind
 
@@ -45,13 +45,13 @@ MODELS: Final[tuple[type[ObjectKind], ...]] = tuple(model for kind in KINDS for 
 THEMES: Final[tuple[Theme, ...]] = tuple(theme for kind in KINDS for theme in kind.themes)
 EXTRA_CALL_MODULES: Final = (
     backup_files,
-    blocks,
-    commands,
+    sync_blocks,
+    cli_commands,
     dask_objects,
     read_only_clients,
     stale_reads,
     outages,
-    recipes,
+    election,
     schedule,
     services,
     multi_change,

@@ -12,10 +12,10 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.sessions import Cancel
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.client_objects import numeric_suffix
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.store import Model, ObjectKind, OperationResult, Wait
-from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.records import History, Outcome, Record, group_by_name, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation

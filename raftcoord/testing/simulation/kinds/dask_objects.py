@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from raftcoord.sync.client import clients_in_use
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.client_objects import numeric_suffix
 from raftcoord.testing.simulation.kind import Call
-from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.records import Outcome, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.programs import call_on_thread

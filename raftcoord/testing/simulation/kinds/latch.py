@@ -11,9 +11,9 @@ from raftcoord.objects.latch.handle import LatchDeleted
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.client_objects import numeric_suffix
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.model.store import Model, ObjectKind, OperationResult
-from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.

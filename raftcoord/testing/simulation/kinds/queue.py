@@ -30,11 +30,11 @@ from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.testing import linearizability as search
 from raftcoord.testing.queue_model import Drain, Put, PutMany, QueueModel, Size, Take, TakeBatch
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.client_objects import numeric_suffix
 from raftcoord.testing.simulation.kind import HOLDS_MS, Call, Kind, Theme
 from raftcoord.testing.simulation.kinds.queue_model import Queues
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.store import Model
-from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.records import History, Outcome, Record, operation_of, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from raftcoord.objects.queue import operations as ops
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import QuotaState
 from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.store import (
     ANYTHING,

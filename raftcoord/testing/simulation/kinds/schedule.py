@@ -17,8 +17,8 @@ from raftcoord.objects.queue.operations import PutLabelled
 from raftcoord.objects.schedule import compat_handle
 from raftcoord.objects.schedule import operations as ops
 from raftcoord.protocol.errors import Code, WrongType
-from raftcoord.protocol.fullness import QuotaState
 from raftcoord.protocol.operation import Operation
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.kind import Call, Kind, Theme

@@ -17,6 +17,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
 from raftcoord.testing.simulation.checks.mutual_exclusion import Grant, Share, hold_and_release, query_handle
+from raftcoord.testing.simulation.client_objects import numeric_suffix
 from raftcoord.testing.simulation.kind import HOLDS_MS, Call, Kind, Theme
 from raftcoord.testing.simulation.model.store import (
     NOT_HOLDER,
@@ -26,7 +27,6 @@ from raftcoord.testing.simulation.model.store import (
     ObjectKind,
     OperationResult,
 )
-from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
 # The model.

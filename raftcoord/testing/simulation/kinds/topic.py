@@ -31,9 +31,9 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, Operation
 from raftcoord.protocol.values import pack_name, unpack_value
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.client_objects import numeric_suffix
 from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.model.store import Model, Number, ObjectKind, Offset, OperationResult
-from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.records import History, Outcome, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation

@@ -20,8 +20,8 @@ from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
 from raftcoord.objects.queue.operations import ClaimMany
 from raftcoord.protocol.errors import Code
-from raftcoord.protocol.fullness import QuotaState
 from raftcoord.protocol.operation import Operation, name_of
+from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
 from raftcoord.testing.simulation.model import limits
 

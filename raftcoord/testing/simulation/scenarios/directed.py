@@ -33,13 +33,6 @@ from raftcoord.testing.simulation.scenarios.directed_clients import (
     unread_responses,
     writer,
 )
-from raftcoord.testing.simulation.scenarios.directed_programs import (
-    commands,
-    dask_programs,
-    interrupted_threads,
-    isolated_leaders,
-    program_blocks,
-)
 from raftcoord.testing.simulation.scenarios.directed_readers import (
     followers_read,
     many_names,
@@ -50,12 +43,19 @@ from raftcoord.testing.simulation.scenarios.directed_readers import (
     stale_read_ages,
     stale_reads_during_outage,
 )
-from raftcoord.testing.simulation.scenarios.directed_starts import (
+from raftcoord.testing.simulation.scenarios.directed_startup import (
     faults_during_bootstrap,
     idle_connection_floods,
     interrupted_session_cleanups,
     leadership_round_trips,
     malformed_floods,
+)
+from raftcoord.testing.simulation.scenarios.directed_threads import (
+    commands,
+    dask_programs,
+    interrupted_threads,
+    isolated_leaders,
+    program_blocks,
 )
 from raftcoord.testing.simulation.scenarios.scenario import (
     ClientPlan,

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftcoord.testing.simulation.kinds import THEMES
-from raftcoord.testing.simulation.kinds.recipes import IN_USE
+from raftcoord.testing.simulation.kinds.election import IN_USE
 from raftcoord.testing.simulation.scenarios.scenario import (
     ClientPlan,
     Fault,

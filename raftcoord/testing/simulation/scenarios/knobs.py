@@ -30,7 +30,7 @@ from raftcoord.machine import (
     snapshot,
     sorted_list,
     table,
-    waiting,
+    wait_queue,
 )
 from raftcoord.members import address_book
 from raftcoord.objects.lock import state as locks
@@ -108,7 +108,7 @@ STORE_BOUNDS: Final[dict[str, Bound]] = {
     "sessions": Bound(machine, "SESSIONS_MAX", (1, 2), (limits,)),  # and one for each client
     "objects_of_a_kind": Bound(object_kind, "OBJECTS_PER_KIND_MAX", (1, 2), (limits,)),
     "sequences_of_a_session": Bound(session, "OPEN_SEQUENCES_MAX", (4, 8), (limits,)),
-    "waiters_of_an_object": Bound(waiting, "WAITERS_PER_OBJECT_MAX", (1, 2), (context, limits)),
+    "waiters_of_an_object": Bound(wait_queue, "WAITERS_PER_OBJECT_MAX", (1, 2), (context, limits)),
     "holds_of_a_session": Bound(context, "HOLDS_PER_SESSION_MAX", (1, 3), (limits,)),
     "holders_of_an_object": Bound(queues, "HOLDERS_MAX", (1, 2), (locks, limits)),
     "items_of_a_queue": Bound(queue, "QUEUE_ITEMS_MAX", (3, 5), (limits,)),

@@ -13,9 +13,9 @@ import raftcoord
 from raftcoord.protocol.errors import CallTimeout, RaftcoordError
 from raftcoord.sync.loop_thread import call
 from raftcoord.testing.simulation.caller import Caller, step_timeout_s
+from raftcoord.testing.simulation.client_objects import numeric_suffix
 from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.kinds.store import ACCOUNTS
-from raftcoord.testing.simulation.objects import numeric_suffix
 from raftcoord.testing.simulation.records import Outcome, Record
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.programs import call_on_thread

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftcoord.testing.simulation.kinds.commands import LIST, STATUS
+from raftcoord.testing.simulation.kinds.cli_commands import LIST, STATUS
 from raftcoord.testing.simulation.scenarios.directed_clients import QUICK, random_replica
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Fault, Scenario, Step, sort_faults
 from raftcoord.testing.world.scheduler import seeded_rng
