@@ -295,7 +295,7 @@ def with_os_patches() -> Iterator[None]:
             (observer, "client_context", lambda: client_context() if current_program() is None else _Tls()),
             (
                 observer,
-                "seen_by",
+                "peer_fingerprint",
                 lambda end: end.peer_certificate if isinstance(end, _Socket) else peer_fingerprint(end),
             ),
             (TokenSource, "find", _token),
