@@ -197,24 +197,24 @@ class OrderCheckingBatcher:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._batcher, name)
 
-    def submit(self, on_result: OnResult, *command: Any, bearer: str) -> bool:
+    def submit(self, on_result: OnResult, *command: Any, principal: str) -> bool:
         """See `Batcher.submit`."""
         position = self._submitted + 1
 
         def watched_result(sequence: int, code: int, payload: Any) -> None:
             if position <= self._submitted:  # else it is refused at once, and not logged
-                self._check(self._check_order, bearer, position)
+                self._check(self._check_order, principal, position)
             on_result(sequence, code, payload)
 
-        is_accepted = self._batcher.submit(watched_result, *command, principal=bearer)
+        is_accepted = self._batcher.submit(watched_result, *command, principal=principal)
         self._submitted = position
         return is_accepted
 
-    def _check_order(self, bearer: str, position: int) -> None:
-        if position <= self._applied.get(bearer, 0):
-            text = f"of token {bearer!r}, command {position} is applied after command {self._applied[bearer]}"
+    def _check_order(self, principal: str, position: int) -> None:
+        if position <= self._applied.get(principal, 0):
+            text = f"of token {principal!r}, command {position} is applied after command {self._applied[principal]}"
             raise Violation("commands stay in order", text)
-        self._applied[bearer] = position
+        self._applied[principal] = position
 
 
 class Submitter(Protocol):

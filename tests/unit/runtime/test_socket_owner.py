@@ -48,7 +48,7 @@ def ends(request: pytest.FixtureRequest) -> Iterator[tuple[socket.socket, socket
 
 
 @on_linux
-@pytest.mark.usefixtures("_way")
+@pytest.mark.usefixtures("_select_lookup")
 def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket, socket.socket]) -> None:
     client, accepted = ends
     known = accepted.getpeername(), accepted.getsockname()
@@ -59,7 +59,7 @@ def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket,
 
 
 @on_linux
-@pytest.mark.usefixtures("_way")
+@pytest.mark.usefixtures("_select_lookup")
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can be another user")
 def test_a_socket_of_another_user(ends: tuple[socket.socket, socket.socket]) -> None:
     first, accepted = ends
