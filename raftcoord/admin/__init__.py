@@ -1,1 +1,1 @@
-"""Operating a cluster: its replicas, not its objects. Plain sockets, no session, no event loop."""
+"""The admin client for cluster operations. It uses blocking sockets, with no session or event loop."""

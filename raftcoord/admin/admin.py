@@ -1,9 +1,9 @@
-"""`Admin`: asks the replicas of a cluster, and has the leader carry out what operators want.
+"""`Admin`, the Python API for cluster administration.
 
 Invariants:
-  1. Every request may be repeated: a second one finds its work done, or joins it. So `Admin` sends a request
-     that got no answer to the next leader.
-  2. `discovery.py` finds the replicas and their leader, for this and for all commands.
+  1. Every request is idempotent: a retry finds the work done, or joins the attempt in progress. So `Admin`
+     resends an unanswered request to the next leader.
+  2. `discovery.py` finds the replicas and the leader, both for `Admin` and for all CLI commands.
 """
 
 from __future__ import annotations
@@ -35,25 +35,26 @@ from raftcoord.protocol.tokens import SECRET_BYTES, Token
 if TYPE_CHECKING:
     from raftcoord.backup.backup_file import BackupInfo
 
-VERIFY_TIMEOUT_S: Final = 300.0  # the replicas read all of their states
+VERIFY_TIMEOUT_S: Final = 300.0  # each replica hashes its entire state
 _RETRY_S: Final = 0.1
 
 
 class Upgrade(NamedTuple):
-    """The cluster's version before an upgrade, and after it."""
+    """The cluster version before and after an upgrade."""
 
     before: int
     after: int
 
 
 class Comparison(NamedTuple):
-    """What a comparison of the replicas has found, by their names.
+    """The result of a corruption check, which compares the replicas' state hashes.
 
     Attributes:
-        majority: whether a majority of all replicas agrees. If it does, the `different` ones have stopped.
-        same: those with the state that most of them have.
-        skipped: those that could not take part, for instance because they wrote a snapshot.
-        absent: the voters that are not connected. One may have stopped because its state differs.
+        majority: whether a majority of all replicas agrees. If so, the `different` replicas have stopped.
+        same: the names of the replicas with the most common state.
+        different: the replicas with any other state.
+        skipped: the replicas that could not take part, for example because they were writing a snapshot.
+        absent: the voters that are not connected. One of them may have stopped because its state diverged.
     """
 
     majority: bool
@@ -64,11 +65,12 @@ class Comparison(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    """Who would be refused if everybody needed a token, and what is missing.
+    """A client that would be denied if authentication were enforced.
 
     Attributes:
-        who: the token, or the program without one, and its host.
-        missing: the option of `raftcoord token grant` that permits it, or "a token".
+        who: the token, or the client that has none, and its host.
+        missing: the `raftcoord token grant` option that would permit the request, or "a token".
+        times: how often it would have been denied.
     """
 
     who: str
@@ -77,11 +79,11 @@ class Refusal(NamedTuple):
 
 
 class LastRefusal(NamedTuple):
-    """What a replica has refused a moment ago.
+    """A request that a replica recently denied.
 
     Attributes:
-        token: "" if the client had none; then `who` says which one it was.
-        missing: as in `Refusal`.
+        token: the token's name, or "" if the client had none. `who` then identifies the client.
+        missing: the `raftcoord token grant` option that would permit the request, or "a token".
     """
 
     ago_s: float
@@ -94,15 +96,17 @@ class LastRefusal(NamedTuple):
 
 @public("raftcoord")
 class Admin:
-    """Operates a cluster.
+    """A synchronous client for cluster administration: status, membership, tokens, upgrades and backups.
+
+    Requests that need the leader are retried across failovers. All timeouts are in seconds.
 
     Args:
-        address: the client addresses of its replicas, "host:port,…"; None for those in RAFTCOORD_ADDRESS.
-        token: as for a `Client`.
-        secret: that of the replicas, which permits everything; in place of a token.
+        address: the replicas' client addresses, as "host:port,…". Defaults to RAFTCOORD_ADDRESS.
+        token: an access token, as for `Client`.
+        secret: the cluster secret, in place of a token. It has every permission.
 
     Raises:
-        ValueError: there is no address, or one is invalid, or the token is none.
+        ValueError: no address is given, or an address or the token is malformed.
     """
 
     def __init__(
@@ -114,7 +118,7 @@ class Admin:
     ) -> None:
         given = address or address_from_environment()
         if not given:
-            raise ValueError(f"no address: pass one, or set {ADDRESS_ENVIRONMENT}")
+            raise ValueError(f"no cluster address: pass `address`, or set {ADDRESS_ENVIRONMENT}")
         self.addresses = parse_addresses(given)
         source = TokenSource(token) if secret is None else TokenSource.of_secret(secret)
         self._discovery = Discovery(self.addresses, source)
@@ -123,53 +127,60 @@ class Admin:
         return f"<Admin of {','.join(self.addresses)}>"
 
     def statuses(self, timeout: float = 1.0) -> dict[str, dict[str, Any] | ObserveError]:
-        """Return the status of each replica by address, or why it did not answer.
+        """Return each replica's status by address, or an `ObserveError` if the replica is unreachable.
 
-        All members are asked, whatever addresses this object has: the first answers name them. If these
-        addresses lead to several clusters, the answers are from all of them.
+        All members are queried, including those discovered from the first responses. If the addresses lead to
+        several clusters, the result covers all of them.
 
         Args:
-            timeout: how long to wait for each step of an answer, in seconds. If other replicas are connected
-                with a silent one, it gets more time.
+            timeout: the timeout for each round trip. An unresponsive replica gets more time if its peers are
+                connected to it.
         """
         return self._discovery.statuses(timeout)
 
     def transfer_leadership(self, target: str | None = None, timeout: float = TIMEOUT_S) -> bool:
-        """Let another replica lead: `target`, or the most up-to-date one. Return whether that succeeded."""
+        """Transfer leadership to `target`, or to the most up-to-date follower. Return whether it worked."""
         return bool(self.ask_leader("transfer", target, timeout=timeout))
 
     def end_session(self, session: int, timeout: float = TIMEOUT_S) -> None:
-        """End the session of a client, and release all that it holds. The client is told.
+        """End a client's session, and release everything that it holds. The client is notified.
 
-        Raises: as `transfer_leadership`.
+        Raises:
+            NotConnected: no leader responded in time.
+            Rejected: the leader rejected the request.
         """
         self.ask_leader("session_end", session, timeout=timeout)
 
     def upgrade(self, *, check: bool = False, timeout: float = TIMEOUT_S) -> Upgrade:
-        """Raise the cluster's version to the newest one that all replicas know.
+        """Finalize a rolling upgrade: raise the cluster version to the highest that all replicas support.
 
         Args:
-            check: only return what would happen.
+            check: do a dry run, which only returns what would happen.
 
         Raises:
-            RequestImpossible: a replica runs an older release, or cannot be reached.
+            RequestImpossible: a replica runs an older release, or is unreachable.
         """
         response = self.ask_leader("upgrade", check, timeout=timeout)
         return Upgrade(response["before"], response["after"])
 
     def verify(self, timeout: float = VERIFY_TIMEOUT_S) -> Comparison:
-        """Have all replicas compare their states. If a majority agrees, one that differs stops."""
+        """Run a corruption check: compare the state hashes of all replicas.
+
+        If a majority agrees, any replica that differs from it stops.
+        """
         response = self.ask_leader("verify", timeout=timeout)
         names = (tuple(response[key]) for key in ("same", "different", "skipped", "absent"))
         return Comparison(response["majority"], *names)
 
-    # Members. Every method returns when its change, or the order for it, is committed.
+    # Membership. Each change returns once it, or the request for it, is committed.
 
     def members(self, timeout: float = 1.0) -> list[dict[str, Any]]:
-        """Return all members, and the replicas that may join, as the leader sees them if there is one.
+        """Return the members and the replicas that are expected to join, as the leader sees them.
+
+        Without a leader, the list comes from the most up-to-date replica.
 
         Raises:
-            NotConnected: no replica answered.
+            NotConnected: no replica responded.
             RequestImpossible: the addresses lead to several clusters.
         """
         responses = self.statuses(timeout)
@@ -179,42 +190,46 @@ class Admin:
     def add_member(
         self, name: str, peer: str, *, learner: bool = False, timeout: float = TIMEOUT_S
     ) -> list[str]:
-        """Let a new replica join, which has the members under `peers` or `join`. Return warnings.
+        """Allow a new replica to join the cluster, and return any warnings.
 
-        It copies the data without a vote first, and becomes a voter by itself once it keeps up.
+        The new replica must list the members in `peers` or `join`. It starts without a vote, and is promoted
+        to voter automatically once it has caught up.
 
         Args:
-            peer: its peer address, "host:port".
-            learner: it never gets a vote, and only reads along.
+            peer: its peer address, as "host:port".
+            learner: keep it as a learner, which receives the log but never votes.
 
         Raises:
-            RequestImpossible: the name is taken, or there are too many members.
+            RequestImpossible: the name is taken, or the cluster has too many members.
         """
         return self._change_membership("member_add", name, peer, learner, timeout=timeout)
 
     def remove_member(self, name: str, timeout: float = TIMEOUT_S) -> list[str]:
-        """Remove a member for good, or withdraw the order that it may join. Return warnings.
+        """Permanently remove a member, or cancel a pending `add_member`. Return any warnings.
 
         Raises:
-            RequestImpossible: there is no such member, or too few of the others answer.
+            RequestImpossible: there is no such member, or too few of the other members are reachable.
         """
-        if ":" in name:  # the address of a replica that is expected in the place of a member
+        if ":" in name:  # the peer address of a pending replacement
             name = self._canonical_peer_address(name, lambda member: bool(member["standing"] == "expected"))
         return self._change_membership("member_remove", name, timeout=timeout)
 
     def replace_member(self, name: str, peer: str, timeout: float = TIMEOUT_S) -> list[str]:
-        """Let a new replica at a peer address take the name and the place of a member. Return warnings.
+        """Replace a member with a new replica of the same name at address `peer`. Return any warnings.
 
-        The old one is removed when the new one keeps up; it may be lost already.
+        The old member, which may already be lost, is removed once the new one has caught up.
 
         Raises:
-            RequestImpossible: there is no such member, or it is being replaced already.
+            RequestImpossible: there is no such member, or it is already being replaced.
         """
         peer = self._canonical_peer_address(peer, lambda member: name in (member["name"], member["id"]))
         return self._change_membership("member_replace", name, peer, timeout=timeout)
 
     def move_member(self, name: str, peer: str, timeout: float = TIMEOUT_S) -> list[str]:
-        """Tell the others the new peer address of a member. It tells them itself if it reaches any of them.
+        """Change a member's peer address, and return any warnings.
+
+        This is needed only if the member cannot reach any peer. Otherwise it announces its new address
+        itself.
 
         Raises:
             RequestImpossible: there is no such member.
@@ -222,11 +237,12 @@ class Admin:
         return self._change_membership("member_move", name, peer, timeout=timeout)
 
     def _canonical_peer_address(self, peer: str, is_wanted: Callable[[dict[str, Any]], bool]) -> str:
-        """Return the peer address of a member as its settings write it, if `peer` is another text for it.
+        """Return the member's configured peer address if `peer` resolves to the same endpoint, else `peer`.
 
-        A replica is let in at the very address that was ordered. One with a new disk has its old settings.
+        Admission compares addresses as strings, and a replica with a new disk still has its old
+        configuration.
         """
-        with contextlib.suppress(NotConnected):  # whoever carries out the change says so, too
+        with contextlib.suppress(NotConnected):  # the membership request reports this too
             known = sorted(
                 {candidate["peer_address"] for candidate in self.members() if is_wanted(candidate)}
             )
@@ -237,10 +253,10 @@ class Admin:
         return peer
 
     def lead_member(self, name: str, timeout: float = TIMEOUT_S) -> None:
-        """Let a member lead, and return when it does.
+        """Transfer leadership to the named member, and wait until it is the leader.
 
         Raises:
-            RequestImpossible: there is no such member with a vote, or it did not take over in time.
+            RequestImpossible: there is no such voter, or it did not become leader in time.
         """
         deadline = time.monotonic() + timeout
         while (member := find_member(self.members(), name))["standing"] == "voter":
@@ -248,21 +264,23 @@ class Admin:
             if member["is_leader"]:
                 return
             if remaining_s <= 0:
-                reason = member["problem"] or f"it lacks {member['behind'] or 0} entries of the log"
-                raise RequestImpossible(f"{name} did not take over within {timeout:g} s: {reason}")
-            with contextlib.suppress(BadRequest):  # it leads since a moment, and does not serve yet
+                reason = member["problem"] or f"it is {member['behind'] or 0} log entries behind"
+                raise RequestImpossible(f"{name} did not become leader within {timeout:g} s: {reason}")
+            with contextlib.suppress(BadRequest):  # it was just elected and is not serving yet
                 self.ask_leader("transfer", member["id"], timeout=remaining_s)
             time.sleep(_RETRY_S)
-        raise RequestImpossible(f"{name} has no vote yet, and cannot lead: it is {member['standing']}")
+        raise RequestImpossible(
+            f"{name} cannot become leader because it is not a voter (standing: {member['standing']})"
+        )
 
     def _change_membership(self, request: str, *arguments: Any, timeout: float) -> list[str]:
-        request_id = secrets.token_hex(8)  # by which a leader knows a request that is repeated
+        request_id = secrets.token_hex(8)  # lets the leader recognize a retry
         return [str(text) for text in self.ask_leader(request, *arguments, request_id, timeout=timeout) or []]
 
-    # Tokens, for who proves one with `admin`, or the `secret`.
+    # Tokens. These methods need a token with the `admin` permission, or the cluster secret.
 
     def tokens(self, timeout: float = TIMEOUT_S) -> list[dict[str, Any]]:
-        """Return the name of each token, what it permits, and how many sessions it has."""
+        """Return each token's name, permissions and number of sessions."""
         return list(self.ask_leader("token_list", timeout=timeout))
 
     def add_token(
@@ -274,17 +292,17 @@ class Admin:
         admin: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> str:
-        """Add a token, and return its text for `Client(token=…)`. Nobody can read that again later.
+        """Create an access token, and return the string for `Client(token=…)`. It cannot be retrieved later.
 
         Args:
-            read, write: grants: prefixes of names that end with `/`, whole names, or `*` for all. Writing
-                includes reading.
-            admin: it permits to administer the cluster: members, backups, upgrades, tokens.
+            read, write: the names that the token may read or write: prefixes that end in `/`, exact names, or
+                `*` for all. Write permission includes read permission.
+            admin: allow cluster administration: members, backups, upgrades and tokens.
 
         Raises:
-            ValueError: the name or a grant is not valid.
-            RequestImpossible: there is such a token already, or the replicas have no `secret`.
-            AccessDenied: the token of this administrator has no `admin`.
+            ValueError: the name or a permission pattern is invalid.
+            RequestImpossible: a token with this name exists, or the replicas have no `secret`.
+            AccessDenied: the caller's token lacks the `admin` permission.
         """
         token = Token(name, secrets.token_bytes(SECRET_BYTES))
         self.ask_leader("token_add", name, token.secret, _build_rights(read, write, admin), timeout=timeout)
@@ -299,7 +317,7 @@ class Admin:
         admin: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> None:
-        """Let a token permit more. Raises: as `add_token`."""
+        """Add permissions to a token. Arguments and exceptions are as for `add_token`."""
         self.ask_leader("token_grant", name, _build_rights(read, write, admin), timeout=timeout)
 
     def revoke(
@@ -311,17 +329,18 @@ class Admin:
         admin: bool = False,
         timeout: float = TIMEOUT_S,
     ) -> bool:
-        """Take grants away from a token. Its sessions end, and with them their locks.
+        """Remove permissions from a token. Its sessions end, which releases their locks.
 
-        Returns: whether it had one of these grants.
+        Returns:
+            Whether the token had any of these permissions.
         """
         return bool(self.ask_leader("token_revoke", name, _build_rights(read, write, admin), timeout=timeout))
 
     def rotate_token(self, name: str, *, keep_old: float | str = 0, timeout: float = TIMEOUT_S) -> str:
-        """Give a token a new text, and return it. Sessions and locks stay.
+        """Replace a token's secret, and return the new token string. Sessions and locks are unaffected.
 
         Args:
-            keep_old: how long the old text counts beside the new one, such as "24h".
+            keep_old: how long the old token string stays valid, in seconds or as a duration such as "24h".
         """
         token = Token(name, secrets.token_bytes(SECRET_BYTES))
         keep_ms = parse_delay_ms(keep_old, what="keep_old")
@@ -329,23 +348,26 @@ class Admin:
         return token.text
 
     def remove_token(self, name: str, timeout: float = TIMEOUT_S) -> bool:
-        """Remove a token. Its sessions end, and with them their locks. Return whether there was one."""
+        """Delete a token, and return whether it existed. Its sessions end, which releases their locks."""
         return bool(self.ask_leader("token_remove", name, timeout=timeout))
 
     def access(self, change: Literal["observe", "on"] | None = None, timeout: float = TIMEOUT_S) -> str:
-        """Return who needs a token: "open", "observed", "closed" or "closed_beyond_loopback".
+        """Return the authentication mode, after changing it if `change` is given.
+
+        The mode is "open" (disabled), "observed" (permissive), "closed" (enforced) or
+        "closed_beyond_loopback" (enforced, except on loopback-only replicas while no token exists).
 
         Args:
-            change: "on" if everybody needs one from now on; "observe" if nobody does, and it is noted who
-                would be refused.
+            change: "on" requires a token from every client. "observe" allows all requests, and records those
+                that would be denied.
         """
         return str(self.ask_leader("access", change, timeout=timeout))
 
     def refusals(self, timeout: float = TIMEOUT_S) -> list[Refusal]:
-        """Return who would have been refused since the cluster is observed, as far as the replicas remember.
+        """Return the clients that would have been denied in permissive mode, as far as replicas remember.
 
         Raises:
-            NotConnected: a replica did not answer, and may know of more.
+            NotConnected: a replica did not respond, so the list might be incomplete.
         """
         counts: dict[tuple[str, str], int] = {}
         for notes in self.ask_each("access_notes", timeout).values():
@@ -354,63 +376,65 @@ class Admin:
         return [Refusal(*note, count) for note, count in sorted(counts.items())]
 
     def last_refusals(self, timeout: float = TIMEOUT_S) -> list[LastRefusal]:
-        """Return who was refused last, the newest first, as far as the replicas that answer remember."""
+        """Return the recent denials that the reachable replicas remember, newest first."""
         responses = self.ask_each("refusals", timeout, skips_silent=True).values()
         return sorted(LastRefusal(*refusal) for refusals in responses for refusal in refusals)
 
-    # Requests.
+    # Backups and low-level requests.
 
     def backup(
         self, path: str | os.PathLike[str], progress: Callable[[int, int], object] | None = None
     ) -> BackupInfo:
-        """Write a backup of the running store to a file, which replaces an older one when it is whole.
+        """Write an online backup to `path`. An existing file is replaced only once the backup is complete.
 
-        It has everything that was acknowledged before this call. Clients go on working meanwhile.
+        The backup contains every write that was acknowledged before this call. The cluster keeps serving
+        meanwhile.
 
         Args:
-            progress: called with the bytes written so far, and with their final number.
+            progress: called with the number of bytes written so far, and the total.
 
         Raises:
-            NotConnected: no replica could send all of it undamaged.
-            Rejected: the leader sends another backup already.
-            BackupError: the file there is a backup of another cluster.
+            NotConnected: no replica sent a complete, intact snapshot.
+            Rejected: the leader is already sending another backup.
+            BackupError: the existing file is a backup of another cluster, or of a later state.
             OSError: the file cannot be written.
         """
-        from raftcoord.admin.backup import take_backup  # which needs more than other requests
+        from raftcoord.admin.backup import take_backup  # slow to import
 
         started_at = time.monotonic()
         info = take_backup(self.reach_leader, os.fspath(path), progress)
-        with contextlib.suppress(RaftcoordError):  # an older cluster cannot note it, and the backup is good
+        with contextlib.suppress(RaftcoordError):  # older clusters cannot record it; the backup is valid
             self.ask_leader("backup_taken", round((time.monotonic() - started_at) * 1000))
         return info
 
     def ask_leader(self, request: str, *arguments: Any, timeout: float = TIMEOUT_S) -> Any:
-        """Make a request of the leader, whichever replica that is, and return its answer.
+        """Send a request to the current leader, and return its response.
 
         Raises:
-            NotConnected: no leader answered within `timeout` seconds; the text says what each replica did.
-            Rejected: the leader refused, or the addresses lead to several clusters; nothing was changed.
+            NotConnected: no leader responded within `timeout` seconds. The message has each replica's error.
+            Rejected: the leader rejected the request, or the addresses lead to several clusters. Nothing was
+                changed.
         """
         return self.find_leader(request, *arguments, timeout=timeout)[1]
 
     def find_leader(self, request: str, *arguments: Any, timeout: float = TIMEOUT_S) -> tuple[str, Any]:
-        """As `ask_leader`; return also the address of the replica that answered."""
+        """Like `ask_leader`, but return (leader address, response)."""
         connection, response, _ = self.reach_leader(request, *arguments, timeout=timeout)
         connection.close()
         return connection.address, response
 
     def reach_leader(self, request: str, *arguments: Any, timeout: float = TIMEOUT_S) -> Reached:
-        """As `ask_leader`; return also the connection, which the caller closes."""
+        """Like `ask_leader`, but also return the open connection, which the caller must close."""
         return self._discovery.reach_leader(request, *arguments, timeout_s=timeout)
 
     def ask_each(
         self, request: str, timeout: float = TIMEOUT_S, *, skips_silent: bool = False
     ) -> dict[str, Any]:
-        """Make a request of each member, and return the answers by address.
+        """Send a request to every member, and return the responses by address.
 
         Raises:
-            NotConnected: one did not answer, unless `skips_silent`.
-            Rejected: one refused.
+            NotConnected: a member did not respond, unless `skips_silent` is set.
+            Rejected: a member rejected the request.
         """
         return self._discovery.ask_each(request, timeout, skips_silent=skips_silent)
 

@@ -1,10 +1,10 @@
-"""Fetches a backup from the leader.
+"""Downloads a backup from the leader.
 
 Invariants:
-  1. A backup comes from one replica, from its first byte to its last. If that replica stops, the backup
-     begins anew at the next leader.
-  2. It is verified before it gets its name. If the replica's disk has damaged the snapshot meanwhile, the
-     replica writes another one.
+  1. All bytes of a backup come from one replica. If that replica fails, the download restarts from the next
+     leader.
+  2. The backup is verified before it gets its final name. If the snapshot was corrupted on the replica's
+     disk, the replica writes a new one for the next attempt.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ ReachLeader: TypeAlias = Callable[[str, bytes], tuple[ReplicaConnection, Any, Cl
 def take_backup(
     reach_leader: ReachLeader, path: str, progress: Callable[[int, int], object] | None = None
 ) -> BackupInfo:
-    """See `Admin.backup` and `Admin.reach_leader`."""
-    check_target(path)  # before a replica writes a snapshot for it
+    """Implement `Admin.backup`, with up to `ATTEMPTS` downloads."""
+    check_target(path)  # fail before the leader writes a snapshot
     problems = []
-    # The same in each attempt: if only the connection broke, the replica still holds the snapshot open.
+    # All attempts share the key: if only the connection broke, the replica still has the snapshot open.
     key, taken_at_ms = os.urandom(_KEY_BYTES), wall_clock_ms()
     for _ in range(ATTEMPTS):
         try:
@@ -47,7 +47,7 @@ def take_backup(
 def _fetch(
     reach_leader: ReachLeader, path: str, key: bytes, taken_at_ms: int, progress: Callable[[int, int], object]
 ) -> BackupInfo:
-    """Fetch a backup from the present leader. Raises ObserveError if that stops."""
+    """Download a backup from the current leader. Raises ObserveError if the attempt can be retried."""
     connection, snapshot, cluster = reach_leader("backup_begin", key)
     with connection:
 
@@ -55,9 +55,9 @@ def _fetch(
             return connection.ask(request, key, *arguments, timeout_s=CHUNK_TIMEOUT_S)
 
         try:
-            while snapshot is None:  # it is still being written
+            while snapshot is None:  # the leader is still writing it
                 snapshot = _poll_snapshot(connection, key)
-            # Later releases may say more about a snapshot than this one knows.
+            # Ignore fields added by later releases.
             known_fields = {
                 name: value for name, value in snapshot.items() if name in BackupInfo.__struct_fields__
             }
@@ -72,26 +72,26 @@ def _fetch(
                 while writer.written_bytes < info.size_bytes:
                     data = send_request("backup_read", writer.written_bytes)
                     if not data:
-                        raise ObserveError(f"{connection.address}: its snapshot ended too early")
+                        raise ObserveError(f"{connection.address}: its snapshot is truncated")
                     writer.add(data)
                     progress(writer.written_bytes, info.size_bytes)
                 check_replacement(path, writer.temp_path)
                 try:
                     writer.finish()
                 except BackupError as error:  # the next attempt gets a new snapshot
-                    raise ObserveError(f"{connection.address}: its snapshot is damaged") from error
+                    raise ObserveError(f"{connection.address}: its snapshot is corrupt") from error
         finally:
-            with contextlib.suppress(ObserveError):  # the replica closes the file by itself after a while
+            with contextlib.suppress(ObserveError):  # the replica closes the file after a timeout anyway
                 send_request("backup_end")
     return info
 
 
 def _poll_snapshot(connection: ReplicaConnection, key: bytes) -> dict[str, Any] | None:
-    """Return what the replica says of the snapshot, or None if it is still being written."""
+    """Return the snapshot's metadata, or None if it is still being written."""
     try:
         snapshot: dict[str, Any] | None = connection.ask("backup_begin", key, timeout_s=CHUNK_TIMEOUT_S)
     except RequestRefused as error_response:
-        if error_response.code == Code.REFUSED:  # the next leader would have to write one, too
+        if error_response.code == Code.REFUSED:  # no retry: the next leader would need a snapshot too
             raise RequestImpossible(str(error_response.payload)) from None
         raise
     return snapshot

@@ -1,11 +1,11 @@
-"""To which cluster each replica belongs that has answered.
+"""Groups replica statuses by cluster, so that admin requests never mix two clusters.
 
-The founders say it (`protocol/cluster_identity.py`). Replicas of release 0.1.0 do not tell them. They belong to those
-with whom they are connected. If one of them is connected with nobody, it counts as a member of the others
-unless that is impossible.
+A cluster is identified by its initial members, `founders` on the wire (`protocol/cluster_identity.py`).
+Replicas of release 0.1.0 do not report them, and are grouped with the peers that they are connected to. Such
+a replica without connections is assumed to belong with the others, unless that is impossible.
 
 Invariants:
-  1. Two replicas with different founders are never in one cluster.
+  1. Two replicas with different initial members are never grouped together.
 """
 
 from __future__ import annotations
@@ -18,32 +18,34 @@ import msgspec
 from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.errors import RequestImpossible
 
-Status: TypeAlias = dict[str, Any]  # as a replica answers
+Status: TypeAlias = dict[str, Any]  # the response to a status request
 _K = TypeVar("_K")
 
 
 class Cluster(msgspec.Struct, frozen=True):
-    """Replicas of one cluster: what they answered, by address."""
+    """The statuses of one cluster's replicas, by address."""
 
     statuses: Mapping[str, Status]
 
     @property
     def founders(self) -> dict[str, str]:
-        """The identities of those with whom it began, by name; empty if nobody tells them."""
+        """The identities of the initial members by name; empty if no replica reports them."""
         return next((status["founders"] for status in self.statuses.values() if status.get("founders")), {})
 
     @property
     def identities(self) -> list[str]:
-        """Those of all replicas that answered."""
+        """The identities of the replicas that responded."""
         return sorted({status["identity"] for status in self.statuses.values()})
 
     @property
     def statuses_with_founders(self) -> dict[str, Status]:
-        """The answers that tell the cluster also later, when another replica leads."""
+        """The statuses that report the initial members, and so still identify the cluster after a
+        failover.
+        """
         return {address: status for address, status in self.statuses.items() if status.get("founders")}
 
     def contains(self, address: str, status: Status) -> bool:
-        """Whether another replica, or one of these a moment later, belongs to this cluster."""
+        """Whether the replica with this status belongs to the cluster."""
         is_known = status["identity"] in self.identities
         return is_known or len(group_by_cluster({**self.statuses, address: status})) <= 1
 
@@ -52,12 +54,12 @@ class Cluster(msgspec.Struct, frozen=True):
 
 
 def is_serving_leader(status: Status) -> bool:
-    """Whether a replica leads, and serves clients."""
+    """Whether a replica is the leader and is ready to serve clients."""
     return bool(status["role"] == "leader" and status["ready"])
 
 
 def find_leader(statuses: Mapping[_K, Status]) -> _K | None:
-    """Return which of these replicas leads. A deposed one may still say so, in an older term."""
+    """Return the leader's key, or None. Only the highest term counts, which excludes deposed leaders."""
     newest_term = max((status["term"] for status in statuses.values()), default=0)
     return next(
         (
@@ -70,7 +72,7 @@ def find_leader(statuses: Mapping[_K, Status]) -> _K | None:
 
 
 def group_by_cluster(statuses: Mapping[str, Status]) -> list[Cluster]:
-    """Return the clusters to which these replicas belong. Those without any are left out."""
+    """Group replicas by cluster. Replicas that have not joined a cluster are omitted."""
     groups: list[dict[str, Status]] = []
     for address, status in statuses.items():
         if status["formed"]:
@@ -94,7 +96,7 @@ def group_by_cluster(statuses: Mapping[str, Status]) -> list[Cluster]:
 
 
 def require_single_cluster(statuses: Mapping[str, Status]) -> Cluster | None:
-    """Return the cluster of these replicas; None if they have none. Raises RequestImpossible for several."""
+    """Return these replicas' cluster, or None if there is none. Raises RequestImpossible for several."""
     clusters = group_by_cluster(statuses)
     if len(clusters) > 1:
         raise RequestImpossible(format_multiple_clusters(clusters))
@@ -102,10 +104,10 @@ def require_single_cluster(statuses: Mapping[str, Status]) -> Cluster | None:
 
 
 def format_multiple_clusters(clusters: Iterable[Cluster]) -> str:
-    """Say which address leads to which cluster, and what to do."""
+    """Return the error message that lists the addresses of each cluster."""
     return (
-        f"the addresses lead to different clusters: {'; '.join(map(str, clusters))}. "
-        "Give only those of the cluster that you mean"
+        f"the addresses lead to different clusters: {'; '.join(map(str, clusters))}. Pass only the "
+        "addresses of the intended cluster"
     )
 
 
@@ -122,7 +124,7 @@ def _is_same_cluster(first: Status, second: Status) -> bool:
 
 
 def _is_connected(source: Status, target: Status) -> bool:
-    """Whether a replica says that it is connected with another one: names may be those of other clusters."""
+    """Whether `source` reports a connection to `target`. Ids alone can recur in other clusters."""
     wanted = (target["id"], target["peer_address"])
     return any(peer["connected"] and (peer["id"], peer["address"]) == wanted for peer in source["peers"])
 
@@ -132,7 +134,7 @@ def _leader_addresses(group: Mapping[str, Status]) -> list[str]:
 
 
 def _can_be_same_cluster(group: Mapping[str, Status], other: Mapping[str, Status]) -> bool:
-    """Whether two groups can be of one cluster. It has one leader, who knows all members."""
+    """Whether two groups could be one cluster, which has at most one leader that knows every member."""
     leaders = [each[address] for each in (group, other) for address in _leader_addresses(each)]
     if _leader_addresses(group) and _leader_addresses(other):
         return False

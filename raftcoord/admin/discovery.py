@@ -1,10 +1,12 @@
-"""Finds the replicas of a cluster, and its leader, from a few addresses. All that operators do begins here.
+"""Replica and leader discovery from a few seed addresses. Every admin operation starts here.
 
 Invariants:
-  1. An address may stand for several replicas, such as the name of a service: each of them is asked.
-  2. Silence proves nothing. If others are connected with a replica, it is asked once more, with patience.
-  3. A request goes to the one cluster to which the given addresses lead (`clusters.py`). If there are two,
-     nothing is done. A replica that is found later must say, on the same connection, that it belongs to it.
+  1. An address, such as a service name, may resolve to several endpoints. All of them are queried.
+  2. A timeout does not prove that a replica is down. If its peers are connected to it, it is queried once
+     more with a longer timeout.
+  3. A request goes to the one cluster that the seed addresses lead to (`clusters.py`). If they lead to
+     several, nothing is sent. A replica that is discovered later must show that it belongs to this cluster,
+     on the connection that carries the request.
 """
 
 from __future__ import annotations
@@ -39,15 +41,15 @@ from raftcoord.protocol.errors import Code, NotConnected, exception_for
 StatusResult: TypeAlias = Status | ObserveError
 TIMEOUT_S: Final = 10.0
 _RETRY_S: Final = 0.1
-_ROUNDS_MAX: Final = 4  # in which answers name members that were not known yet
+_ROUNDS_MAX: Final = 4  # each round queries the members that the previous round revealed
 _CONCURRENCY_MAX: Final = 200
-_IN_PROGRESS_AFTER_S: Final = 3.0  # whoever took longer to answer had begun to carry the request out
+_IN_PROGRESS_AFTER_S: Final = 3.0  # a leader that took longer had started to execute the request
 _UNRESOLVED: Final = Endpoint("", "", "", 0)
 _RETRYABLE_CODES: Final = frozenset({Code.NOT_LEADER, Code.BUSY, Code.SHUTTING_DOWN})
 
 
 class Reached(NamedTuple):
-    """A leader that has answered a request: the connection, the answer, and the cluster."""
+    """The leader's response to a request, with the open connection and the leader's cluster."""
 
     connection: ReplicaConnection
     answer: Any
@@ -55,7 +57,7 @@ class Reached(NamedTuple):
 
 
 class Discovery:
-    """Asks the replicas to which some addresses lead, and proves a token to each."""
+    """Finds and queries a cluster's replicas, authenticating to each with `token`."""
 
     def __init__(self, addresses: Sequence[str], token: TokenSource) -> None:
         self.addresses, self.token = addresses, token
@@ -68,11 +70,15 @@ class Discovery:
         timeout_s: float = STATUS_TIMEOUT_S,
         is_enough: Callable[[Mapping[str, Status]], object] = lambda found: False,
     ) -> dict[str, StatusResult]:
-        """Return what each replica answers, by the address at which it does, or by that which others know.
+        """Return each replica's status or error, by address.
+
+        The key is the address at which the replica responded or, if it did not, the address that its peers
+        know.
 
         Args:
-            timeout_s: how long to wait for each step of an answer.
-            is_enough: whether these answers are; else the members that they name are asked, too.
+            timeout_s: the timeout for each round trip.
+            is_enough: returns true if the statuses so far suffice. Otherwise the members that they list are
+                queried too.
         """
         scan = _StatusScan(self.token.find())
         scan.query(self.addresses, timeout_s)
@@ -94,11 +100,11 @@ class Discovery:
     def ask_each(
         self, request: str, timeout_s: float = TIMEOUT_S, *, skips_silent: bool = False
     ) -> dict[str, Any]:
-        """Make a request of each member, and return the answers by address.
+        """Send a request to every member, and return the responses by address.
 
         Raises:
-            NotConnected: one did not answer, unless `skips_silent`.
-            Rejected: one refused.
+            NotConnected: a member did not respond, unless `skips_silent` is set.
+            Rejected: a member rejected the request.
         """
         results = {}
         for address, status in self.statuses(min(timeout_s, STATUS_TIMEOUT_S)).items():
@@ -115,14 +121,15 @@ class Discovery:
         return results
 
     def reach_leader(self, request: str, *arguments: Any, timeout_s: float = TIMEOUT_S) -> Reached:
-        """Make a request of the leader, whichever replica that is. The caller closes the connection.
+        """Send a request to the leader, retrying across failovers. The caller closes the connection.
 
         Raises:
-            NotConnected: no leader answered in time; the text says what each replica did.
-            Rejected: the leader refused, or the addresses lead to several clusters; nothing was changed.
+            NotConnected: no leader responded in time. The message has each replica's error.
+            Rejected: the leader rejected the request, or the addresses lead to several clusters. Nothing was
+                changed.
         """
         deadline = time.monotonic() + timeout_s
-        search_until = min(deadline, time.monotonic() + TIMEOUT_S)  # a longer timeout is for the answer
+        search_until = min(deadline, time.monotonic() + TIMEOUT_S)  # the rest is for the response
         problems: dict[str, str] = {}
         tried: set[str] = set()
         untried: list[str] = []
@@ -151,20 +158,22 @@ class Discovery:
                 problems[address] = str(error)
             if time.monotonic() - started_at > _IN_PROGRESS_AFTER_S:
                 search_until = min(deadline, time.monotonic() + TIMEOUT_S)
-        reason = "; ".join(problems.values()) or "no answer"
+        reason = "; ".join(problems.values()) or "no response"
         raise NotConnected(
-            f"no leader within {min(timeout_s, TIMEOUT_S):g} s: {reason}. "
-            "`raftcoord status` shows what the replicas wait for"
+            f"no leader within {min(timeout_s, TIMEOUT_S):g} s: {reason}. Run `raftcoord status` to "
+            "see what the replicas are waiting for"
         )
 
     def _send_request(
         self, address: str, cluster: Cluster, request: str, arguments: Sequence[Any], timeout_s: float
     ) -> Reached:
-        """Make a request of a replica if it belongs to the cluster. Raises ObserveError."""
+        """Send a request to a replica after checking that it belongs to `cluster`. Raises ObserveError."""
         deadline = time.monotonic() + timeout_s
         connection = ReplicaConnection(address, timeout_s, self.token.find())
         try:
             status = connection.ask("status", timeout_s=min(HELLO_TIMEOUT_S, deadline - time.monotonic()))
+            # Check on this very connection: since the scan, a replica of another cluster may have taken over
+            # the address, and would execute the request (invariant 3).
             if not cluster.contains(address, status):
                 raise _foreign_cluster_error(address)
             result = connection.ask(
@@ -179,21 +188,21 @@ class Discovery:
         return Reached(connection, result, cluster)
 
     def _check_still_leader(self, cluster: Cluster, term: int) -> None:
-        """Raise ObserveError if there is a leader of a newer term: one that was cut off cannot tell."""
+        """Raise ObserveError if a later term has a leader. A partitioned leader cannot tell us itself."""
         results = successful_statuses(self.statuses(is_enough=lambda found: True))
         members = {each: status for each, status in results.items() if cluster.contains(each, status)}
         leader = find_leader(members)
         if leader is not None and members[leader]["term"] > term:
-            raise ObserveError(f"it did not answer, and {leader} leads now")
+            raise ObserveError(f"it did not respond, and {leader} is now the leader")
 
     def _select_targets(
         self, cluster: Cluster | None, timeout_s: float, problems: dict[str, str]
     ) -> tuple[Cluster | None, list[str], set[str]]:
-        """Return the cluster that is meant, where its members are, the leader first, and who is silent.
+        """Return the target cluster, its reachable members (leader first) and the unreachable addresses.
 
         Args:
-            cluster: the one that was meant until now.
-            problems: gets what is wrong with the others.
+            cluster: the target of earlier attempts, which must not change.
+            problems: updated with the error for each unusable address.
         """
         results = self.statuses(timeout_s, find_leader)
         refusals = [each for each in results.values() if isinstance(each, RequestRefused)]
@@ -206,7 +215,7 @@ class Discovery:
         unreachable = results.keys() - statuses.keys()
         found = require_single_cluster({**(cluster.statuses_with_founders if cluster else {}), **statuses})
         if found is None:
-            problems.update((address, f"{address}: it belongs to no cluster yet") for address in statuses)
+            problems.update((address, f"{address}: it has not joined a cluster yet") for address in statuses)
             return None, [], {*results}
         members = [address for address in found.statuses if address in statuses]
         return (
@@ -217,16 +226,16 @@ class Discovery:
 
 
 class _StatusScan:
-    """One look at all replicas.
+    """One scan of all replicas' statuses.
 
     Attributes:
-        places: those for which each address stands, the given addresses first.
-        answers: of each place that was asked.
+        endpoints: the endpoints that each address resolves to, seed addresses first.
+        results: the status or error of each queried endpoint.
     """
 
     def __init__(self, credential: Credential | None) -> None:
         self._credential = credential
-        self._clusters: Mapping[str, Cluster] = {}  # to which a replica must belong, by its address
+        self._clusters: Mapping[str, Cluster] = {}  # the cluster expected at each address
         self.endpoints: dict[str, list[Endpoint]] = {}
         self.results: dict[Endpoint, StatusResult] = {}
 
@@ -236,10 +245,10 @@ class _StatusScan:
     def query(
         self, addresses: Sequence[str], timeout_s: float, clusters: Mapping[str, Cluster] | None = None
     ) -> None:
-        """Ask all replicas at these addresses that were not asked yet.
+        """Resolve `addresses`, and query the endpoints that have not been queried yet.
 
         Args:
-            clusters: to which one the replica at each address belongs, if that is known.
+            clusters: the cluster expected at each address, where that is known.
         """
         found = resolve_addresses(addresses)
         self.endpoints |= found
@@ -253,9 +262,10 @@ class _StatusScan:
         self._query_endpoints([*new], timeout_s)
 
     def retry_slow(self, timeout_s: float) -> bool:
-        """Ask those who accept connections, and did not answer in time; return whether there are any.
+        """Retry the endpoints that accepted a connection but timed out. Return whether any was retried.
 
-        If replicas have answered, and none is connected with an absent one, nobody is asked (invariant 2).
+        Nothing is retried if some replicas responded and none of them is connected to a missing member
+        (invariant 2).
         """
         statuses = self._statuses().values()
         answered = {status["id"] for status in statuses}
@@ -271,7 +281,7 @@ class _StatusScan:
         return True
 
     def _query_endpoints(self, endpoints: Sequence[Endpoint], timeout_s: float) -> None:
-        """Note the answers of all these places; a silent one does not delay the others."""
+        """Query endpoints concurrently, so that an unresponsive one does not delay the rest."""
         if not endpoints:
             return
         with ThreadPoolExecutor(min(len(endpoints), _CONCURRENCY_MAX)) as pool:
@@ -281,7 +291,7 @@ class _StatusScan:
     def _query_endpoint(self, endpoint: Endpoint, timeout_s: float) -> StatusResult:
         if endpoint.error is not None:
             reason = getattr(endpoint.error, "strerror", None) or endpoint.error
-            return ObserveError(f"{endpoint.address}: its name cannot be looked up here: {reason}")
+            return ObserveError(f"{endpoint.address}: cannot resolve the host name: {reason}")
         try:
             result = fetch_status(self._display_address(endpoint), timeout_s, credential=self._credential)
         except ObserveError as error:
@@ -294,11 +304,11 @@ class _StatusScan:
         )
 
     def _display_address(self, endpoint: Endpoint) -> str:
-        """Return how to call a place: by its address, if that stands for no other one."""
+        """Return the endpoint's original address if that has no other endpoint, else its IP and port."""
         return endpoint.address if len(self.endpoints[endpoint.address]) == 1 else endpoint.name
 
     def absent_members(self) -> dict[str, Cluster]:
-        """Return by which address the others know each member that has not answered, and its cluster."""
+        """Return the advertised client address of each member that has not responded, with its cluster."""
         found = {}
         for cluster in group_by_cluster(self._statuses()):
             answered = {status["id"] for status in cluster.statuses.values()}
@@ -312,9 +322,9 @@ class _StatusScan:
         return {endpoint.name: each for endpoint, each in self.results.items() if isinstance(each, dict)}
 
     def by_address(self) -> dict[str, StatusResult]:
-        """Return one answer for each replica."""
+        """Return exactly one result for each replica."""
         errors = {endpoint: each for endpoint, each in self.results.items() if isinstance(each, ObserveError)}
-        # At the address of an absent member, a replica of another cluster may answer.
+        # A replica of another cluster may respond at an absent member's address.
         absent = [
             each
             for each in self.absent_members()
@@ -322,11 +332,11 @@ class _StatusScan:
         ]
         known = {endpoint for address in absent for endpoint in self.endpoints[address]}
         found: dict[str, StatusResult] = {}
-        strays: list[ObserveError] = []  # behind a name at which other replicas answer
+        strays: list[ObserveError] = []  # failed endpoints of names that also have working ones
         identities: set[str] = set()
         for address, endpoints in self.endpoints.items():
             if address in absent:
-                found[address] = ObserveError(address)  # so that the order is that of the addresses
+                found[address] = ObserveError(address)  # a placeholder, to keep the order of the addresses
                 continue
             here = {endpoint: self.results[endpoint] for endpoint in endpoints if endpoint not in known}
             known.update(endpoints)
@@ -341,23 +351,23 @@ class _StatusScan:
         ]
         for address in absent:
             tried = [errors[endpoint] for endpoint in self.endpoints[address]]
-            if address in unknown:  # if there are as many strays, it is one of these
+            if address in unknown:  # if the counts match, it is one of the strays
                 tried = strays if len(unknown) == len(strays) else [*tried, *strays]
             found[address] = _merge_errors(tried)
         return found
 
 
 def successful_statuses(results: Mapping[str, StatusResult]) -> dict[str, Status]:
-    """Return only the answers of replicas that have told their status."""
+    """Return the statuses in `results`, without the errors."""
     return {address: result for address, result in results.items() if isinstance(result, dict)}
 
 
 def _foreign_cluster_error(address: str) -> ObserveError:
-    return ObserveError(f"{address}: a replica of another cluster has this address now")
+    return ObserveError(f"{address}: this address now belongs to a replica of another cluster")
 
 
 def _resolve_leader_hint(leader: str, cluster: Cluster) -> str:
-    """Return where the replica has answered that others know by this address: here, that may be unknown."""
+    """Map the leader's advertised address, which may not resolve here, to the address where it responded."""
     statuses = cluster.statuses
     peers = (peer for status in statuses.values() for peer in status["peers"])
     identifier = next((peer["id"] for peer in peers if peer["client_address"] == leader), None)
@@ -367,9 +377,9 @@ def _resolve_leader_hint(leader: str, cluster: Cluster) -> str:
 def _deduplicate_by_identity(
     address: str, results: Mapping[Endpoint, Status], errors: Iterable[ObserveError], identities: set[str]
 ) -> dict[str, StatusResult]:
-    """Return the answers of the replicas at an address that are not among these yet: each once.
+    """Return the statuses whose identities are not in `identities` yet, and add them to it.
 
-    If one answers, and nobody listens at the other places, the address leads to it.
+    If one replica responded and the other endpoints refused the connection, the key is `address` itself.
     """
     found = {}
     for endpoint, status in results.items():
@@ -381,7 +391,7 @@ def _deduplicate_by_identity(
 
 
 def _group_rejections(address: str, errors: Mapping[Endpoint, ObserveError]) -> dict[str, StatusResult]:
-    """Return who refuses at an address, each apart, or that nobody answers there."""
+    """Return the errors for each endpoint if any replica rejected the request, else one merged error."""
     refusals = {endpoint: error for endpoint, error in errors.items() if isinstance(error, RequestRefused)}
     if not refusals:
         return {address: _merge_errors([*errors.values()])}
@@ -392,9 +402,9 @@ def _group_rejections(address: str, errors: Mapping[Endpoint, ObserveError]) -> 
 def _filter_same_ip_version(
     errors: Mapping[Endpoint, ObserveError], answered: Iterable[Endpoint]
 ) -> dict[Endpoint, ObserveError]:
-    """Return the errors of places with the version of IP at which others have answered.
+    """Return the errors of the endpoints with the same IP version as one that responded.
 
-    A replica may listen at one of its addresses only.
+    A dual-stack host's replica may listen on only one of its addresses.
     """
     versions = {":" in endpoint.host for endpoint in answered}
     return {endpoint: error for endpoint, error in errors.items() if (":" in endpoint.host) in versions}

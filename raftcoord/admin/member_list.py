@@ -1,4 +1,4 @@
-"""The members of a cluster, from what its replicas answer."""
+"""Builds the member list from the replicas' statuses."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ from raftcoord.protocol.errors import NotConnected, RequestImpossible
 
 
 def list_members(results: Mapping[str, dict[str, Any] | ObserveError]) -> list[dict[str, Any]]:
-    """Return the members as the leader sees them, or else the replica that knows most.
+    """Return the members as seen by the leader or, without one, by the most up-to-date replica.
 
-    Each has `name`, `id`, `standing` ("voter", "joining", "learner" or "expected"), `peer_address`,
-    `client_address`, `is_leader`, `connected`, `behind` (log entries, None if unknown) and `problem`.
-    Raises NotConnected if no replica answered.
+    Each member has `name`, `id`, `standing` ("voter", "joining", "learner" or "expected"), `peer_address`,
+    `client_address`, `is_leader`, `connected`, `behind` (lag in log entries, or None if unknown) and
+    `problem`.
+
+    Raises:
+        NotConnected: no replica responded.
     """
     statuses = [(result, address) for address, result in results.items() if isinstance(result, dict)]
     if not statuses:
         reason = "; ".join(str(result) for result in results.values())
-        raise NotConnected(f"{reason}. `raftcoord status` says what helps")
+        raise NotConnected(f"{reason}. Run `raftcoord status` for advice")
     status, address = max(statuses, key=lambda each: _freshness_key(each[0]))
     is_leading = is_leader(status)
     own = {
@@ -41,7 +44,7 @@ def list_members(results: Mapping[str, dict[str, Any] | ObserveError]) -> list[d
             "standing": peer["standing"],
             "peer_address": peer["address"],
             "client_address": peer["client_address"],
-            # During a replacement, two members have the same name.
+            # Compare the address too: during a replacement, two members share a name.
             "is_leader": not is_leading
             and (peer["name"], peer["client_address"]) == (status["leader"], status["leader_address"]),
             "connected": peer["connected"],
@@ -69,21 +72,21 @@ def list_members(results: Mapping[str, dict[str, Any] | ObserveError]) -> list[d
 
 
 def find_member(members: Sequence[dict[str, Any]], name: str) -> dict[str, Any]:
-    """Return the member that an operator means by a name, or by an id where two have the same name.
+    """Find a member by name, or by id if the name is not unique.
 
     Raises:
-        RequestImpossible: there is none, or the name is ambiguous.
+        RequestImpossible: there is no such member, or the name is ambiguous.
     """
     matches = [member for member in members if member["name"] == name]
     if len(matches) != 1:
         matches = [member for member in members if member["id"] == name] or matches
     if len(matches) != 1:
         names = ", ".join(member["id"] or member["name"] for member in matches or members)
-        problem = "is the name of several members" if matches else "is no member"
+        problem = "matches several members" if matches else "is not a member"
         raise RequestImpossible(f"{name!r} {problem}: use one of {names}")
     return matches[0]
 
 
 def _freshness_key(status: dict[str, Any]) -> tuple[bool, bool, int, int]:
-    """Order replicas by what they know of the others. One that has stopped is connected with nobody."""
+    """Sort key for how current a replica's view is. A stopped replica has no peer connections to report."""
     return is_leader(status), status["problem"] is None, status["term"], status["last_index"]

@@ -1,6 +1,6 @@
-"""Asks one replica for its status, with a plain blocking socket and without a client, for tools and tests.
+"""Sessionless connections to a single replica over a blocking socket, for admin tools and tests.
 
-Any replica answers, leader or not. So this works even if the cluster has no leader.
+Every replica answers status requests, so this works even when the cluster has no leader.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from raftcoord.protocol.public import public
 from raftcoord.protocol.sanitize import sanitize_error
 from raftcoord.runtime.tls import NO_TLS, client_context, peer_fingerprint
 
-STATUS_TIMEOUT_S: Final = 1.0  # how long to wait for each answer of a replica that nobody vouches for
-# A replica answers between two syncs of its disk. If they take longer than this, another one leads by then.
+STATUS_TIMEOUT_S: Final = 1.0  # per round trip, unless peers report that the replica is up
+# A replica responds between two fsyncs. If they take longer than this, another replica has become leader.
 HELLO_TIMEOUT_S = 2.5
 DNS_TIMEOUT_S: Final = 2.0
-LEADER_RECHECK_S = 2.0  # without an answer: a leader may have been cut off, and another one elected
+LEADER_RECHECK_S = 2.0  # while waiting, check this often whether a new leader was elected
 _RECEIVE_BYTES = 256 * 1024
-_DNS_TIMEOUT_ERROR: Final = TimeoutError(f"the name service has not answered within {DNS_TIMEOUT_S:g} s")
+_DNS_TIMEOUT_ERROR: Final = TimeoutError(f"DNS lookup timed out after {DNS_TIMEOUT_S:g} s")
 
 
 @public("raftcoord")
 class ObserveError(OSError):
-    """A replica gave no valid answer to an operator.
+    """A replica did not return a valid response to an admin request.
 
-    Cause: It is down, it cannot be reached, or it refuses the request. The text says which.
+    Cause: The replica is down or unreachable, or it rejected the request. The message says which.
 
-    Cure: Start the replica, or check its address. Then repeat the request.
+    Cure: Start the replica or check its address, then retry.
 
     Attributes:
-        is_slow: whether somebody accepts connections there, and did not answer in time.
-        is_closed: whether the machine there answers, and nobody listens.
+        is_slow: the connection was accepted, but the response timed out.
+        is_closed: the connection was refused: the host is up, but nothing listens on the port.
     """
 
     is_slow = False
@@ -58,13 +58,13 @@ class ObserveError(OSError):
 
 
 class RequestRefused(ObserveError):
-    """The replica answered with another code than OK."""
+    """The replica responded with a status code other than OK."""
 
     def __init__(self, code: int, payload: Any) -> None:
         name = Code(code).name if code in set(Code) else f"status {code}"
-        text = f"answered {name}" + (f": {payload}" if payload else "")
+        text = f"responded with {name}" + (f": {payload}" if payload else "")
         if code == Code.NOT_LEADER:
-            text = f"the leader is {payload}" if payload else "it knows no leader"
+            text = f"the leader is {payload}" if payload else "it does not know of a leader"
         super().__init__(text)
         self.code, self.payload = code, payload
 
@@ -72,27 +72,26 @@ class RequestRefused(ObserveError):
 def fetch_status(
     address: str, timeout_s: float = STATUS_TIMEOUT_S, *, credential: Credential | None = None
 ) -> dict[str, Any]:
-    """Return the status map of the replica at "host:port".
+    """Return the status of the replica at "host:port".
 
     Args:
-        timeout_s: how long to wait for each of its answers: a slow one needs several times as long in all.
+        timeout_s: the timeout for each round trip. The whole call can take several times as long.
 
     Raises:
-        RequestRefused: the replica refused.
-        ObserveError: no valid answer came in time.
+        RequestRefused: the replica rejected the request.
+        ObserveError: no valid response arrived in time.
     """
     with ReplicaConnection(address, timeout_s, credential) as connection:
         status = connection.ask("status", timeout_s=timeout_s)
     if type(status) is not dict:
-        raise ObserveError(f"{address}: its status is not a map")
+        raise ObserveError(f"{address}: invalid status response: expected a map")
     return status
 
 
 def resolve_addresses(addresses: Sequence[str]) -> dict[str, list[Endpoint]]:
-    """Return every place for which each "host:port" stands: one with an error if it cannot be looked up.
+    """Resolve each "host:port" to its endpoints. A failed lookup gives one endpoint with `error` set.
 
-    A name service that is down may be silent for longer than an operator can wait. The lookups go on in
-    threads that do not keep the process from ending.
+    `getaddrinfo` has no timeout, so lookups run in daemon threads that are abandoned after `DNS_TIMEOUT_S`.
     """
     resolved = {address: [Endpoint(address, address, "", 0, _DNS_TIMEOUT_ERROR)] for address in addresses}
 
@@ -119,15 +118,15 @@ def resolve_addresses(addresses: Sequence[str]) -> dict[str, list[Endpoint]]:
 
 
 class ReplicaConnection:
-    """A connection to one replica, without a session.
+    """A sessionless connection to one replica.
 
     Args:
-        timeout_s: how long to wait for each answer until it has accepted the hello, and at most
-            `HELLO_TIMEOUT_S`. A replica whose disk is slow needs a turn for each.
-        credential: what to prove; the connection speaks TLS then.
+        timeout_s: the timeout for each round trip of the handshake, capped at `HELLO_TIMEOUT_S`. Each round
+            trip can wait for an fsync on the replica.
+        credential: the token or secret to authenticate with. If given, the connection uses TLS.
 
     Raises:
-        ObserveError: the replica cannot be reached, or did not answer in time.
+        ObserveError: the replica is unreachable, or did not respond in time.
     """
 
     def __init__(
@@ -142,7 +141,7 @@ class ReplicaConnection:
             host, port = parse_address(address)
             self._socket = socket.create_connection((host, port), timeout=hello_timeout_s)
             self._is_accepted = True
-            # Else the second of two short messages waits until the system has acknowledged the first.
+            # Otherwise Nagle's algorithm holds back the second of two small messages.
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             try:
                 options = {} if credential is None else self._authenticate(credential, hello_timeout_s)
@@ -153,7 +152,7 @@ class ReplicaConnection:
                 raise
 
     def _authenticate(self, credential: Credential, timeout_s: float) -> dict[str, Any]:
-        """Speak TLS from now on, and return the proof for the hello."""
+        """Start TLS, run the challenge-response exchange, and return the options for the hello."""
         try:
             self._socket = encrypted = client_context().wrap_socket(self._socket)
         except (ssl.SSLError, ConnectionError):
@@ -183,14 +182,14 @@ class ReplicaConnection:
         timeout_s: float = 1.0,
         on_idle: Callable[[], None] | None = None,
     ) -> Any:
-        """Make a request and return its payload. After an error, close the connection.
+        """Send a request and return the response payload. After an error, close the connection.
 
         Args:
-            while_silent: called every few seconds without an answer; what it raises ends the call.
+            on_idle: called every `LEADER_RECHECK_S` while waiting. It can abort the request by raising.
 
         Raises:
-            RequestRefused: the replica refused.
-            ObserveError: no valid answer came within `timeout_s`.
+            RequestRefused: the replica rejected the request.
+            ObserveError: no valid response arrived within `timeout_s`.
         """
         self._request_count += 1
         request_id, deadline = -self._request_count, time.monotonic() + timeout_s
@@ -201,7 +200,7 @@ class ReplicaConnection:
             return _extract_payload(message, 3)
 
     def _receive(self, deadline: float, on_idle: Callable[[], None] | None = None) -> list[Any]:
-        """Return the next message of the replica."""
+        """Return the next message from the replica."""
         while not self._messages:
             remaining_s = deadline - time.monotonic()
             if remaining_s <= 0:
@@ -219,20 +218,20 @@ class ReplicaConnection:
             self._messages += self._decoder.feed(data)
         message = self._messages.pop(0)
         if type(message) is not list or not message:
-            raise FrameError("an answer is not a list")
+            raise FrameError("the response is not a list")
         return message
 
     @contextlib.contextmanager
     def _wrap_errors(self, timeout_s: float) -> Iterator[None]:
-        """Turn every error into one that names the replica."""
+        """Convert network and protocol errors to an ObserveError that includes the address."""
         try:
             yield
         except TimeoutError:
-            timeout_error = ObserveError(f"{self.address}: no answer within {round(timeout_s, 2):g} s")
+            timeout_error = ObserveError(f"{self.address}: no response within {round(timeout_s, 2):g} s")
             timeout_error.is_slow = self._is_accepted
             raise timeout_error from None
         except FrameError as error:
-            raise ObserveError(f"{self.address}: does not speak the protocol: {error}") from None
+            raise ObserveError(f"{self.address}: does not speak the raftcoord protocol: {error}") from None
         except RequestRefused as refusal:
             refusal.args = (f"{self.address}: {refusal}",)
             raise
@@ -244,7 +243,7 @@ class ReplicaConnection:
 
 def _extract_payload(message: list[Any], length: int) -> Any:
     if len(message) != length:
-        raise FrameError(f"an answer of {len(message)} items instead of {length}")
+        raise FrameError(f"the response has {len(message)} items, expected {length}")
     code, payload = message[-2:]
     if code != Code.OK:
         raise RequestRefused(code, payload)

@@ -1,4 +1,4 @@
-"""What the answers of all replicas say of their cluster, as `raftcoord status --json` prints it."""
+"""Aggregates replica statuses into the cluster summary that `raftcoord status --json` prints."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _FORBIDDEN: Final = (Code.UNAUTHENTICATED, Code.DENIED)
 
 
 def summarize_all(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, Any]:
-    """Return a summary of the answers of all replicas, by address.
+    """Summarize statuses that may come from several clusters.
 
-    If they belong to several clusters, `clusters` has a summary of each, and the rest is about those that
-    belong to none of them.
+    If they do, `clusters` has one summary for each, and the top level describes the replicas that belong to
+    none.
     """
     clusters = group_by_cluster(
         {address: each for address, each in results.items() if isinstance(each, dict)}
@@ -34,7 +34,7 @@ def summarize_all(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str
 
 
 def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, Any]:
-    """Return a summary of the answers of all replicas, by address."""
+    """Summarize the statuses and errors of one cluster's replicas, given by address."""
     statuses = {address: result for address, result in results.items() if isinstance(result, dict)}
     term = max((status["term"] for status in statuses.values()), default=0)
     leader_address = find_leader(statuses)
@@ -45,7 +45,7 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
     most_advanced = leader or max(statuses.values(), key=lambda status: status["applied_index"], default={})
     is_applied = leader is not None or (bool(most_advanced) and _has_applied(most_advanced))
     if not is_applied:
-        most_advanced = {}  # what it says of the store is older than what is in its log
+        most_advanced = {}  # its figures would predate the entries in its log
     commit = max((status["commit_index"] for status in statuses.values()), default=0)
     versions = [status["cluster_version"] for status in statuses.values() if is_applied]
     return {
@@ -65,11 +65,11 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
         ),
         "cluster_version": max(versions, default=None),
         "upgrade": upgrade_hint(results) if is_applied else None,
-        "access": most_advanced.get("access"),  # releases before 0.3.0 say neither this nor the next
+        "access": most_advanced.get("access"),  # this and the next are absent before 0.3.0
         "observed_for_s": most_advanced.get("observed_for_s"),
         "store_bytes": most_advanced.get("store_bytes", 0),
         "store_bytes_max": most_advanced.get("store_bytes_max", 0),
-        "store_limit_of": most_advanced.get("store_limit_of", []),  # none from release 0.1.0
+        "store_limit_of": most_advanced.get("store_limit_of", []),  # absent in 0.1.0
         "store_outgrown": most_advanced.get("store_outgrown", {}),
         "fullness": most_advanced.get("fullness", "has_room"),
         "replicas": [
@@ -87,13 +87,13 @@ def summarize(results: dict[str, dict[str, Any] | ObserveError]) -> dict[str, An
 
 
 def _has_applied(status: dict[str, Any]) -> bool:
-    """Whether a replica knows what is stored: after a start, it has its last snapshot until one leads."""
+    """Whether a replica has applied its log. After a restart without a leader, it has only its snapshot."""
     applied: int = status["applied_index"]
     return applied > max(status["snapshot_index"], 1) or applied == status["last_index"]
 
 
 def _leader_seen_by_peers(statuses: Collection[dict[str, Any]], term: int) -> tuple[str | None, str | None]:
-    """Return name and address of a leader that did not answer itself, from a replica that hears it."""
+    """Return the name and address of an unreachable leader as its followers report it, or (None, None)."""
     answered = {status["name"] for status in statuses}
     for status in statuses:
         if status["term"] == term and status["leader_address"] and status["leader"] not in answered:
@@ -102,7 +102,7 @@ def _leader_seen_by_peers(statuses: Collection[dict[str, Any]], term: int) -> tu
 
 
 def upgrade_hint(results: dict[str, dict[str, Any] | ObserveError]) -> str | None:
-    """Return how the cluster gets the newest version that any replica knows; None: it has that."""
+    """Return the next step towards the highest supported cluster version, or None if there is none."""
     statuses = [result for result in results.values() if isinstance(result, dict)]
     if not statuses:
         return None
@@ -125,9 +125,9 @@ def upgrade_hint(results: dict[str, dict[str, Any] | ObserveError]) -> str | Non
 def _unreachable_row(
     address: str, error: ObserveError, statuses: Collection[dict[str, Any]]
 ) -> dict[str, Any]:
-    """Describe a replica that has not told its status, also by what the others say of it.
+    """Describe a replica that returned no status, using what its peers report about it.
 
-    `runs` is None if nobody can say whether it does.
+    `runs` is None if it is unknown whether the replica is running.
     """
     peers = [
         (status["name"], peer)

@@ -1,1 +1,1 @@
-"""Backups as files, and new clusters that begin with a backup or with what is left of an old cluster."""
+"""Backup files, and disaster recovery from a backup or from the surviving data directories."""

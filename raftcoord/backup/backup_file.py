@@ -1,11 +1,11 @@
-"""The file of a backup: a line that names the format, JSON about the backup, its CRC, and a snapshot file.
+"""The backup file format: a magic line, a line of JSON metadata, its CRC, and a snapshot file.
 
-The snapshot file is as in `storage/snapshot/file_format.py`: every part of it has a CRC, and so has their order.
+The snapshot (`storage/snapshot/file_format.py`) has checksums for every chunk and for their order.
 
 Invariants:
-  1. A file gets its name only when all of it was verified and is on stable storage. It then replaces an older
-     one of that name.
-  2. A file that is damaged, cut, extended or of another kind is refused before anything in it is used.
+  1. A backup gets its final name only after all of it is verified and durable. It then atomically replaces
+     any older file of that name.
+  2. A file that is corrupt, truncated, extended or not a backup is rejected before any of it is used.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 class BackupError(RaftcoordError):
     """A backup cannot be written, read or restored.
 
-    Cause: The file is damaged, or there is no room for it. The text says which.
+    Cause: The file is corrupt, or there is not enough disk space. The message says which.
 
-    Cure: Do what the text says, or take another backup.
+    Cure: Follow the advice in the message, or take another backup.
     """
 
 
 class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """What a backup says about itself.
+    """The metadata of a backup.
 
     Attributes:
-        taken_at_ms: when it was begun, by the clock of the machine that took it; milliseconds since 1970.
-        address: of the replica that it was fetched from.
-        replica, identity: name and identity of that replica.
-        release: of raftcoord, which that replica ran.
-        index, term: the last entry of the log that it covers.
-        size_bytes: of the snapshot in it.
-        founders: the identities of those with whom the cluster began, by name; none if release 0.1.0 sent it.
-        seen: the identities of the replicas that answered when it was taken.
+        taken_at_ms: when the backup started, in Unix milliseconds on the machine that took it.
+        address: the address of the replica that sent the snapshot.
+        replica, identity: that replica's name and identity.
+        release: the raftcoord release that the replica ran.
+        index, term: the last log entry that the backup covers.
+        size_bytes: the size of the snapshot.
+        founders: the identities of the cluster's initial members by name; empty from release 0.1.0.
+        seen: the identities of the replicas that were reachable when the backup was taken.
     """
 
     taken_at_ms: Annotated[int, msgspec.Meta(ge=0, le=_TIME_MS_MAX)]
@@ -71,16 +71,16 @@ class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_target(path: str) -> None:
-    """Raise OSError if no backup can have this path."""
+    """Raise OSError if `path` is a directory, or if its parent directory does not exist."""
     directory = os.path.dirname(os.path.abspath(path))
     if os.path.isdir(path):
-        raise IsADirectoryError(f"{path} is a folder: name a file")
+        raise IsADirectoryError(f"{path} is a directory: give a file name")
     if not os.path.isdir(directory):
-        raise FileNotFoundError(f"{directory} is not a folder: make it first")
+        raise FileNotFoundError(f"directory {directory} does not exist: create it first")
 
 
 class BackupWriter:
-    """Writes a backup as `part`, then gives it its name; a context manager that cleans up."""
+    """Writes a backup to `temp_path`, then renames it. Use it as a context manager, which cleans up."""
 
     def __init__(self, path: str, info: BackupInfo) -> None:
         check_target(path)
@@ -94,7 +94,7 @@ class BackupWriter:
         try:
             self._file.pwrite(header, 0)
         except BaseException:
-            self._clean_up()  # Python calls `__exit__` only if this method succeeds
+            self._clean_up()  # `__exit__` is not called if `__init__` raises
             raise
 
     def __enter__(self) -> BackupWriter:
@@ -107,34 +107,34 @@ class BackupWriter:
         try:
             self._file.close()
         finally:
-            with contextlib.suppress(FileNotFoundError):  # it has its own name by now
+            with contextlib.suppress(FileNotFoundError):  # `finish` has renamed it
                 self._disk.remove(self.temp_path)
 
     @property
     def written_bytes(self) -> int:
-        """How much of the snapshot is written."""
+        """The number of snapshot bytes written so far."""
         return self._offset - self._start_offset
 
     def add(self, data: bytes) -> None:
-        """Write the next bytes of the snapshot."""
+        """Append the next bytes of the snapshot."""
         self._file.pwrite(data, self._offset)
         self._offset += len(data)
 
     def finish(self) -> None:
-        """Verify the file, and give it its name. Raises BackupError."""
+        """Sync and verify the file, then rename it into place. Raises BackupError if it is corrupt."""
         self._file.sync()
         for _ in Backup(self._path, self._file).slices():
             pass
-        self._file.close()  # Windows renames no file that is open
+        self._file.close()  # Windows cannot rename an open file
         self._disk.rename(self.temp_path, self._path)
         self._disk.sync_directory(os.path.dirname(self._path))
 
 
 class Backup:
-    """A backup that is open for reading.
+    """A backup file that is open for reading.
 
     Raises:
-        BackupError: it is no backup, or its first lines are damaged.
+        BackupError: the file is not a backup, or its metadata is corrupt.
     """
 
     def __init__(self, path: str, file: File) -> None:
@@ -143,20 +143,22 @@ class Backup:
         self._snapshot = _FileTail(file, start_offset)
 
     def slices(self) -> Iterator[bytes]:
-        """Yield the slices of the state, each verified. If this raises BackupError, discard all of them."""
+        """Yield the verified slices of the state. If this raises BackupError, discard all of them."""
         info = self.info
         try:
             if self._snapshot.size() != info.size_bytes:
-                raise ValueError(f"it has {self._snapshot.size()} bytes of data instead of {info.size_bytes}")
+                raise ValueError(
+                    f"the snapshot has {self._snapshot.size()} bytes, expected {info.size_bytes}"
+                )
             header = read_header(self._snapshot)
             if (header.index, header.term) != (info.index, info.term):
-                raise ValueError("its parts do not belong together")
+                raise ValueError("the snapshot does not match the metadata")
             yield from read_chunks(self._snapshot)
         except ValueError as error:
             raise _corruption_error(self.path, error) from None
 
     def membership(self) -> Membership:
-        """Return who the members were; nobody if they were still those who began it. Raises BackupError."""
+        """Return the stored membership, which is empty if it never changed. Raises BackupError."""
         try:
             members = read_header(self._snapshot).members
             return Membership.decode(members) if members else Membership()
@@ -164,7 +166,7 @@ class Backup:
             raise _corruption_error(self.path, error) from None
 
     def examine(self) -> SnapshotHeader:
-        """Verify all of it, and return what is in it. Raises BackupError."""
+        """Verify the whole backup, and return the header of the stored state. Raises BackupError."""
         try:
             return verify_snapshot(self.slices())
         except ValueError as error:
@@ -173,13 +175,13 @@ class Backup:
 
 @contextlib.contextmanager
 def open_backup(path: str) -> Iterator[Backup]:
-    """Open a backup, which is never changed. Raises as `Backup` does."""
+    """Open a backup read-only. Raises OSError or BackupError."""
     with contextlib.closing(ReadOnlyDisk().open(path)) as file:
         yield Backup(path, file)
 
 
 class _FileTail:
-    """The part of a file behind its first bytes, as a file."""
+    """A read-only view of a file from `start_offset` on."""
 
     def __init__(self, file: File, start_offset: int) -> None:
         self._file, self._start_offset = file, start_offset
@@ -197,17 +199,17 @@ def _encode_header(info: BackupInfo) -> bytes:
 
 
 def _decode_header(path: str, data: bytes) -> tuple[BackupInfo, int]:
-    """Return what the first lines say, and their length."""
+    """Return the verified metadata and the offset at which the snapshot starts."""
     if not data.startswith(_MAGIC_LINE):
         first = data.partition(b"\n")[0]
         if first.startswith(b"raftcoord backup "):
             raise BackupError(
                 f"{path} has a newer format ({first.decode(errors='replace')}): use a newer release"
             )
-        raise BackupError(f"{path} is not a backup of raftcoord")
+        raise BackupError(f"{path} is not a raftcoord backup")
     text, _, rest = data[len(_MAGIC_LINE) :].partition(b"\n")
     if rest[:9] != b"%08x\n" % zlib.crc32(text):
-        raise _corruption_error(path, "its description does not verify")
+        raise _corruption_error(path, "checksum mismatch in the metadata")
     try:
         info = msgspec.json.decode(text, type=BackupInfo)
     except msgspec.MsgspecError as error:
@@ -216,4 +218,4 @@ def _decode_header(path: str, data: bytes) -> tuple[BackupInfo, int]:
 
 
 def _corruption_error(path: str, problem: object) -> BackupError:
-    return BackupError(f"the backup {path} is damaged: {problem}; use another one")
+    return BackupError(f"backup {path} is corrupt: {problem}; use another backup")

@@ -1,13 +1,14 @@
-"""Whether a backup continues an older one: it is from the same cluster, and goes further.
+"""Backup lineage and rotation: never replace or delete a backup in favor of an unrelated or older state.
 
-A restored copy of a cluster may be at an address of the original, or a cluster may have been set back with
-the disks of its machines. Nothing older may give way to the backup of such a cluster.
+A backup *continues* an earlier one if it comes from the same cluster, and its term and index are at least as
+high. That is not a given: a restored copy may be listening at the original's address, or the cluster may have
+been rolled back with its machines' disks.
 
 Invariants:
-  1. A backup whose origin cannot be read, or is not certain, continues nothing, and nothing continues it.
-  2. A rotation removes only backups that the newest one continues, and only after that one is whole.
-  3. It removes only files with exactly such a name, and none that seems to be from the future: the clock was
-     wrong once.
+  1. A backup of unreadable or uncertain origin continues no other, and no other continues it.
+  2. Rotation deletes only backups that the newest one continues, and only after the newest is complete.
+  3. Rotation deletes only files whose names match its pattern exactly. It spares files dated in the future,
+     which mean that a clock was wrong.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from raftcoord.protocol.cluster_identity import describe_cluster
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where a backup comes from.
+    """The cluster and log position that a backup comes from.
 
     Attributes:
-        identities: of replicas of its cluster, as far as the file tells them. Each belongs to one cluster.
+        identities: the replica identities that the file mentions. An identity belongs to exactly one cluster.
     """
 
     path: str
@@ -38,13 +39,11 @@ class Origin:
     def __str__(self) -> str:
         info = self.info
         cluster = f"cluster {describe_cluster(info.founders)}" if info.founders else f"replica {info.replica}"
-        return (
-            f"{self.path} of {cluster}, up to entry {info.index}, taken {format_utc_time(info.taken_at_ms)}"
-        )
+        return f"{self.path} ({cluster}, up to entry {info.index}, taken {format_utc_time(info.taken_at_ms)})"
 
 
 def read_origin(path: str) -> Origin | None:
-    """Return the origin of a backup; None if there is no such file, or it is no whole backup."""
+    """Return a backup's origin, or None if the file is missing or its headers are invalid."""
     try:
         with open_backup(path) as backup:
             return Origin(path, backup.info, _identities(backup))
@@ -55,34 +54,34 @@ def read_origin(path: str) -> Origin | None:
 def _identities(backup: Backup) -> frozenset[str]:
     info, membership = backup.info, backup.membership()
     members = [member.identity for member in membership.members]
-    removed = [member.identity for member in membership.removed if member.id]  # else of an older cluster
+    removed = [member.identity for member in membership.removed if member.id]  # no id: a predecessor's member
     return frozenset([info.identity, *info.founders.values(), *info.seen, *members, *removed])
 
 
 def is_same_cluster(first: Origin, other: Origin) -> bool:
-    """Whether two backups are certainly of the same cluster."""
+    """Whether two backups certainly come from the same cluster."""
     if first.info.founders and other.info.founders:
         return first.info.founders == other.info.founders
     return not first.identities.isdisjoint(other.identities)
 
 
 def lineage_error(newer: Origin, older: Origin) -> str | None:
-    """Return why a backup does not continue an older one, or None if it does."""
+    """Return why `newer` does not continue `older`, or None if it does."""
     if not is_same_cluster(newer, older):
-        return f"it is from another cluster than {older}"
+        return f"it is from a different cluster than {older}"
     if newer.info.term < older.info.term or newer.info.index < older.info.index:
-        return f"its cluster was set back: it ends before {older}"
+        return f"its cluster was rolled back: its log ends before {older}"
     return None
 
 
 def check_replacement(path: str, newer: str) -> None:
-    """Raise BackupError if a backup must not replace the older one that has its name."""
+    """Raise BackupError if the backup in `newer` does not continue the backup at `path`."""
     before, after = read_origin(path), read_origin(newer)
     reason = None if before is None or after is None else lineage_error(after, before)
     if reason is not None:
         raise BackupError(
-            f"{path} was not replaced, because the new backup does not continue it: {reason}. Check the "
-            "addresses. If the cluster was restored, move that file away, then repeat this"
+            f"{path} was not replaced, because the new backup does not continue it: {reason}. Check "
+            "the addresses. If the cluster was restored, move the old file away and try again"
         )
 
 
@@ -92,24 +91,27 @@ _PARTIAL_FILE_AGE_S: Final = 86_400.0
 
 
 class Rotation:
-    """The files for "store.backup" are store-20261231T235959Z.backup and so on, in the same folder.
+    """Timestamped backup files with a retention count.
+
+    For the path "store.backup", the files are named like "store-20261231T235959Z.backup", in the same
+    directory.
 
     Args:
-        keep: how many.
+        keep: how many backups to retain, including the newest.
     """
 
     def __init__(self, path: str, keep: int) -> None:
         self._path, self._keep = Path(path), keep
         if not self._path.name:
-            raise ValueError(f"{path!r} does not name a file")
+            raise ValueError(f"{path!r} is not a file name")
 
     def path_at(self, at_ms: int) -> Path:
-        """Return the file for a backup that begins at this time, in milliseconds since 1970."""
+        """Return the path for a backup that starts at `at_ms` (Unix milliseconds)."""
         timestamp = datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC).strftime(_TIME_FORMAT)
         return self._path.with_name(f"{self._path.stem}-{timestamp}{self._path.suffix}")
 
     def lineage_error(self, newest: Path) -> str | None:
-        """Return why the newest backup does not continue the one before it, or None if it does."""
+        """Return why `newest` does not continue the previous backup, or None if it does."""
         after = read_origin(str(newest))
         if after is None:
             return "it cannot be read"
@@ -117,7 +119,7 @@ class Rotation:
         return None if before is None else lineage_error(after, before)
 
     def remove_oldest(self, newest: Path) -> list[Path]:
-        """Remove what is too much before the newest one, the oldest first; return the removed files."""
+        """Delete the backups beyond `keep` that `newest` continues, oldest first, and return their paths."""
         after = read_origin(str(newest))
         older = [file for file in self._list_older(newest) if _continues(after, read_origin(str(file)))]
         surplus = older[: max(0, len(older) + 1 - self._keep)]
@@ -126,13 +128,13 @@ class Rotation:
         return surplus
 
     def find_newest(self, own: BackupInfo, now_ms: int) -> BackupInfo | None:
-        """Return the newest backup of a cluster, which `own` describes. None from the future counts."""
+        """Return the newest backup of the cluster that `own` describes, or None. Ignores future dates."""
         cluster = Origin("", own, frozenset([own.identity, *own.founders.values()]))
         origins = map(read_origin, map(str, reversed(self._list_older(self.path_at(now_ms + 1000)))))
         return next((origin.info for origin in origins if origin and is_same_cluster(origin, cluster)), None)
 
     def remove_partial_files(self, newest: Path) -> None:
-        """Remove what processes have left that were killed a day before the newest backup, or earlier."""
+        """Delete partial files that killed processes left more than a day before `newest`."""
         before_s = newest.stat().st_mtime - _PARTIAL_FILE_AGE_S
         name = re.compile(rf"\.{self._name_pattern}\.[0-9a-f]+\{PART_SUFFIX}")
         for file in newest.parent.iterdir():
@@ -141,11 +143,11 @@ class Rotation:
 
     @property
     def _name_pattern(self) -> str:
-        """The pattern of the names."""
+        """A regular expression for the timestamped file names."""
         return f"{re.escape(self._path.stem)}-{_TIME}{re.escape(self._path.suffix)}"
 
     def _list_older(self, newest: Path) -> list[Path]:
-        """Return the files with such a name before the newest one, in the order of time."""
+        """Return the rotation's files that are dated before `newest`, oldest first."""
         name = re.compile(self._name_pattern)
         return sorted(
             file for file in newest.parent.iterdir() if name.fullmatch(file.name) and file.name < newest.name

@@ -1,12 +1,12 @@
-"""Reads the data folder of a replica that does not run, as far as it is whole, and never changes it.
+"""Reads whatever is intact in a stopped replica's data directory, without modifying it.
 
-A replica starts only with a folder in which nothing is missing. This is for the case in which there is no
-other copy: a majority of the folders is lost, or the folder was copied while its replica ran.
+A replica refuses to start with incomplete data. This reader is for disaster recovery, when no better copy
+exists: a majority of the directories is lost, or the directory was copied while its replica was running.
 
 Invariants:
-  1. What is read is a state that the replica had: a whole snapshot, and the entries behind it without a gap.
-  2. `OfflineReplica.defects` names everything that should be there and is not. It is empty after a crash of any kind:
-     the last write may be torn then, and was never acknowledged.
+  1. The result is a state that the replica once had: an intact snapshot, and consecutive entries after it.
+  2. `OfflineReplica.defects` lists everything that is missing or corrupt. A crash alone causes no defect: the
+     last write may be torn, but it was never acknowledged.
 """
 
 from __future__ import annotations
@@ -29,14 +29,17 @@ from raftcoord.storage.vote_floor import VoteFloor
 
 
 class OfflineReadError(FatalError):
-    """The folder cannot be read, or a replica uses it; the message says why and what to do."""
+    """The data directory is unreadable or in use. The message says why, and what to do."""
 
 
 @dataclass(frozen=True, slots=True)
 class OfflineReplica:
-    """The contents of a folder. `owner` is None if the identity file is damaged.
+    """The usable contents of a data directory.
 
-    `differs` is whether its replica has stopped because its state was not that of the others.
+    Attributes:
+        owner: the identity file, or None if it is missing or corrupt.
+        entries: the log entries after the snapshot.
+        has_diverged: the replica stopped because its state differed from the quorum's.
     """
 
     path: str
@@ -49,12 +52,12 @@ class OfflineReplica:
 
     @property
     def id(self) -> str:
-        """The id of its replica for the consensus."""
+        """The replica's Raft id, or "?" if it is unknown."""
         return "?" if self.owner is None else self.owner.id
 
     @property
     def _membership(self) -> Membership:
-        """The members by this log; none if those count with whom the cluster began."""
+        """The latest membership in the log or the snapshot; empty if it never changed since bootstrap."""
         for command, _, _ in reversed(self.entries):
             if command[:1] == bytes([MEMBERS]):
                 return decode_membership(command[1:])
@@ -67,61 +70,63 @@ class OfflineReplica:
 
     @property
     def voters(self) -> list[str]:
-        """The ids of the members that count by this log; none if that is not known."""
+        """The ids of the voters according to this log; empty if they are unknown."""
         return self._membership.voters or sorted(self._founders)
 
     @property
     def cluster(self) -> PredecessorCluster:
-        """The cluster to which the folder belongs."""
+        """The cluster that the directory belongs to."""
         own = [] if self.owner is None else [self.owner.identity]
         return PredecessorCluster.from_membership(self._membership, self._founders, own)
 
     @property
     def snapshot_index(self) -> int:
-        """The last entry that the snapshot covers; 0 without one."""
+        """The last entry that the snapshot covers, or 0 without a snapshot."""
         return 0 if self.snapshots.latest is None else self.snapshots.latest.index
 
     @property
     def last(self) -> tuple[int, int]:
-        """(term, index) of the last entry. Of two logs, the one in which this is larger goes further."""
+        """The (term, index) of the last entry. The larger value is the more up-to-date log (Raft, 5.4.1)."""
         if self.entries:
             return self.entries[-1][2], self.entries[-1][1]
         latest = self.snapshots.latest
         return (0, 0) if latest is None else (latest.term, latest.index)
 
     def payloads(self) -> Iterator[tuple[int, bytes]]:
-        """Yield index and payload of every entry that the state machine applies behind the snapshot."""
+        """Yield the index and payload of each state machine command after the snapshot."""
         for command, index, _ in self.entries:
             if command[:1] == COMMAND:
                 yield index, command[1:]
             elif command[0] not in (NO_OP[0], MEMBERS):
-                raise OfflineReadError(f"entry {index} of {self.path} is of a newer release: use that one")
+                raise OfflineReadError(
+                    f"entry {index} in {self.path} was written by a newer release: use that release"
+                )
 
 
 @contextmanager
 def open_offline_replica(disk: Disk, path: str) -> Iterator[OfflineReplica]:
-    """Read a folder, and keep its replica from starting while the block runs.
+    """Read a data directory, and keep it locked for the duration of the block.
 
     Raises:
-        SurvivorError: it is no such folder, or is in use, or the disk failed.
+        OfflineReadError: `path` is not a data directory or is in use, or the disk failed.
     """
     path = path.rstrip("/") or "/"
     with ExitStack() as stack:
         try:
             if not disk.exists(f"{path}/journal"):
                 raise OfflineReadError(
-                    f"{path} is not the data folder of a replica: it has no folder 'journal'"
+                    f"{path} is not a replica's data directory: it has no 'journal' subdirectory"
                 )
             if disk.exists(f"{path}/lock"):
                 stack.callback(_lock(disk, path).close)
             replica = read_data_directory(disk, _locate_data(disk, path))
         except OSError as error:
-            raise OfflineReadError(f"data folder {path} cannot be read: {os_error_text(error)}") from error
+            raise OfflineReadError(f"cannot read data directory {path}: {os_error_text(error)}") from error
         yield replica
 
 
 def _locate_data(disk: Disk, path: str) -> str:
-    """Return where the data of a replica is that has given it up, and got none from others yet."""
+    """Return `path`, or its `given_up/` archive if the replica started a rejoin and has no new data yet."""
     given_up = f"{path}/{ARCHIVE_DIRECTORY}"
     if not disk.exists(f"{given_up}/identity"):
         return path
@@ -135,16 +140,17 @@ def _lock(disk: Disk, path: str) -> File:
     try:
         return disk.lock(f"{path}/lock")
     except BlockingIOError:
-        raise OfflineReadError(f"data folder {path} is in use: stop its replica first") from None
+        raise OfflineReadError(f"data directory {path} is in use: stop its replica first") from None
     except OSError as error:
         raise OfflineReadError(
-            f"data folder {path} cannot be locked ({error.strerror}), and its replica could start meanwhile: "
-            "run this as the user of the replica; or stop the replica, copy the folder, and name the copy"
+            f"cannot lock data directory {path} ({error.strerror}) to keep its replica from "
+            "starting: run this as the replica's user, or stop the replica and pass a copy of the "
+            "directory"
         ) from error
 
 
 def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
-    """Read a folder whose replica cannot start meanwhile. Raises OSError."""
+    """Read a data directory. The caller keeps its replica from starting. Raises OSError."""
     defects: list[str] = []
     owner: Owner | None = None
     try:
@@ -153,7 +159,7 @@ def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
         defects.append(f"{path}/identity: {error}")
     has_diverged = disk.exists(f"{path}/{QUARANTINE_FILE}")
     if has_diverged:
-        defects.append("its state differed from that of a majority: values in it may be wrong")
+        defects.append("its state diverged from the quorum, so its values may be wrong")
     defects += _vote_floor_defects(disk, path)
     directory = f"{path}/snapshots"
     snapshots = SnapshotStore(disk=disk, directory=directory, latest=None)
@@ -172,7 +178,7 @@ def read_data_directory(disk: Disk, path: str) -> OfflineReplica:
 
 
 def _vote_floor_defects(disk: Disk, path: str) -> list[str]:
-    """Return what a damaged replica lacks that has not caught up with the others."""
+    """Report a log that was repaired and has not caught up since."""
     try:
         vote_floor = VoteFloor(disk, path)
     except FatalError as error:
@@ -180,19 +186,23 @@ def _vote_floor_defects(disk: Disk, path: str) -> list[str]:
     if vote_floor.durable_mark is None:
         return []
     return [
-        f"its disk was damaged, and it had acknowledged entries up to {vote_floor.durable_mark.last_index}: "
-        f"some may be missing (what was damaged is in {path}/damaged)"
+        "its log was truncated after corruption, so acknowledged entries up to "
+        f"{vote_floor.durable_mark.last_index} may be missing (the corrupt files are in "
+        f"{path}/damaged)"
     ]
 
 
 def _entries_after_snapshot(runs: JournalRuns, snapshot: tuple[int, int], defects: list[str]) -> list[Entry]:
-    """Return the entries of the newest run that continues the snapshot (index, term)."""
+    """Return the entries after `snapshot` (index, term), from the newest run that connects to it.
+
+    Runs that a gap makes unusable are added to `defects`.
+    """
     index, term = snapshot
     entries: list[Entry] = []
     for run in reversed(runs.logs):
         if run.first_index <= index + 1 and run.last_index > index:
             position = index - run.first_index
-            # Else the snapshot came from a leader that had replaced these entries.
+            # If the terms differ, the snapshot came from a leader that had overwritten these entries.
             if position < 0 or run.entries[position][2] == term:
                 entries = run.entries[position + 1 :]
                 break

@@ -1,4 +1,4 @@
-"""What a new cluster must know of the one whose data it goes on with, which may come back."""
+"""What a restored cluster remembers about its predecessor, to prevent a split brain if that returns."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from raftcoord.members.membership import Membership, initial_membership
 
 @dataclass(frozen=True, slots=True)
 class PredecessorCluster:
-    """A cluster that is taken for lost.
+    """The presumably lost cluster that a new cluster's data comes from.
 
     Attributes:
-        identities: of all who are known to have belonged to it, or to one before it.
-        voters: where they were, with "" for each one of whom that is not known.
+        identities: every known member of that cluster, past or present, and of its own predecessors.
+        voters: the peer addresses of its voters, with "" for each unknown address.
     """
 
     identities: frozenset[str] = frozenset()
@@ -25,11 +25,12 @@ class PredecessorCluster:
     def from_membership(
         cls, membership: Membership, founders: Mapping[str, str], others: Iterable[str] = ()
     ) -> Self:
-        """Return what its data says.
+        """Describe the cluster from its stored membership.
 
         Args:
-            membership: the newest one that is known; none if that of the founders still counts.
-            others: further identities of its members.
+            membership: the latest known membership; empty if it never changed since bootstrap.
+            founders: the identities of the initial members, by name.
+            others: any further identities of its members.
         """
         current = membership if membership.members else initial_membership(founders)
         voters = [member.peer_address for member in current.members if member.standing == "voter"]

@@ -1,11 +1,12 @@
-"""The process with which a replica takes a backup by itself: `python -m raftcoord.backup.process ORDER`.
+"""The subprocess for automatic backups: `python -m raftcoord.backup.process REQUEST`.
 
-The folder may be on a network disk that hangs, is full or is away. Then this process waits or fails, and the
-replica goes on. It writes the answer to standard output, as JSON.
+The backup directory may be on a network file system that hangs, fills up or disappears. Only this process
+then blocks or fails, and the replica keeps serving. The result is written to stdout as JSON.
 
 Invariants:
-  1. A backup gets its name when it is whole, and only then older ones go (`backup_file.py`, `lineage.py`).
-  2. On the disk of the data folder, it leaves room for the replica.
+  1. Older backups are deleted only after the new one is complete and has its final name (`backup_file.py`,
+     `lineage.py`).
+  2. A backup on the same file system as the data directory leaves enough free space for the replica.
 """
 
 from __future__ import annotations
@@ -25,17 +26,17 @@ from raftcoord.runtime.clock import wall_clock_ms
 
 FILE_NAME: Final = "store.backup"
 CHUNK_BYTES: Final = 1024 * 1024
-FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # or twice the size of the store, if that is more
+FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # or twice the snapshot size, whichever is larger
 _NICENESS: Final = 10
 
 
 class BackupRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What the replica wants.
+    """The replica's request, passed as a JSON argument.
 
     Attributes:
-        takes: make a backup of the snapshot at standard input; else only tell the age of the newest one.
-        folder, keep: where the backups are, and how many.
-        info: about the new one.
+        takes: True to back up the snapshot on stdin; False to report only the age of the newest backup.
+        folder, keep: the backup directory, and how many backups to retain.
+        info: the metadata for the new backup.
     """
 
     takes: bool
@@ -46,7 +47,7 @@ class BackupRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def main(arguments: list[str]) -> int:
-    """Carry out an order."""
+    """Execute the request in `arguments[0]`. Failures are reported in the JSON result."""
     for signum in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signum, _exit_on_signal)
     if sys.platform != "win32":
@@ -68,12 +69,12 @@ def main(arguments: list[str]) -> int:
 
 
 def _exit_on_signal(signum: int, frame: object) -> NoReturn:
-    """Remove what is unfinished."""
+    """Exit by raising, so that the partial file is cleaned up."""
     raise SystemExit(128 + signum)
 
 
 def _newest_backup_age_s(request: BackupRequest, rotation: Rotation) -> float | None:
-    """Return how old the newest backup of this cluster is; None if there is none."""
+    """Return the age of this cluster's newest backup, or None if there is none."""
     now_ms = wall_clock_ms()
     newest = rotation.find_newest(request.info, now_ms)
     return None if newest is None else (now_ms - newest.taken_at_ms) / 1000
@@ -99,15 +100,15 @@ def _take_backup(request: BackupRequest, rotation: Rotation) -> dict[str, Any]:
 
 
 def _check_free_space(request: BackupRequest) -> None:
-    """Raise OSError if the replica would lack the room that the backup takes."""
-    with contextlib.suppress(FileNotFoundError):  # the replica will notice
+    """Raise OSError if the backup would leave the replica short of disk space."""
+    with contextlib.suppress(FileNotFoundError):  # the replica reports a missing data directory
         if os.stat(request.folder).st_dev != os.stat(request.data_dir).st_dev:
             return
         free_bytes, size_bytes = shutil.disk_usage(request.folder).free, request.info.size_bytes
         if free_bytes < size_bytes + max(2 * size_bytes, FREE_BYTES_MIN):
             raise OSError(
-                f"{request.folder} is on the disk of the data folder, which has only {free_bytes:,} bytes "
-                "left: set backup_dir to a folder on another disk"
+                f"{request.folder} is on the same disk as the data directory, and only "
+                f"{free_bytes:,} bytes are free: set backup_dir to a directory on another disk"
             )
 
 

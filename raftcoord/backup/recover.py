@@ -1,12 +1,12 @@
-"""Compares the data folders that are left of a cluster, and begins a new one with the log that goes furthest.
+"""Disaster recovery after quorum loss: bootstraps a new cluster from the most up-to-date surviving log.
 
-This is for a cluster that has lost the majority of its folders. If a majority is left, it is better to start
-those replicas: that loses nothing.
+Use this only if a majority of the data directories is lost. If a majority survives, restarting those replicas
+loses nothing.
 
 Invariants:
-  1. The folders are never changed, and their replicas cannot start meanwhile.
-  2. The result says what may be missing. Every acknowledged write is in the log that goes furthest only if a
-     majority of the folders was compared, and none of these has a flaw.
+  1. The surviving directories are never modified, and their replicas cannot start meanwhile.
+  2. The result says what may be missing. The most up-to-date log is certain to hold every acknowledged write
+     only if a majority of the directories was compared, and these are free of defects.
 """
 
 from __future__ import annotations
@@ -30,25 +30,29 @@ from raftcoord.storage.errors import FatalError
 
 @dataclass(frozen=True, slots=True)
 class LogComparison:
-    """The folders that are left, and which of them goes furthest."""
+    """The surviving data directories, and the one with the most up-to-date log."""
 
     replicas: tuple[OfflineReplica, ...]
     most_up_to_date: OfflineReplica
 
     @property
     def voters(self) -> list[str]:
-        """The ids of the members of the old cluster, by the newest log that knows them."""
+        """The ids of the old cluster's voters, from the most recent log that has them."""
         by_age = sorted(self.replicas, key=lambda replica: replica.last)
         return next((replica.voters for replica in reversed(by_age) if replica.voters), [])
 
     @property
     def absent(self) -> list[str]:
-        """The ids of the members whose folder was not compared."""
+        """The ids of the voters whose data directory was not given."""
         return sorted(set(self.voters) - {replica.id for replica in self.replicas})
 
     @property
     def has_all_acknowledged_writes(self) -> bool:
-        """Whether every acknowledged write is in the log that goes furthest."""
+        """Whether the most up-to-date log is certain to hold every acknowledged write.
+
+        An intact majority intersects every commit quorum, so its most up-to-date log has all committed
+        entries (Raft, 5.4.1).
+        """
         intact = {replica.id for replica in self.replicas if not replica.defects}
         return (
             2 * len(intact.intersection(self.voters)) > len(self.voters) and not self.most_up_to_date.defects
@@ -56,30 +60,30 @@ class LogComparison:
 
     @property
     def verdict(self) -> str:
-        """What may be missing, in words for an operator."""
+        """A statement for the operator about which writes may be lost."""
         found = {replica.id for replica in self.replicas}.intersection(self.voters)
-        compared = f"the folders of {len(found)} of {len(self.voters)} members were compared"
+        compared = f"the data directories of {len(found)} of {len(self.voters)} members were compared"
         if self.has_all_acknowledged_writes:
             return (
-                f"Every acknowledged write is there: {compared}, and they are whole. This holds for folders "
-                "as their replicas left them, not for earlier copies."
+                f"No acknowledged write was lost: {compared}, and they are intact. This holds only "
+                "for directories as their replicas left them, not for earlier copies."
             )
         absent = " or ".join(name_of(identifier) for identifier in self.absent)
-        advice = f" If you have the folder of {absent}, add it." if absent else ""
+        advice = f" If you have the data directory of {absent}, add it." if absent else ""
         last = self.most_up_to_date.last[1]
-        lost = f"Those behind entry {last} are lost, if there were any."
+        lost = f"Any writes after entry {last} are lost."
         return f"Writes may be missing: {compared}. {lost}{advice}"
 
 
 @contextmanager
 def compare_data_directories(paths: Sequence[str]) -> Iterator[LogComparison]:
-    """Compare data folders, and keep their replicas from starting while the block runs.
+    """Compare the logs in these data directories, and keep them locked for the duration of the block.
 
     Raises:
-        BackupError: one cannot be read, is in use, or belongs to another cluster.
+        BackupError: a directory is unreadable or in use, or belongs to another cluster.
     """
     if len({os.path.realpath(path) for path in paths}) < len(paths):
-        raise BackupError("a data folder was given twice: name each one once")
+        raise BackupError("the same data directory was given twice: list each one once")
     with ExitStack() as stack:
         try:
             replicas = tuple(
@@ -88,15 +92,15 @@ def compare_data_directories(paths: Sequence[str]) -> Iterator[LogComparison]:
         except FatalError as error:
             raise BackupError(str(error)) from None
         _check_same_cluster(replicas)
-        # A state that is known to be wrong is the last resort, however far it goes.
+        # A diverged replica is the last resort, however long its log is.
         most_up_to_date = max(replicas, key=lambda replica: (not replica.has_diverged, replica.last))
-        if not most_up_to_date.last[0]:  # also the journal of a replica that has never taken part
+        if not most_up_to_date.last[0]:  # a replica that never took part has an empty journal
             raise BackupError(f"there is no data in {', '.join(paths)}")
         yield LogComparison(replicas, most_up_to_date)
 
 
 def _check_same_cluster(replicas: tuple[OfflineReplica, ...]) -> None:
-    """Refuse folders that have no member in common, or know one by different identities."""
+    """Raise BackupError if two directories share no initial member, or disagree about an identity."""
     known = {
         replica.path: replica.owner.members or {replica.owner.name: replica.owner.identity}
         for replica in replicas
@@ -106,7 +110,8 @@ def _check_same_cluster(replicas: tuple[OfflineReplica, ...]) -> None:
         common = members.keys() & others.keys()
         if not common or any(members[name] != others[name] for name in common):
             raise BackupError(
-                f"{path} and {other_path} belong to different clusters: compare folders of one cluster only"
+                f"{path} and {other_path} belong to different clusters: pass only data directories "
+                "of one cluster"
             )
 
 
@@ -119,16 +124,16 @@ def recover(
     without_schedules: bool = False,
     now_ms: int | None = None,
 ) -> NewCluster:
-    """Begin a new cluster with the state of an old replica: its snapshot, and all entries behind it.
+    """Bootstrap a new cluster from an old replica's snapshot and all log entries after it.
 
-    The last entries may not have been acknowledged; they take effect now.
+    The last entries may never have been committed. They take effect too.
 
     Args:
-        data_dir: a folder that is new, or has no data of a replica. It gets the owner of the old one.
-        now_ms: the wall clock, for tests.
+        data_dir: a new directory, or one without replica data. It gets the old directory's file owner.
+        now_ms: overrides the wall clock, for tests.
 
     Raises:
-        BackupError: another release wrote the data, the clock is wrong, or the new folder cannot be used.
+        BackupError: another release wrote the data, the clock is wrong, or `data_dir` cannot be used.
         ValueError: the name is empty or too long.
     """
     machine = Machine(KINDS)
@@ -139,7 +144,7 @@ def recover(
             machine.apply_entry(payload)
     except (ValueError, MachineError, FatalError) as error:
         raise BackupError(
-            f"{replica.path} cannot be read: {error}; use the release that the old replicas ran"
+            f"cannot read {replica.path}: {error}; use the release that the old replicas ran"
         ) from None
     term, index = replica.last
     now_ms = wall_clock_ms() if now_ms is None else now_ms

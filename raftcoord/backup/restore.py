@@ -1,17 +1,17 @@
-"""Begins a new cluster with the state of an old one.
+"""Restore: bootstraps a new cluster from the saved state of an old one.
 
-The old cluster continued after this state was saved, for an unknown time. Its clients may still have
-fences, revisions and offsets that they got then.
+The old cluster kept running for an unknown time after the state was saved. Its clients may still hold fencing
+tokens, revisions and offsets from that time.
 
 Invariants:
-  1. The new cluster has no sessions, and nothing in it is held.
-  2. It counts on from the wall clock: milliseconds since 1970 × `NUMBERS_PER_MS`. No cluster counts that
-     fast. So this is above every number that the old one gave out, also if that was restored itself.
-  3. It has one member with a new identity: two clusters from one backup never take each other for the same.
-     No replica of the old one can take part in it, and none with an empty folder can outvote it.
-     It knows who belonged to the old one, and sends them away if they come back (`Admission.is_predecessor_member`).
-  4. Until its folder is complete, no replica starts with it. The journal comes first and the identity last:
-     between them, a replica refuses the folder.
+  1. The new cluster has no sessions, so no lock, lease or claim is held.
+  2. Its counters continue from the wall clock: Unix milliseconds × `NUMBERS_PER_MS`. No cluster counts that
+     fast, so they exceed every number that the old cluster issued, even if that was itself restored.
+  3. It has one member, with a new identity, so two clusters restored from one backup are never confused. No
+     old replica can take part in it, and replicas with empty data directories cannot outvote it. It remembers
+     the old members, and rejects them if they return (`Admission.is_predecessor_member`).
+  4. No replica starts with an incomplete data directory. The journal is written first and the identity file
+     last, and a replica refuses a directory that has a journal but no identity.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ SEGMENT_BYTES: Final = 16 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class NewCluster:
-    """What a new cluster begins with.
+    """A summary of a restored or recovered cluster.
 
     Attributes:
-        ended: the number of sessions that the old state had.
-        tokens: their names; some may have been removed after the state was saved.
-        schedules: the names of the first ones that go on by themselves.
-        schedule_count: how many do.
-        denied_count: how many others put nothing, because no token permits them any more.
+        ended_sessions: how many sessions of the old state were ended.
+        tokens: the names of the restored tokens, including any that were removed after the state was saved.
+        schedules: the names of the first `SCHEDULES_SHOWN` schedules that resume automatically.
+        schedule_count: how many schedules resume automatically.
+        denied_count: how many other schedules enqueue nothing, because no token permits them any more.
     """
 
     data_dir: str
@@ -75,16 +75,16 @@ def restore(
     without_schedules: bool = False,
     now_ms: int | None = None,
 ) -> tuple[BackupInfo, NewCluster]:
-    """Make the data folder of a new cluster with the state in a backup.
+    """Create the data directory of a new single-member cluster from the backup at `path`.
 
     Args:
-        data_dir: a folder that is new, or has no data of a replica.
-        name: of the new cluster's only member.
-        now_ms: the wall clock, for tests.
+        data_dir: a new directory, or one without replica data.
+        name: the name of the new cluster's only member.
+        now_ms: overrides the wall clock, for tests.
 
     Raises:
-        BackupError: the backup or the folder cannot be used, or the clock is wrong. If it is about the backup
-            or the clock, nothing was written.
+        BackupError: the backup or the directory cannot be used, or the clock is wrong. If the backup or the
+            clock is at fault, nothing was written.
         ValueError: the name is empty or too long.
     """
     now_ms = wall_clock_ms() if now_ms is None else now_ms
@@ -97,11 +97,13 @@ def restore(
         try:
             machine.restore(backup.slices())
         except ValueError as error:
-            raise BackupError(f"the backup {path} cannot be restored by this release: {error}") from None
+            raise BackupError(f"this release cannot restore backup {path}: {error}") from None
+    # Counters continue from the clock. If it is behind, the new cluster could reissue a fencing token that a
+    # client of the old cluster still holds (invariant 2).
     if now_ms < info.taken_at_ms:
         raise BackupError(
-            f"the clock of this machine says {format_utc_time(now_ms)}, but the backup was taken at "
-            f"{format_utc_time(info.taken_at_ms)}: set the clock, then repeat this"
+            f"this machine's clock says {format_utc_time(now_ms)}, but the backup was taken later, "
+            f"at {format_utc_time(info.taken_at_ms)}: correct the clock and try again"
         )
     new_cluster = bootstrap_from_state(
         machine,
@@ -127,22 +129,22 @@ def bootstrap_from_state(
     without_tokens: bool = False,
     without_schedules: bool = False,
 ) -> NewCluster:
-    """Make the data folder of a new cluster with the state of a machine, which changes.
+    """Create a new cluster's data directory from the state in `machine`, which is modified.
 
     Args:
         position: (index, term) of the last entry that the state covers.
-        older: the cluster from which it comes.
+        predecessor: the cluster that the state comes from.
 
     Raises:
-        BackupError: the clock is behind the old cluster's numbers, or the folder cannot be used.
+        BackupError: the clock is behind the old cluster's counters, or the directory cannot be used.
     """
     ended_sessions = machine.counts()["sessions"]
     try:
         machine.reset_for_restore(now_ms * NUMBERS_PER_MS, without_tokens=without_tokens)
     except ValueError as error:
         raise BackupError(
-            f"the clock of this machine says {format_utc_time(now_ms)}, which cannot be right: {error}; set the "
-            "clock, then repeat this"
+            f"this machine's clock says {format_utc_time(now_ms)}, which cannot be right: {error}; "
+            "correct the clock and try again"
         ) from None
     schedules = machine.schedules
     if without_schedules:
@@ -188,15 +190,15 @@ async def create_data_directory(
     predecessor: PredecessorCluster | None = None,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> str:
-    """Make the folder of the only member; return its identity.
+    """Create the data directory of a single-member cluster, and return the member's identity.
 
     Args:
-        index, term: the last entry that the state covers. The log of the new cluster goes on behind it.
-        slices: the state; see `StateMachine.begin_snapshot`.
-        older: the cluster from which it comes: its members are never let in.
+        index, term: the last entry that the state covers. The new log continues after it.
+        slices: the serialized state, from `StateMachine.begin_snapshot`.
+        predecessor: the cluster that the state comes from. Its members are never admitted.
 
     Raises:
-        FatalError: the folder has data of a replica, or the disk failed.
+        FatalError: the directory already holds a replica's data, or the disk failed.
     """
     predecessor = predecessor or PredecessorCluster()
     data_directory = DataDirectory.create(
@@ -214,7 +216,7 @@ async def create_data_directory(
         data_directory.record_members({name: data_directory.identity})
         return data_directory.identity
     except Exception:
-        with contextlib.suppress(OSError):  # then the folder is refused until somebody deletes it
+        with contextlib.suppress(OSError):  # if this fails too, replicas refuse the directory
             _remove_partial_data(runtime.disk, data_directory)
         raise
     finally:
@@ -238,9 +240,9 @@ def _create_journal(
 
 
 def _remove_partial_data(disk: Disk, data_directory: DataDirectory) -> None:
-    """Remove what was written, the journal last: until then no replica starts with the folder."""
+    """Delete a failed restore's files. The journal goes last, because it keeps replicas from starting."""
     if disk.exists(f"{data_directory.path}/identity"):
-        return  # complete, but perhaps not on stable storage
+        return  # the data is complete, though perhaps not durable
     for directory in (data_directory.snapshot_directory, data_directory.journal_directory):
         for name in disk.list_directory(directory):
             disk.remove(f"{directory}/{name}")
@@ -248,10 +250,10 @@ def _remove_partial_data(disk: Disk, data_directory: DataDirectory) -> None:
 
 
 def copy_ownership(reference_dir: str, data_dir: str) -> None:
-    """Give a data folder that root has made, and all that is in it, to the owner of a folder.
+    """If running as root, recursively give `data_dir` the owner of `reference_dir`.
 
     Raises:
-        OSError: this failed; the data is complete.
+        OSError: changing the owner failed. The data itself is complete.
     """
     if sys.platform == "win32" or os.geteuid() != 0:
         return
@@ -262,6 +264,6 @@ def copy_ownership(reference_dir: str, data_dir: str) -> None:
 
 
 def format_utc_time(at_ms: int) -> str:
-    """Return a moment as people write it, in UTC."""
+    """Format Unix milliseconds as a human-readable UTC time."""
     timestamp = datetime.datetime.fromtimestamp(at_ms // 1000, datetime.UTC)
     return timestamp.strftime("%Y-%m-%d %H:%M:%S UTC")

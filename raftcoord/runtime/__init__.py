@@ -1,7 +1,7 @@
-"""What a replica needs from outside: time, randomness, network and disk.
+"""A replica's interfaces to the outside world: clock, randomness, network and disk.
 
-Each is a small Protocol plus the real implementation. The rest of the package reaches them only
-through these, so that a whole cluster can run in one process on simulated ones.
+Each is a small Protocol with a real implementation. All other code goes through them, so that deterministic
+simulation can run a whole cluster in one process.
 """
 
 from raftcoord.runtime.clock import Clock, MonotonicClock

@@ -1,9 +1,9 @@
-"""When the certificates in the files of an operator end.
+"""Finds when the configured TLS certificates expire.
 
 Invariants:
-  1. Only those count that vouch for this replica's own certificate: a file with many authorities always has
-     one that ends soon. If two have signed it, the later one counts, as for OpenSSL.
-  2. A certificate that cannot be read is left out. Whether the files can be used, `tls.py` finds out.
+  1. Only the chain of this replica's own certificate counts, because a large CA bundle always has some
+     certificate that expires soon. Of two possible issuers, the one that expires later counts, as in OpenSSL.
+  2. Unparsable certificates are skipped. `tls.py` decides whether the files are usable.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _PEM: Final = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE--
 
 
 def expiry_times(cert: bytes, ca: bytes) -> tuple[float | None, float | None]:
-    """Return when `tls_cert` and `tls_ca` end, in seconds since 1970; None for what is not there.
+    """Return the expiry times of `tls_cert` and `tls_ca` in Unix seconds, or None for an empty one.
 
     Args:
-        cert: the own certificate, and those between it and the authority.
-        ca: the authorities.
+        cert: the replica's certificate and any intermediates, in PEM format.
+        ca: the trusted CA certificates, in PEM format.
     """
     presented, trusted = _parse_certificates(cert), _parse_certificates(ca)
     chain = presented[:1]
@@ -31,7 +31,7 @@ def expiry_times(cert: bytes, ca: bytes) -> tuple[float | None, float | None]:
         chain and (issuer := _latest_expiring(_issuers(chain[-1], [*trusted, *presented], chain))) is not None
     ):
         chain.append(issuer)
-    # If none of them has signed the own one, they are there for the certificates of the others.
+    # If no trusted CA signed our certificate, the CAs are there to verify the peers' certificates.
     used = [candidate for candidate in chain if candidate in trusted]
     ca_expiry = min(map(_expires_at_s, used)) if used else max(map(_expires_at_s, trusted), default=None)
     return min(
@@ -47,13 +47,13 @@ def expiry_times(cert: bytes, ca: bytes) -> tuple[float | None, float | None]:
 def _parse_certificates(pem: bytes) -> list[Certificate]:
     if not pem:
         return []
-    from cryptography import x509  # it takes time and memory, which replicas without such files save
+    from cryptography import x509  # costs time and memory, so import it only when needed
 
     found = []
     for text in _PEM.findall(pem):
         try:
             certificate = x509.load_pem_x509_certificate(text)
-            _expires_at_s(certificate)  # parsed only now
+            _expires_at_s(certificate)  # the date is parsed lazily
             found.append(certificate)
         except ValueError:
             continue
@@ -65,7 +65,7 @@ def _issuers(
 ) -> list[Certificate]:
     if (
         certificate.subject == certificate.issuer
-    ):  # the path ends here, also if there is another one with the same key
+    ):  # a root ends the chain, even if another root has the same key
         return []
     return [
         candidate

@@ -1,4 +1,4 @@
-"""Time that only moves forward, and the time of day. Replicas decide nothing by the latter."""
+"""Monotonic and wall clocks. Consensus and timeouts never depend on the wall clock."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 from functools import partial
 from typing import Protocol
 
-# `time.monotonic`, and with it the timers of asyncio, stand still on Linux and macOS while a machine sleeps.
+# On Linux and macOS, `time.monotonic`, and hence asyncio's timers, stop while the machine is suspended.
 if sys.platform == "win32":
     _now = time.monotonic
 elif sys.platform == "linux":
@@ -17,23 +17,23 @@ else:
 
 
 def wall_clock_ms() -> int:
-    """Return the time of this machine in milliseconds since 1970."""
+    """Return this machine's wall-clock time in Unix milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 class Clock(Protocol):
-    """Seconds since an arbitrary moment; never goes back."""
+    """A monotonic clock, in seconds since an arbitrary origin."""
 
     def now(self) -> float: ...
 
 
 class MonotonicClock:
-    """The clock of this machine. It also runs while the machine is suspended, as the clocks of others do."""
+    """The system's monotonic clock. It keeps counting during suspend, as other machines' clocks do."""
 
     __slots__ = ()
 
     def __repr__(self) -> str:
         return "<MonotonicClock>"
 
-    # Replicas ask it for every message, so without a function of Python in between.
+    # Called for every message, so avoid a Python-level wrapper.
     now = staticmethod(_now)

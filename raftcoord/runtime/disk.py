@@ -1,13 +1,14 @@
-"""Files and folders, with durability made explicit.
+"""The file system interface, with explicit durability.
 
 Invariants:
-  1. Nothing is durable before `File.sync` (contents) and `Disk.sync_directory` (names) returned.
-  2. Every failure is an OSError; nothing is retried here. After a failed sync the state of the file is
-     unknown, so callers stop rather than try again.
-  3. What root makes belongs to the owner of the folder that it is in. Else an administrator who starts a
-     replica once, or takes a backup, would shut the service's user out.
+  1. File contents are durable only after `File.sync` returns, and directory entries only after
+     `Disk.sync_directory` returns.
+  2. Every failure is an OSError, and nothing is retried here. After a failed fsync the file's state is
+     unknown, so callers stop rather than retry.
+  3. Files and directories that root creates get the owner of their parent directory. Otherwise an
+     administrator who starts a replica once, or takes a backup, would lock the service user out.
 
-Windows runs no replicas. There, this writes and reads backups.
+Replicas do not run on Windows, where this module only reads and writes backups.
 """
 
 from __future__ import annotations
@@ -23,21 +24,21 @@ from typing import Final, NoReturn, Protocol, TypeVar
 
 from raftcoord.runtime.file_lock import try_lock
 
-_PAGE_BYTES: Final = 4096  # reads past the cache begin and end at multiples
-_DIRECT_BYTES: Final = 128 * 1024  # read at a time, past the cache
-_FILL_BYTES: Final = 1024 * 1024  # written at a time
-_BLOCK_BYTES: Final = 512  # the unit of `st_blocks`, whatever the file system has
-_SMALL_BYTES: Final = 64 * 1024  # some file systems store as much beside the name of a file
-_LARGE_WRITE_BYTES: Final = 64 * 1024  # what snapshots and backups are written in is larger
-_FILE_MODE: Final = 0o600  # they have all values; on many machines all users have one group
+_PAGE_BYTES: Final = 4096  # the alignment for direct I/O
+_DIRECT_BYTES: Final = 128 * 1024  # per direct read
+_FILL_BYTES: Final = 1024 * 1024  # per write when filling a file
+_BLOCK_BYTES: Final = 512  # the unit of `st_blocks` on every file system
+_SMALL_BYTES: Final = 64 * 1024  # some file systems store this much inline, without blocks
+_LARGE_WRITE_BYTES: Final = 64 * 1024  # snapshots and backups are written in larger pieces
+_FILE_MODE: Final = 0o600  # the files hold user data, and on many machines all users share a group
 _DIRECTORY_MODE: Final = 0o700
 _T = TypeVar("_T")
-# Flags that not every system has. Without the first one, Windows would write two characters for a line end.
+# Flags that some platforms lack. Without O_BINARY, Windows would translate line endings.
 _O_BINARY: Final[int] = getattr(os, "O_BINARY", 0)
 _O_DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
 _O_DIRECTORY: Final[int] = getattr(os, "O_DIRECTORY", 0)
 _O_NOFOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)
-_sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)  # macOS has only the latter
+_sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)  # macOS has no fdatasync
 
 if sys.platform == "win32":
 
@@ -57,21 +58,22 @@ class File(Protocol):
     """An open file."""
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
-        """Write all of `data` at `offset` (bytes)."""
+        """Write all of `data` at byte `offset`."""
 
     def pread(self, length: int, offset: int) -> bytes:
-        """Read up to `length` bytes at `offset`; short only at the end of the file."""
+        """Read `length` bytes at `offset`, or fewer at the end of the file."""
 
     def sync(self) -> None:
-        """Return when everything written so far is on stable storage (fdatasync)."""
+        """Block until everything written so far is durable (fdatasync)."""
 
     def size(self) -> int: ...
 
     def resize(self, size_bytes: int) -> bool:
-        """Cut a file without contents, or have it take its place on the disk. A failure changes nothing.
+        """Shrink a ballast file, or grow it and allocate its space. On failure, its size is unchanged.
 
-        Returns False if the file system reserves no room. Then the bytes are written, and if it takes a
-        snapshot of them, that keeps their place.
+        Returns:
+            False if the file system cannot preallocate. The file is then filled with data, whose space a file
+            system snapshot can pin.
         """
 
     def close(self) -> None: ...
@@ -81,40 +83,40 @@ class Disk(Protocol):
     """A file system."""
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open for reading and writing; with `create` make a new empty file or truncate an old one."""
+        """Open a file for reading and writing. With `create`, create it or truncate an existing one."""
 
     def open_direct(self, path: str) -> File:
-        """Open for reading what is on the disk itself, past the system's cache where it allows that."""
+        """Open a file for direct reads, which bypass the page cache where the platform allows it."""
 
     def exists(self, path: str) -> bool: ...
 
     def list_directory(self, path: str) -> list[str]:
-        """Return the names in a folder, sorted."""
+        """Return the sorted names in a directory."""
 
     def make_directory(self, path: str) -> None:
-        """Create a folder and its parents; an existing one is fine."""
+        """Create a directory and its parents, unless they exist."""
 
     def remove(self, path: str) -> None:
         """Remove a file."""
 
     def rename(self, source: str, target: str) -> None:
-        """Replace `target` by `source` atomically."""
+        """Atomically rename `source` to `target`, replacing any existing file."""
 
     def sync_directory(self, path: str) -> None:
-        """Make created, renamed and removed names in a folder durable."""
+        """Make the creations, renames and removals in a directory durable."""
 
     def place(self, path: str) -> str:
-        """Say where a folder is: its whole path, and the mount point above it."""
+        """Describe a directory's location: its real path and its mount point."""
 
     def lock(self, path: str) -> File:
-        """Lock a file exclusively until it is closed. Raises BlockingIOError if it is locked."""
+        """Lock a file exclusively until it is closed. Raises BlockingIOError if it is already locked."""
 
     async def run(self, function: Callable[[], _T]) -> _T:
-        """Run blocking disk work without stopping the event loop; work runs in the order given."""
+        """Run blocking disk I/O without blocking the event loop. Calls run in FIFO order."""
 
 
 async def run_to_end(disk: Disk, function: Callable[[], _T]) -> _T:
-    """Run disk work in a thread to its end, even after a cancellation: the caller then closes its files."""
+    """Like `Disk.run`, but delay cancellation until `function` returns, so that its files can be closed."""
     work = asyncio.ensure_future(disk.run(function))
     try:
         return await asyncio.shield(work)
@@ -123,12 +125,12 @@ async def run_to_end(disk: Disk, function: Callable[[], _T]) -> _T:
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.wait([work])
         if not work.cancelled():
-            work.exception()  # read, so that asyncio does not report it
+            work.exception()  # retrieve it, or asyncio would log it
         raise
 
 
 class RealFile:
-    """A file descriptor of the operating system."""
+    """A `File` backed by an OS file descriptor."""
 
     __slots__ = ("_descriptor", "_path")
 
@@ -152,13 +154,13 @@ class RealFile:
             self._start_writeback(offset, written)
 
     def _start_writeback(self, offset: int, length: int) -> None:
-        """Have the system begin to store these bytes now.
+        """Ask the kernel to start writing these bytes to disk now.
 
-        Otherwise all of a snapshot would reach the disk at once when it is synced, and the next sync of the
-        journal would wait for that, for 50 ms and more.
+        Otherwise a whole snapshot would be flushed at once by its fsync, and the next WAL fsync would wait
+        behind it for 50 ms or more.
         """
         if sys.platform == "linux":
-            with contextlib.suppress(OSError):  # it is a hint
+            with contextlib.suppress(OSError):  # only a hint
                 os.posix_fadvise(self._descriptor, offset, length, os.POSIX_FADV_DONTNEED)
 
     def pread(self, length: int, offset: int) -> bytes:
@@ -197,19 +199,21 @@ class RealFile:
         return is_reserved
 
     def _is_allocated(self, size_bytes: int) -> bool:
-        """Whether so many bytes take their place. ZFS, for one, says that it reserves, and does not."""
+        """Whether blocks are allocated for `size_bytes`. ZFS, for one, accepts fallocate but reserves
+        none.
+        """
         if sys.platform == "win32":
             return True
         return os.fstat(self._descriptor).st_blocks * _BLOCK_BYTES >= size_bytes - _SMALL_BYTES
 
     def _fill(self, start: int, end: int) -> None:
-        """Write bytes that no file system can make smaller, or store once for many."""
+        """Fill a range with random bytes, which the file system cannot compress or deduplicate."""
         for offset in range(start, end, _FILL_BYTES):
             self.pwrite(os.urandom(min(_FILL_BYTES, end - offset)), offset)
-        self.sync()  # some refuse only now
+        self.sync()  # some file systems report a full disk only now
 
     def _allocate(self, offset: int, length: int) -> bool:
-        """Have the file system reserve a part of the file; return False if it cannot do that."""
+        """Preallocate a range with posix_fallocate. Return False if that is unsupported."""
         if not length:
             return True
         if not hasattr(os, "posix_fallocate"):
@@ -225,17 +229,17 @@ class RealFile:
     def close(self) -> None:
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
-            os.close(descriptor)  # also if this fails, the number may belong to another file from now on
+            os.close(descriptor)  # never retried: even after an error, the number may be reused
 
 
 class DirectFile(RealFile):
-    """A file whose contents come from the disk itself, and not from the system's cache. Linux has that."""
+    """A file that is read with O_DIRECT, bypassing the page cache (Linux)."""
 
     __slots__ = ("_buffer",)
 
     def __init__(self, path: str) -> None:
         super().__init__(path, os.O_RDONLY | _O_DIRECT)
-        self._buffer = mmap.mmap(-1, _DIRECT_BYTES)  # at the beginning of a page, as the system wants it
+        self._buffer = mmap.mmap(-1, _DIRECT_BYTES)  # page-aligned, as O_DIRECT requires
 
     def pread(self, length: int, offset: int) -> bytes:
         if sys.platform == "win32":
@@ -257,7 +261,7 @@ class DirectFile(RealFile):
 
 
 class RealDisk:
-    """The file system of this machine."""
+    """The local file system."""
 
     __slots__ = ("_fifo_lock",)
 
@@ -274,7 +278,7 @@ class RealDisk:
 
     def open_direct(self, path: str) -> RealFile:
         if _O_DIRECT:
-            with contextlib.suppress(OSError):  # not every file system has that
+            with contextlib.suppress(OSError):  # not every file system supports O_DIRECT
                 return DirectFile(path)
         return RealFile(path, os.O_RDONLY)
 
@@ -295,8 +299,8 @@ class RealDisk:
                 os.close(descriptor)
 
     def remove(self, path: str) -> None:
-        # Whoever cleans a folder for temporary files may have been first. Nobody does so in the simulation,
-        # whose disk refuses to remove a file twice.
+        # A temporary-file cleaner may have removed it first. The simulated disk is stricter, and rejects a
+        # second removal.
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
 
@@ -304,7 +308,7 @@ class RealDisk:
         os.replace(source, target)
 
     def sync_directory(self, path: str) -> None:
-        if sys.platform == "win32":  # which stores names by itself, and opens no folders
+        if sys.platform == "win32":  # Windows cannot open directories, and persists entries itself
             return
         descriptor = os.open(path, os.O_RDONLY | _O_DIRECTORY)
         try:
@@ -324,12 +328,12 @@ class RealDisk:
     async def run(self, function: Callable[[], _T]) -> _T:
         if self._fifo_lock is None:
             self._fifo_lock = asyncio.Lock()
-        async with self._fifo_lock:  # asyncio locks are fair, so work keeps its order
+        async with self._fifo_lock:  # asyncio locks are fair, which keeps the order
             return await asyncio.get_running_loop().run_in_executor(None, function)
 
 
 class ReadOnlyDisk(RealDisk):
-    """The file system of this machine for code that must not change it: every change is an OSError."""
+    """A read-only view of the local file system. Every modification raises OSError."""
 
     __slots__ = ()
 
@@ -352,7 +356,7 @@ class ReadOnlyDisk(RealDisk):
         self._refuse(path)
 
     def lock(self, path: str) -> RealFile:
-        """See `Disk.lock`. Nothing is written, but NFS locks only files that are open for writing."""
+        """Lock an existing file. Nothing is written, but NFS locks only files that are open for writing."""
         try:
             return _lock_or_close(RealFile(path, os.O_RDONLY))
         except OSError as error:
@@ -369,24 +373,24 @@ def _is_root() -> bool:
 
 
 def _missing_directories(path: str) -> list[str]:
-    """Return a folder and those above it that are not there, the topmost first."""
+    """Return `path` and its ancestors, as far as they are missing, outermost first."""
     if not path or os.path.lexists(path):
         return []
     return [*_missing_directories(os.path.dirname(path.rstrip("/"))), path]
 
 
 def make_file(path: str) -> None:
-    """Make an empty file if there is none: for what another library writes (invariant 3)."""
+    """Create an empty file if it is missing, with the right owner, for another library to write."""
     _open_or_create(path, os.O_WRONLY).close()
 
 
 def _open_or_create(path: str, flags: int) -> RealFile:
-    """Open a file, and make it if there is none (invariant 3)."""
+    """Open a file, creating it with its directory's owner if it is missing (invariant 3)."""
     flags |= os.O_CREAT
     if not _is_root() or os.path.lexists(path):
         return RealFile(path, flags)
     try:
-        file = RealFile(path, flags | os.O_EXCL)  # never what a link leads to: that is not given away
+        file = RealFile(path, flags | os.O_EXCL)  # O_EXCL: never chown the target of a symlink
     except FileExistsError:
         return RealFile(path, flags)
     try:
@@ -399,14 +403,14 @@ def _open_or_create(path: str, flags: int) -> RealFile:
 
 
 def _inherit_directory_owner(descriptor: int, path: str) -> None:
-    """Give what root has just made to the owner of the folder that it is in."""
+    """Give a file or directory that root has just created the owner of its parent directory."""
     parent, own = os.stat(os.path.dirname(path.rstrip("/")) or "."), os.fstat(descriptor)
     if sys.platform == "win32" or (own.st_uid, own.st_gid) == (parent.st_uid, parent.st_gid):
         return
     try:
         os.fchown(descriptor, parent.st_uid, parent.st_gid)
     except OSError as error:
-        text = f"{path} cannot be given to user {parent.st_uid}, who owns its folder"
+        text = f"cannot change the owner of {path} to uid {parent.st_uid}, the owner of its directory"
         raise OSError(error.errno, f"{text}: {error.strerror}") from None
 
 

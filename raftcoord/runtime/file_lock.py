@@ -1,4 +1,4 @@
-"""Locks on open files. The system releases them when the process ends, however that happens."""
+"""Advisory file locks (flock). The OS releases them when the process exits, even after a crash."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import sys
 
 
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
-    """Lock an open file until it is closed; return False if somebody holds a lock that excludes this one.
+    """Lock a file until it is closed, without blocking. Return False if a conflicting lock is held.
 
     Raises:
-        OSError: the file system, or this system, has no such locks.
+        OSError: the platform or the file system does not support locks.
     """
     if sys.platform == "win32":
-        raise OSError(errno.ENOSYS, "replicas run on Linux and macOS")
+        raise OSError(errno.ENOSYS, "replicas run only on Linux and macOS")
     import fcntl
 
     try:

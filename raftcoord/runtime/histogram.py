@@ -1,4 +1,4 @@
-"""Counts how often something took how long, or was how large, at next to no cost."""
+"""A low-overhead histogram for latencies and sizes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ LATENCY_S_BOUNDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0
 
 
 class Histogram:
-    """Counts of values per bucket; a bucket holds the values up to and including its bound."""
+    """Counts values in buckets with inclusive upper bounds, as in Prometheus."""
 
     __slots__ = ("bounds", "counts", "total")
 
@@ -22,17 +22,17 @@ class Histogram:
         return f"<Histogram count={self.count} total={self.total:.6g}>"
 
     def observe(self, value: float) -> None:
-        """Count one value."""
+        """Record one value."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
     @property
     def count(self) -> int:
-        """How many values there were."""
+        """The number of recorded values."""
         return sum(self.counts)
 
     def cumulative(self) -> list[tuple[str, float]]:
-        """Return (upper bound, count of values up to it), the last bound being "+Inf"."""
+        """Return (upper bound, cumulative count) for each bucket. The last bound is "+Inf"."""
         result, running = [], 0
         for bound, count in zip((*self.bounds, "+Inf"), self.counts, strict=True):
             running += count

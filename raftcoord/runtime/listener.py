@@ -1,30 +1,32 @@
-"""One listening port for TLS and for plain text: the first byte tells which one a client speaks.
+"""A listener that serves TLS and plaintext on one port, and withstands connection floods.
 
-Until a connection is made, no protocol knows of it. So this file bounds what strangers can do until then.
+The client's first byte tells which of the two it speaks. A connection is *pending* from accept until it is
+handed to a protocol. No protocol can limit it before then, so this module bounds what unauthenticated clients
+can consume.
 
 Invariants:
-  1. At most `ListenerLimits.pending_max` connections are not made yet, and none waits longer than `PENDING_TIMEOUT_S` for its
-     client. Further ones wait in the system's queue.
-  2. If all places are taken, and some clients keep this side waiting, the address with most of them loses
-     the oldest ones. Who has spoken does not keep it waiting, even if this side was too busy to look.
-  3. No handshake begins for a client that has given up meanwhile. Else a replica to which all come at once
-     after a failover would be busy with those who have come again.
-  4. Once a plain connection is with its protocol, it is not dropped here. uvloop would close it without
-     telling the protocol, which would keep it for ever.
-  5. A thread computes the handshakes: each takes milliseconds of CPU, or much more with a curve that a
-     stranger chooses, and OpenSSL lets the loop go on meanwhile. At most `HANDSHAKES_PER_TURN` begin in one
-     turn of the loop, and none while as many wait for the thread to begin. Addresses take turns.
-  6. While `AWAITING_HELLO_MAX` clients of one address have begun their handshake, and have no answer to their
-     hello, others from there wait. If all clients of a busy machine had their handshakes at once, none would
-     say hello in time, and all would come again. After `GRACE_S`, or up to twice that, nobody counts any
-     more. A handshake that failed counts for as long: else a stranger could have one after the other.
-  7. At most `ListenerLimits.accepts_per_turn` connections are accepted in one turn, so that a flood is no more than
-     one of the things that the process does. After so many, none is accepted for `ListenerLimits.accept_pause_s`.
-  8. If the system has no file for a connection, this file waits, and says so once in a while.
-  9. An address *stalls* if `STALLS_MAX` of its handshakes had no greeting in time within the last `PENDING_TIMEOUT_S`.
-     If all places are taken, it loses `SHED_BATCH_SIZE` connections every `SHED_INTERVAL_S`, of those whose
-     handshake has not begun. Else the system's queue would move as slowly as invariant 6 lets that address,
-     and clients from everywhere would give up in it.
+  1. At most `ListenerLimits.pending_max` connections are pending, and none waits longer than
+     `PENDING_TIMEOUT_S` for its client. Further connections wait in the kernel's backlog.
+  2. If all slots are taken and some clients are idle, the host with the most of them loses its oldest
+     connections. A client that has sent data is not idle, even if this process was too busy to read it.
+  3. No handshake starts for a client that has already disconnected. Otherwise, in the reconnect storm after a
+     failover, the replica would spend its time on connections that clients have abandoned.
+  4. A plaintext connection is never dropped here once it is handed to its protocol. uvloop would close it
+     without notifying the protocol, which would leak it.
+  5. Handshakes run in a thread. Each takes milliseconds of CPU, or far more with a curve that an attacker
+     picks, and OpenSSL releases the GIL meanwhile. At most `HANDSHAKES_PER_TURN` start per event loop
+     iteration, and none while that many are waiting for the thread. Hosts are served round-robin.
+  6. While `AWAITING_HELLO_MAX` clients of one host are between the start of the handshake and the response to
+     their hello, its other clients wait. If all clients of a busy machine did their handshakes at once, none
+     would send its hello in time, and all would reconnect. A client stops counting after one to two times
+     `GRACE_S`. A failed handshake counts just as long, so that an attacker cannot run them back to back.
+  7. At most `ListenerLimits.accepts_per_turn` connections are accepted per iteration, so that a flood cannot
+     starve other work. After a full batch, accepting pauses for `ListenerLimits.accept_pause_s`.
+  8. When file descriptors run out, the listener backs off and logs a rate-limited error.
+  9. A host *stalls* if `STALLS_MAX` of its handshakes got no hello in time within the last
+     `PENDING_TIMEOUT_S`. If all slots are taken, it loses `SHED_BATCH_SIZE` connections every
+     `SHED_INTERVAL_S`, among those whose handshake has not started. Otherwise the backlog would drain only as
+     fast as invariant 6 admits that host, and clients of all hosts would time out in it.
 """
 
 from __future__ import annotations
@@ -52,26 +54,26 @@ logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 PENDING_TIMEOUT_S: Final = 5.0
-GRACE_S: Final = 0.5  # a client that has not gone on for so long may lose its place to another one
+GRACE_S: Final = 0.5  # a client that is idle for this long may be evicted
 HANDSHAKES_PER_TURN: Final = 2
 AWAITING_HELLO_MAX: Final = 32
-STALLS_MAX: Final = 2 * AWAITING_HELLO_MAX  # a machine that stands still for a moment has half as many
+STALLS_MAX: Final = 2 * AWAITING_HELLO_MAX  # a machine that pauses briefly causes half as many
 SHED_BATCH_SIZE: Final = 4
-SHED_INTERVAL_S: Final = 0.008  # so the system's queue of 1,024 passes in two seconds
-_ESTABLISHED: Final = 1  # the state of a connection in Linux
+SHED_INTERVAL_S: Final = 0.008  # drains a backlog of 1,024 in two seconds
+_ESTABLISHED: Final = 1  # Linux's TCP_ESTABLISHED
 _ACCEPT_RETRY_S: Final = 1.0
-_TLS_RECORD: Final = (
-    b"\x16"  # frames begin with 0, as long as they are shorter than 16 MiB, and HTTP with a letter
-)
+_TLS_RECORD: Final = b"\x16"  # frames under 16 MiB start with 0, and HTTP with a letter
 
 
 class ListenerLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """What a listener does for those of whom it knows nothing.
+    """Limits on pending, unauthenticated connections.
 
     Attributes:
-        waiting_max: how many connections may be open that are not made yet.
-        patience_s: how long a client may take for its first byte, whoever needs its place.
-        rest_s: without it, a flood that replaces what is dropped at once would keep the process busy.
+        pending_max: the maximum number of pending connections.
+        accepts_per_turn: the maximum number of accepts per event loop iteration.
+        grace_s: how long a client may take to send its first byte before it can be evicted.
+        accept_pause_s: the pause after a full batch of accepts. Without it, a flood that instantly replaces
+            dropped connections would keep the process busy.
     """
 
     pending_max: int = 512
@@ -81,28 +83,28 @@ class ListenerLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _PendingConnection(msgspec.Struct, eq=False):
-    """A connection that is not made yet. `since` is when it last went on."""
+    """An accepted connection that has not been handed to a protocol yet."""
 
     socket: socket.socket
     host: str
     last_progress_at: float
     accepted_at: float
-    is_queued: bool = False  # it waits for this side
+    is_queued: bool = False  # waiting for us, not for the client
     task: asyncio.Task[None] | None = None
-    has_transport: bool = False  # to a transport
-    is_awaiting_hello: bool = False  # it counts for that bound
-    is_handshake_started: bool = False  # the thread has got a step of its handshake
+    has_transport: bool = False  # a transport owns the socket
+    is_awaiting_hello: bool = False  # counts towards `AWAITING_HELLO_MAX`
+    is_handshake_started: bool = False  # a handshake step was submitted to the thread
 
 
 class Listener(asyncio.AbstractServer):
-    """Accepts connections at listening sockets.
+    """Accepts TLS and plaintext connections on a set of listening sockets.
 
     Args:
-        factory: makes a protocol for each connection. The protocol may have a future `greeted`, which is done
-            once its hello was answered, or it was closed.
+        factory: creates a protocol for each connection. The protocol may have a future `greeted`, which
+            completes when its hello is answered or the connection closes.
 
     Attributes:
-        bounds: what it keeps to.
+        bounds: the limits on pending connections.
     """
 
     def __init__(
@@ -116,12 +118,12 @@ class Listener(asyncio.AbstractServer):
         self._loop = asyncio.get_running_loop()
         self._sockets = list(sockets)
         self._factory, self._certificate = factory, certificate
-        self._pending: dict[_PendingConnection, None] = {}  # in the order in which they went on last
+        self._pending: dict[_PendingConnection, None] = {}  # an ordered set, oldest first
         self._tasks: dict[asyncio.Task[None], _PendingConnection] = {}
-        self._queues: dict[str, deque[_PendingConnection]] = {}  # for their handshakes, by host
+        self._queues: dict[str, deque[_PendingConnection]] = {}  # waiting for a handshake, by host
         self._queue_handle: asyncio.Handle | None = None
-        self._executor = ThreadPoolExecutor(1, "raftcoord-handshakes")  # it starts with the first one
-        self._first_steps = 0  # of handshakes, which it has to do
+        self._executor = ThreadPoolExecutor(1, "raftcoord-handshakes")  # the thread starts lazily
+        self._first_steps = 0  # handshakes whose first step the thread has not finished
         self._awaiting_hello: Counter[str] = Counter()  # by host
         self._stalls: Counter[str] = Counter()  # by host
         self._timer: asyncio.TimerHandle | None = None
@@ -132,7 +134,7 @@ class Listener(asyncio.AbstractServer):
         self._start_accepting()
 
     def __repr__(self) -> str:
-        return f"<Listener sockets={len(self._sockets)} waiting={len(self._pending)}>"
+        return f"<Listener sockets={len(self._sockets)} pending={len(self._pending)}>"
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self._loop
@@ -141,13 +143,13 @@ class Listener(asyncio.AbstractServer):
         return bool(self._sockets)
 
     async def start_serving(self) -> None:
-        """It serves from the beginning."""
+        """Do nothing: the listener serves as soon as it is created."""
 
     async def serve_forever(self) -> None:
         await self._loop.create_future()
 
     def close(self) -> None:
-        """Listen no more, and close the connections that are not made yet."""
+        """Stop listening, and close all pending connections."""
         self._pause_accepting()
         for listening in self._sockets:
             listening.close()
@@ -160,7 +162,7 @@ class Listener(asyncio.AbstractServer):
         self._executor.shutdown(wait=False, cancel_futures=True)
 
     async def wait_closed(self) -> None:
-        """Return when the connections that are not made yet have ended."""
+        """Wait until all pending connections have ended."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     # Accepting
@@ -182,7 +184,7 @@ class Listener(asyncio.AbstractServer):
             if not self._is_accepting:
                 return
             if len(self._pending) >= self.bounds.pending_max and not self._evict_idle():
-                self._pause_accepting()  # until one of them goes on, or has taken too long
+                self._pause_accepting()  # until a slot is freed or a connection times out
                 if self._shed_timer is None:
                     wait_s = SHED_INTERVAL_S if self._stalling_hosts() else GRACE_S
                     self._shed_timer = self._loop.call_later(wait_s, self._shed)
@@ -191,14 +193,14 @@ class Listener(asyncio.AbstractServer):
                 accepted, address = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
-            except OSError as error:  # above all, there is no file left
+            except OSError as error:  # usually out of file descriptors
                 if self._log_throttle.should_log(f"{error.strerror}"):
                     logger.error("accept_failed error=%s", error.strerror)
                 self._pause_accepting()
                 self._loop.call_later(_ACCEPT_RETRY_S, self._resume_accepting)
                 return
             accepted.setblocking(False)
-            with contextlib.suppress(OSError):  # macOS refuses it for a client that has gone already
+            with contextlib.suppress(OSError):  # fails on macOS if the client has already disconnected
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             now = self._loop.time()
             pending = _PendingConnection(accepted, str(address[0]), now, now)
@@ -212,7 +214,8 @@ class Listener(asyncio.AbstractServer):
 
     def _end_pause(self) -> None:
         self._pause_timer = None
-        self._sockets.append(self._sockets.pop(0))  # else a flood at the first would keep the others waiting
+        # rotate, so that one flooded socket cannot starve the rest
+        self._sockets.append(self._sockets.pop(0))
         self._resume_accepting()
 
     def _resume_accepting(self) -> None:
@@ -220,7 +223,7 @@ class Listener(asyncio.AbstractServer):
             self._start_accepting()
 
     def _evict_idle(self) -> bool:
-        """Drop connections whose clients keep this side waiting; return whether there were any."""
+        """Drop the busiest host's oldest idle connections (invariant 2). Return whether any was dropped."""
         pending = [connection for connection in self._pending if not connection.is_queued]
         if not pending:
             return False
@@ -239,7 +242,7 @@ class Listener(asyncio.AbstractServer):
         return {host for host, count in self._stalls.items() if count >= STALLS_MAX}
 
     def _shed(self) -> None:
-        """Drop the oldest connections of addresses that stall (invariant 9), and try to accept again."""
+        """Drop the oldest connections of stalling hosts (invariant 9), and resume accepting."""
         self._shed_timer = None
         if len(self._pending) >= self.bounds.pending_max and (hosts := self._stalling_hosts()):
             candidates = (
@@ -261,7 +264,7 @@ class Listener(asyncio.AbstractServer):
         self._resume_accepting()
 
     def _drop_timed_out(self) -> None:
-        """Drop the connections that have taken too long."""
+        """Drop the connections that have waited `PENDING_TIMEOUT_S` for their client."""
         self._timer = None
         now = self._loop.time()
         for pending in [
@@ -286,14 +289,14 @@ class Listener(asyncio.AbstractServer):
         self._release_slot(pending)
 
     def _release_slot(self, pending: _PendingConnection) -> None:
-        """It keeps no place any more."""
+        """Stop counting a connection as pending, and resume accepting."""
         self._pending.pop(pending, None)
         self._resume_accepting()
 
-    # Making connections
+    # Establishing connections
 
     def _on_readable(self, pending: _PendingConnection) -> None:
-        """The client has begun to speak."""
+        """Peek at the client's first byte to choose between TLS and plaintext."""
         self._loop.remove_reader(pending.socket.fileno())
         try:
             first = pending.socket.recv(1, socket.MSG_PEEK)
@@ -302,7 +305,7 @@ class Listener(asyncio.AbstractServer):
             return
         except OSError:
             first = b""
-        if not first:  # it has gone
+        if not first:  # the client disconnected
             pending.socket.close()
             self._release_slot(pending)
         elif first == _TLS_RECORD and self._certificate is not None:
@@ -319,7 +322,7 @@ class Listener(asyncio.AbstractServer):
     def _start_handshakes(self) -> None:
         self._queue_handle = None
         if self._first_steps >= HANDSHAKES_PER_TURN:
-            return  # until `_on_first_step_done`
+            return  # `_on_first_step_done` reschedules
         for _ in range(HANDSHAKES_PER_TURN):
             awaiting_hello = self._awaiting_hello
             host = next(
@@ -331,17 +334,17 @@ class Listener(asyncio.AbstractServer):
                 None,
             )
             if host is None:
-                return  # until `_release_hello_slot`
+                return  # `_release_hello_slot` reschedules
             queue = self._queues.pop(host)
             pending = queue.popleft()
             if queue:
-                self._queues[host] = queue  # as the last one
+                self._queues[host] = queue  # to the back, for round-robin
             if pending in self._pending and _is_peer_closed(pending.socket):
                 pending.socket.close()
                 self._release_slot(pending)
             elif pending in self._pending:
                 pending.is_awaiting_hello = True
-                # One after the other is forgotten: else a flood would have all its handshakes at once.
+                # Stagger the timeouts, or a flood would get all its slots back at once.
                 counts_for_s = GRACE_S * (1 + awaiting_hello[host] / AWAITING_HELLO_MAX)
                 awaiting_hello[host] += 1
                 self._loop.call_later(counts_for_s, self._on_hello_timeout, pending)
@@ -351,12 +354,12 @@ class Listener(asyncio.AbstractServer):
     def _offload_step(self, pending: _PendingConnection, step: Callable[[], _T]) -> asyncio.Future[_T]:
         if self._sockets:
             future = self._loop.run_in_executor(self._executor, step)
-        else:  # closed in this turn: the thread has gone, and the connection is about to
+        else:  # the listener was just closed, and the thread is gone
             future = self._loop.create_future()
             future.cancel()
         if (
             not pending.is_handshake_started
-        ):  # later steps do not count: who sends byte by byte would keep others out
+        ):  # count only the first step, or a client that trickles bytes would starve the rest
             pending.is_handshake_started = True
             self._first_steps += 1
             future.add_done_callback(self._on_first_step_done)
@@ -379,13 +382,13 @@ class Listener(asyncio.AbstractServer):
             self._schedule_handshakes()
 
     def _start_connection(self, pending: _PendingConnection, *, is_encrypted: bool) -> None:
-        pending.is_queued = True  # until its task runs
+        pending.is_queued = True  # until its task starts
         pending.task = task = self._loop.create_task(self._establish(pending, is_encrypted=is_encrypted))
         self._tasks[task] = pending
         task.add_done_callback(self._on_task_done)
 
     async def _establish(self, pending: _PendingConnection, *, is_encrypted: bool) -> None:
-        """Hand the connection to a protocol, after the handshake if there is one."""
+        """Do the TLS handshake if needed, and hand the connection to a new protocol."""
         try:
             if not is_encrypted or self._certificate is None:
                 pending.has_transport = True
@@ -411,16 +414,18 @@ class Listener(asyncio.AbstractServer):
         except TlsError as error:
             if self._log_throttle.should_log(str(error)):
                 logger.error("tls_failed text=%r", str(error))
-        except OSError as error:  # that of `ssl` as well
+        except OSError as error:  # includes ssl.SSLError
             logger.debug("handshake_failed peer=%s error=%s", pending.host, error)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         pending = self._tasks.pop(task)
-        if not pending.has_transport:  # else its transport closes the socket
+        if not pending.has_transport:  # otherwise the transport closes the socket
             pending.socket.close()
         self._release_slot(pending)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._loop.call_exception_handler({"message": "a connection was not made", "exception": error})
+            self._loop.call_exception_handler(
+                {"message": "failed to establish an incoming connection", "exception": error}
+            )
 
 
 def _decrement(counts: Counter[str], host: str) -> None:
@@ -430,7 +435,7 @@ def _decrement(counts: Counter[str], host: str) -> None:
 
 
 def _has_unread_data(pending: _PendingConnection) -> bool:
-    """Whether the first byte of a client lies unread: then this side was slow, and will look at it soon."""
+    """Whether the client's first byte is waiting to be read, in which case the delay is ours."""
     if pending.has_transport:
         return False
     try:
@@ -440,7 +445,7 @@ def _has_unread_data(pending: _PendingConnection) -> bool:
 
 
 def _is_peer_closed(connection: socket.socket) -> bool:
-    """Whether the other side has closed; False if the system does not tell."""
+    """Whether the client has disconnected. Always False on platforms other than Linux."""
     if sys.platform != "linux":
         return False
     try:

@@ -1,7 +1,7 @@
-"""Keeps a log readable while others cause the same line again and again.
+"""Rate limiting for log messages that remote clients can trigger repeatedly.
 
 Invariants:
-  1. The same text is logged once in `WINDOW_S`, and in that time at most `TEXTS_MAX` different ones.
+  1. In any `WINDOW_S`, each message is logged at most once, and at most `TEXTS_MAX` messages are logged.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ TEXTS_MAX: Final = 20
 
 
 class LogThrottle:
-    """Remembers what was logged.
+    """Suppresses duplicate and excess log messages.
 
     Args:
-        now: returns the time in seconds.
+        now: returns the current time in seconds.
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._logged: dict[str, float] = {}  # in the order of time
+        self._logged: dict[str, float] = {}  # oldest first
 
     def __repr__(self) -> str:
         return f"<LogThrottle logged={len(self._logged)}>"
 
     def should_log(self, text: str) -> bool:
-        """Whether to log a text now; if so, it counts as logged."""
+        """Return whether to log `text` now, and if so, record it as logged."""
         now, logged = self._now(), self._logged
         while logged and now - logged[oldest := next(iter(logged))] >= WINDOW_S:
             del logged[oldest]

@@ -1,6 +1,6 @@
-"""Connections: the calls of an asyncio loop that open sockets and look up names.
+"""The network interface: listening, connecting and DNS resolution on an asyncio event loop.
 
-Whoever dials decides whether a connection speaks TLS. `tls.py` says what it is good for.
+The connecting side chooses whether to use TLS. `tls.py` describes the security model.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from raftcoord.runtime.tls_transport import TlsTransport
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 _BACKLOG: Final = 1024
-UNSENT_BYTES_MAX: Final = 128 * 1024  # of one connection, in the system: nothing can overtake it there
+UNSENT_BYTES_MAX: Final = 128 * 1024  # per connection in the kernel, where urgent messages cannot overtake
 DEFAULT_BOUNDS: Final = ListenerLimits()
-HANDSHAKE_TIMEOUT_S: Final = 60.0  # a replica may have many to do
-# What a system says of an address that it has not, such as ::1 for `localhost` where there is no IPv6.
+HANDSHAKE_TIMEOUT_S: Final = 60.0  # a replica may have a long queue of handshakes
+# Errors from binding an address that the machine lacks, such as ::1 for `localhost` without IPv6.
 _ADDRESS_UNAVAILABLE: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 class Network(Protocol):
-    """Opens connections and listeners that speak asyncio's transport and protocol interface."""
+    """Creates connections and listeners that use asyncio's transport and protocol interface."""
 
     async def listen(
         self,
@@ -37,13 +37,14 @@ class Network(Protocol):
         certificate: Certificate | None = None,
         bounds: ListenerLimits = DEFAULT_BOUNDS,
     ) -> asyncio.AbstractServer:
-        """Listen at a host's addresses; "::" stands for all that this machine has, those of IPv4 included.
+        """Listen on every address of `host`. "::" means all interfaces, including IPv4.
 
         Args:
-            certificate: what to show to those who speak TLS; without one, all connections are plain.
-            bounds: for connections that are not made yet.
+            certificate: presented to TLS clients. Without it, all connections are plaintext.
+            bounds: the limits on pending connections.
 
-        Raises OSError, e.g. when the port is in use.
+        Raises:
+            OSError: binding failed, for example because the port is in use.
         """
 
     async def connect(
@@ -55,25 +56,25 @@ class Network(Protocol):
         tls: bool = False,
         certificate: Certificate | None = None,
     ) -> tuple[Any, Any]:
-        """Open a connection; return (transport, protocol).
+        """Open a connection, and return (transport, protocol).
 
         Args:
-            certificate: with TLS, what a replica shows and asks for.
+            certificate: a replica's certificate and trusted CAs, for TLS connections to its peers.
 
         Raises:
-            TlsError: somebody listens there, but TLS failed.
-            OSError: nobody does.
+            TlsError: the TCP connection succeeded, but TLS failed.
+            OSError: the TCP connection failed.
         """
 
     def look_up(self, host: str) -> asyncio.Future[list[str]]:
-        """Begin to look up a host; the result has its addresses, or is an OSError or a UnicodeError.
+        """Start resolving `host`. The future gives its IP addresses, or raises OSError or UnicodeError.
 
-        It is there at once if nobody has to be asked.
+        For an IP address, the future is already done.
         """
 
 
 class LoopNetwork:
-    """TCP through the running event loop."""
+    """Real TCP on the running event loop."""
 
     __slots__ = ()
 
@@ -128,7 +129,7 @@ class LoopNetwork:
 
 
 def bind_any_port(host: str) -> socket.socket:
-    """Return a socket with a free port of this host, which stays taken until it is closed. Raises OSError."""
+    """Return a socket bound to a free port on `host`, which it reserves until closed. Raises OSError."""
     *others, last = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     for family, _, _, _, address in others:
         try:
@@ -150,7 +151,7 @@ def _bind(family: socket.AddressFamily, address: Any) -> socket.socket:
 
 
 async def _listening_sockets(host: str, port: int) -> list[socket.socket]:
-    """Return a socket for each address of a host that this machine has. Raises OSError if it has none."""
+    """Listen on each address of `host` that this machine has. Raises OSError if it has none."""
     if _is_any_ipv6(host) and socket.has_dualstack_ipv6():
         return [_listen((host, port), socket.AF_INET6, dualstack_ipv6=True)]
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -198,6 +199,6 @@ async def _resolve(host: str) -> list[str]:
 
 
 def _format_host(socket_address: tuple[Any, ...]) -> str:
-    """Return the host of a socket's address; that of IPv6 may be valid on one network interface only."""
+    """Return the host of a socket address, with the scope id of a link-local IPv6 address."""
     host, *_, scope_id = socket_address
     return f"{host}%{scope_id}" if len(socket_address) == 4 and scope_id else str(host)

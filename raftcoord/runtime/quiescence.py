@@ -1,8 +1,8 @@
-"""Rest: all work is done, and every part that keeps state is back where it began.
+"""Quiescence checks: all work is finished, and every stateful component is back in its idle state.
 
-Each such part says beside its state what that means, as `is_at_rest`. The owner of several parts collects
-those that are not. The simulation asks at the end of each run, and so may any test: what is left then would
-stay for ever, be it a leak, a call without an answer, or a timer for nothing.
+Each component defines its idle state as `is_at_rest`, and its owner collects the components that are still
+busy. The simulation checks this at the end of each run, and any test may too. Whatever is left at that point
+would stay forever: a leak, an unanswered call or a stray timer.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from typing import Protocol
 
 
 class Part(Protocol):
-    """Something with state. Its `repr` shows that state."""
+    """A stateful component whose `repr` shows its state."""
 
     @property
     def is_at_rest(self) -> bool: ...
 
 
 def busy_parts(*parts: Part) -> list[object]:
-    """Return the parts that are not at rest."""
+    """Return the components that are not quiescent."""
     return [part for part in parts if not part.is_at_rest]

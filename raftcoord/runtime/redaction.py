@@ -1,4 +1,4 @@
-"""What logs may say of an exception: never a user's value, which the text of an exception may have."""
+"""Formats exceptions for logs without leaking the user data that their messages may contain."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _OWN_PACKAGE: Final = __name__.partition(".")[0]
 
 
 def iter_causes(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an exception, and all that led to it."""
+    """Yield an exception and then its chain of causes."""
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -21,7 +21,7 @@ def iter_causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:
-    """Whether the cause of a failure is that there was no memory."""
+    """Whether `error`, or any of its causes, is a MemoryError or ENOMEM."""
     return any(
         isinstance(cause, MemoryError) or (isinstance(cause, OSError) and cause.errno == errno.ENOMEM)
         for cause in iter_causes(error)
@@ -29,7 +29,7 @@ def is_out_of_memory(error: BaseException | None) -> bool:
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the text of an exception of this package or of the system; of others the type and the place."""
+    """Return the message of a raftcoord error or OSError; for any other, only its type and location."""
     if isinstance(error, OSError) or type(error).__module__.partition(".")[0] == _OWN_PACKAGE:
         return str(error) or type(error).__name__
     frames = traceback.extract_tb(error.__traceback__, -1) if error.__traceback__ else ()
@@ -38,9 +38,9 @@ def describe_error(error: BaseException) -> str:
 
 
 def format_redacted_traceback(error: BaseException) -> str:
-    """Return where an exception and its causes were raised, the first one first."""
+    """Format the tracebacks of an exception and its causes with redacted messages, root cause first."""
     parts = [
         "".join([*traceback.format_tb(cause.__traceback__), describe_error(cause)])
         for cause in iter_causes(error)
     ]
-    return "\nThat led to:\n".join(reversed(parts))
+    return "\nThis caused:\n".join(reversed(parts))

@@ -1,4 +1,4 @@
-"""Randomness: election jitter, back-off, identities."""
+"""Random numbers for election jitter, backoff and identities."""
 
 from __future__ import annotations
 
@@ -14,20 +14,21 @@ class Rng(Protocol):
         """Return a float in [0, 1)."""
 
     def token(self, size_bytes: int) -> bytes:
-        """Return random bytes, enough to be unique."""
+        """Return `size_bytes` random bytes for use as a unique id."""
 
 
-# One for the process, so that a fork has one to seed. Drawn for every message: no system call.
+# One generator per process, so that a forked child has only one to reseed. It is used for every message, so
+# it must not make system calls.
 _generator: Final = random.Random(secrets.randbits(128))
 
 
 def reseed() -> None:
-    """Draw other numbers from now on than a process that has the same state, such as a parent."""
+    """Reseed the generator, so that a forked child does not repeat its parent's sequence."""
     _generator.seed(secrets.randbits(128))
 
 
 class SystemRng:
-    """Randomness seeded by the operating system; tokens come from it directly."""
+    """A generator seeded by the OS. Tokens come directly from the OS's secure random source."""
 
     __slots__ = ()
 
@@ -42,5 +43,5 @@ class SystemRng:
 
 
 def draw_timeout_s(rng: Rng, low_s: float, high_s: float) -> float:
-    """Draw a duration evenly from [low_s, high_s)."""
+    """Draw a duration uniformly from [low_s, high_s)."""
     return low_s + (high_s - low_s) * rng.random()

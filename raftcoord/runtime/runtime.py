@@ -1,4 +1,4 @@
-"""The clock, randomness, network and disk of a replica in one value."""
+"""Bundles a replica's clock, randomness, network and disk for dependency injection."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftcoord.runtime.rng import Rng, SystemRng
 
 
 class Runtime(msgspec.Struct, frozen=True):
-    """Time, randomness, network and disk; the real ones unless told otherwise."""
+    """The clock, random source, network and disk to use. Each defaults to the real one."""
 
     clock: Clock = msgspec.field(default_factory=MonotonicClock)
     rng: Rng = msgspec.field(default_factory=SystemRng)

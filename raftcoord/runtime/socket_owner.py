@@ -1,11 +1,11 @@
-"""Tells which user of this machine has opened a connection that came over loopback.
+"""Finds the local user (uid) that owns the client end of a loopback TCP connection.
 
-Linux answers that for a single socket in some forty microseconds, however many there are. Where such
-questions are not allowed, it lists all of them, which takes ten milliseconds. Other systems do not tell.
+On Linux, a netlink sock_diag query takes about 40 µs, regardless of the number of sockets. Where netlink is
+not allowed, scanning /proc/net/tcp takes about 10 ms. Other platforms are not supported.
 
 Invariants:
-  1. A socket that its process has closed belongs to nobody. Linux may say that it is root's.
-  2. An answer counts only if the system has said the truth about a socket of this process.
+  1. A socket that its process has closed has no owner, although Linux may report it as root's.
+  2. A lookup method is trusted only after it has returned the right owner for one of this process's sockets.
 """
 
 from __future__ import annotations
@@ -19,30 +19,28 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-CLOSED: Final = -1  # in place of a user
-_NETLINK_SOCK_DIAG: Final = 4  # the family of such questions
+CLOSED: Final = -1  # returned in place of a uid
+_NETLINK_SOCK_DIAG: Final = 4  # the netlink family
 _SOCK_DIAG_BY_FAMILY: Final = 20
 _NLM_F_REQUEST: Final = 1
 _NLMSG_ERROR: Final = 2
 _TCP_LISTEN: Final = 10
-_NLMSG_HEADER: Final = struct.Struct("=IHHII")  # length, kind, flags, number, sender
-_DIAG_REQUEST: Final = struct.Struct("=BBBxI")  # family, protocol, extras, states
-_DIAG_RESPONSE: Final = struct.Struct("=BB50xIIIII")  # family, state, …, expiry, two queues, user, inode
+_NLMSG_HEADER: Final = struct.Struct("=IHHII")  # length, type, flags, sequence number, port id
+_DIAG_REQUEST: Final = struct.Struct("=BBBxI")  # family, protocol, extensions, states
+_DIAG_RESPONSE: Final = struct.Struct("=BB50xIIIII")  # family, state, …, expiry, two queues, uid, inode
 _ANY_STATE: Final = 0xFFFF_FFFF
 _ANY_COOKIE: Final = struct.pack("=III", 0, 0xFFFF_FFFF, 0xFFFF_FFFF)
 _TABLES: Final = ("/proc/net/tcp", "/proc/net/tcp6")
 _USERS_MAX: Final = 0xFFFF_FFFF
 
-_Endpoints: TypeAlias = list[
-    tuple[Any, int]
-]  # the IP address and port of a socket, and of what it is connected to
+_Endpoints: TypeAlias = list[tuple[Any, int]]  # (IP address, port) of the client, then the server
 
 
 def peer_uid(client: Any, server: Any) -> int | None:
-    """Return the user who has opened a connection; None if the system does not tell, `CLOSED` if it is closed.
+    """Return the uid that opened a connection, `CLOSED` if it was closed, or None if unsupported.
 
     Args:
-        client, server: the addresses of its ends, as sockets name them.
+        client, server: the socket addresses of the two ends.
     """
     lookup = _select_lookup()
     return None if lookup is None else lookup([_parse_endpoint(client), _parse_endpoint(server)])
@@ -55,7 +53,7 @@ def _parse_endpoint(address: Any) -> tuple[Any, int]:
 
 @functools.cache
 def _select_lookup() -> Callable[[_Endpoints], int] | None:
-    """Return what tells the truth about a socket of this process, if anything does."""
+    """Return the first lookup method that passes a self-test (invariant 2), or None."""
     if sys.platform != "linux" or _is_overflow_uid():
         return None
     with (
@@ -73,12 +71,12 @@ def _select_lookup() -> Callable[[_Endpoints], int] | None:
 
 
 def supports_peer_uid() -> bool:
-    """Whether `owner_of` knows anything here."""
+    """Whether `peer_uid` works on this system."""
     return _select_lookup() is not None
 
 
 def _is_overflow_uid() -> bool:
-    """Whether this user has the number that stands for all who have none in this namespace of Linux."""
+    """Whether this process has the overflow uid, which all users unmapped in its user namespace share."""
     if sys.platform != "linux":
         return False
     try:
@@ -91,14 +89,14 @@ def _is_overflow_uid() -> bool:
 
 
 def _query_netlink(endpoints: _Endpoints) -> int:
-    """Ask for one socket. Raises OSError if such questions are not allowed."""
+    """Look up one socket with sock_diag. Raises OSError if netlink is not allowed."""
     (client, client_port), (server, server_port) = endpoints
     family = socket.AF_INET if client.version == 4 else socket.AF_INET6
     both = struct.pack("!HH16s16s", client_port, server_port, client.packed, server.packed)
     request = _DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE) + both + _ANY_COOKIE
     kind: Any = socket.SOCK_RAW | getattr(socket, "SOCK_CLOEXEC", 0)
     with socket.socket(getattr(socket, "AF_NETLINK", 0), kind, _NETLINK_SOCK_DIAG) as netlink:
-        netlink.settimeout(1)  # the answer is there before `send` returns
+        netlink.settimeout(1)  # the kernel responds before `send` returns
         netlink.send(
             _NLMSG_HEADER.pack(_NLMSG_HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 1, 0)
             + request
@@ -111,7 +109,7 @@ def _query_netlink(endpoints: _Endpoints) -> int:
 
 
 def _scan_proc_net(endpoints: _Endpoints) -> int:
-    """Find one socket in the lists of all. Raises OSError if there are none."""
+    """Look up one socket in the /proc/net tables. Raises OSError if they are unavailable."""
     for table, is_ipv6 in zip(_TABLES, (False, True), strict=True):
         with open(table, "rb") as file:
             listed = file.read()
@@ -126,6 +124,6 @@ def _scan_proc_net(endpoints: _Endpoints) -> int:
 
 
 def _format_proc_address(host: Any, *, is_ipv6: bool) -> str:
-    """Return an address as the lists have it: words in the order of this machine."""
+    """Format an IP address as in /proc/net/tcp: hexadecimal 32-bit words in host byte order."""
     mapped = b"\0" * 10 + b"\xff\xff" if is_ipv6 and host.version == 4 else b""
     return "".join(f"{word:08X}" for (word,) in struct.iter_unpack("=I", mapped + host.packed))

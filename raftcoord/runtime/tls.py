@@ -1,16 +1,17 @@
-"""Certificates of replicas, and how both ends of a connection speak TLS.
+"""TLS contexts, replica certificates and channel binding.
 
-A replica needs no authority: it makes itself a certificate at each start. It means nothing by itself. Both
-ends prove that they know a secret, over the hash of the certificate that the dialling end saw
-(`protocol/authentication.py`). So somebody in between, whose certificate is another one, is noticed.
+No certificate authority (CA) is required: by default, a replica generates a self-signed certificate at each
+start. That certificate is not trusted in itself. Instead, both ends authenticate with a shared secret, bound
+to the hash of the certificate that the client saw (`protocol/authentication.py`). A man in the middle has to
+present a different certificate, and is detected.
 
 Invariants:
-  1. There is no TLS below 1.3, and no session is resumed: each connection shows its certificate.
-  2. `channel_binding` is the same at both ends, unless somebody is in between. It is empty without TLS.
-  3. Files of an operator are read anew when their contents have changed. If the new ones cannot be used, the
-     old ones stay in force, and a warning says why.
-  4. OpenSSL's settings choose the curves. `set_ecdh_curve` knows only a single one: that would overrule what
-     an administrator demands, and take away the exchange that withstands quantum computers.
+  1. TLS 1.3 is the minimum, and sessions are never resumed, so every connection presents its certificate.
+  2. `channel_binding` is equal at both ends unless the connection is intercepted. It is empty without TLS.
+  3. Configured files are reloaded when their contents change. If the new files are unusable, the old ones
+     stay in effect, and a warning says why.
+  4. The key exchange groups are left to OpenSSL's configuration. `set_ecdh_curve` accepts only one curve,
+     which would override the administrator's policy and disable post-quantum key exchange.
 """
 
 from __future__ import annotations
@@ -34,23 +35,23 @@ from raftcoord.runtime.clock import Clock
 
 logger = logging.getLogger(__name__)
 
-RELOAD_INTERVAL_S: Final = 1.0  # at the files, if connections are made
-NO_TLS: Final = "it speaks no TLS, which a token needs; raftcoord 0.1.0 does not know it"
+RELOAD_INTERVAL_S: Final = 1.0  # new connections check the files at most this often
+NO_TLS: Final = "it does not support TLS, which tokens require; it may be running raftcoord 0.1.0"
 _NOT_BEFORE: Final = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
 _NOT_AFTER: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 
 
 class TlsError(OSError):
-    """TLS failed: the other side does not speak it, or has broken off, or the files cannot be used."""
+    """The TLS handshake failed, or the certificate files are unusable."""
 
 
 class TlsFiles(msgspec.Struct, frozen=True):
-    """Files of an operator who has an authority; empty texts for none.
+    """Paths of the configured PEM files. An empty string means that the file is not configured.
 
     Attributes:
-        cert: the certificate, and those between it and the authority.
+        cert: the certificate and any intermediates.
         key: its private key.
-        ca: the authorities that must have signed what the other side shows.
+        ca: the CAs that must have signed the peer's certificate (mTLS).
     """
 
     cert: str = ""
@@ -62,11 +63,11 @@ NO_FILES: Final = TlsFiles()
 
 
 class CertificateExpiry(msgspec.Struct, frozen=True):
-    """When the certificates in a file of the operator end.
+    """The expiry time of a configured certificate file.
 
     Attributes:
-        setting: which names the file.
-        at_s: seconds since 1970.
+        setting: the setting that names the file.
+        at_s: the expiry time in Unix seconds.
     """
 
     setting: str
@@ -75,19 +76,19 @@ class CertificateExpiry(msgspec.Struct, frozen=True):
 
 
 class _Context(ssl.SSLContext):
-    """Knows what it shows: `ssl` does not tell that."""
+    """A server context that remembers its certificate's fingerprint, which `ssl` does not expose."""
 
     certificate: bytes = b""
 
 
 class Certificate:
-    """What a replica shows at its ports, and asks of others.
+    """A replica's certificate and TLS contexts, reloaded when the files change.
 
     Args:
-        files: those of the operator; without a certificate there, it makes one when it is first needed.
+        files: the configured files. Without a certificate, a self-signed one is generated on first use.
 
     Attributes:
-        problem: why the present files are not used; empty if they are.
+        problem: why the files on disk are not in use, or "" if they are.
     """
 
     def __init__(self, files: TlsFiles, clock: Clock) -> None:
@@ -105,11 +106,11 @@ class Certificate:
 
     @property
     def has_ca(self) -> bool:
-        """Whether the other side must show what an authority of the operator has signed."""
+        """Whether peers must present a certificate signed by a configured CA."""
         return bool(self._files.ca)
 
     def load(self) -> None:
-        """Read the files, or make the certificate. Raises TlsError if the files cannot be used."""
+        """Load the files, or generate a certificate. Raises TlsError if the files are unusable."""
         try:
             contents = self._read()
             if contents != self._contents:
@@ -118,37 +119,37 @@ class Certificate:
                 self._expiries = self._find_expiries(*contents)
         except (OSError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-            raise TlsError(f"tls_cert, tls_key and tls_ca cannot be used: {reason}") from None
+            raise TlsError(f"cannot load tls_cert, tls_key and tls_ca: {reason}") from None
 
     async def ensure_loaded(self) -> None:
-        """Load, in another thread, unless that was done: what makes certificates takes a while to import.
+        """Do the first `load` in a thread, because importing `cryptography` would block the event loop.
 
         Raises:
-            TlsError: as `load`.
+            TlsError: the files are unusable.
         """
         if self._contexts is None:
             self._checked_at = self._clock.now()
             await asyncio.get_running_loop().run_in_executor(None, self._load_once)
 
     def _load_once(self) -> None:
-        with self._lock:  # several connections may come at once
+        with self._lock:  # several connections may arrive at once
             if self._contexts is None:
                 self.load()
 
     def server_context(self) -> ssl.SSLContext:
-        """Return the context for a connection that is being accepted."""
+        """Return the context for an incoming connection."""
         return self._current_contexts()[0]
 
     def client_context(self) -> ssl.SSLContext:
-        """Return the context for a connection to another replica."""
+        """Return the context for an outgoing connection to a peer."""
         return self._current_contexts()[1]
 
     def expiries(self) -> tuple[CertificateExpiry, ...]:
-        """Return when the files in force end. A certificate that was made here has no end."""
+        """Return the expiry times of the files in use. A generated certificate never expires."""
         if self._files.cert:
             try:
                 self._current_contexts()
-            except TlsError as error:  # they have gone since the start
+            except TlsError as error:  # the files have disappeared since startup
                 self.problem = str(error)
         return self._expiries
 
@@ -177,7 +178,7 @@ class Certificate:
         return self._contexts
 
     def _read(self) -> tuple[bytes, bytes, bytes]:
-        """Return the contents of the files: what a link names may have been swapped, with older times."""
+        """Read all three files. Modification times are unreliable, since a symlink may have been swapped."""
         files = self._files
         cert, key, ca = (_read_file(path) for path in (files.cert, files.key, files.ca))
         return cert, key, ca
@@ -194,7 +195,7 @@ def _read_file(path: str) -> bytes:
 
 
 def _build_contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Return the contexts for accepting and for dialling."""
+    """Return the server and client contexts."""
     if not cert:
         cert, key = _generate_self_signed()
     server, client = _Context(ssl.PROTOCOL_TLS_SERVER), _new_client_context()
@@ -203,7 +204,7 @@ def _build_contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext,
     server.certificate = _leaf_fingerprint(cert)
     with _as_file(cert + b"\n" + key) as path:
         for context in (server, client):
-            context.load_cert_chain(path, password=lambda: b"")  # else it would ask at the terminal
+            context.load_cert_chain(path, password=lambda: b"")  # never prompt for a passphrase
     if ca:
         for context in (server, client):
             context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
@@ -214,19 +215,19 @@ def _build_contexts(cert: bytes, key: bytes, ca: bytes) -> tuple[ssl.SSLContext,
 def _new_client_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # the proof says who it is
+    context.check_hostname = False  # the challenge-response exchange authenticates the server
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
 @functools.cache
 def client_context() -> ssl.SSLContext:
-    """Return the context of all clients of this process. What the replica proves is all that they trust."""
+    """Return the TLS context that all clients in this process share. It relies on channel binding."""
     return _new_client_context()
 
 
 def channel_binding(transport: Any) -> bytes:
-    """Return the SHA-256 of the certificate that was shown to the dialling end; b"" without TLS."""
+    """Return the SHA-256 of the server's certificate as this end sees it, or b"" without TLS."""
     context = transport.get_extra_info("sslcontext")
     if context is None:
         return b""
@@ -238,12 +239,12 @@ def channel_binding(transport: Any) -> bytes:
 
 
 def peer_fingerprint(connection: Any) -> bytes:
-    """Return the SHA-256 of what the other side has shown to an `SSLObject` or `SSLSocket`."""
+    """Return the SHA-256 of the peer's certificate on an `SSLObject` or `SSLSocket`."""
     return hashlib.sha256(connection.getpeercert(True) or b"").digest()
 
 
 def _leaf_fingerprint(pem: bytes) -> bytes:
-    """Return the hash of the first certificate in a text."""
+    """Return the SHA-256 of the first certificate in a PEM file."""
     text = pem.decode("ascii", "ignore")
     begin, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
     first = text[text.find(begin) : text.find(end) + len(end)]
@@ -251,8 +252,8 @@ def _leaf_fingerprint(pem: bytes) -> bytes:
 
 
 def _generate_self_signed() -> tuple[bytes, bytes]:
-    """Return a new certificate and its key. It is always valid, so that no clock matters."""
-    # Here, because a replica that nobody reaches over TLS does not need it: it takes time and memory.
+    """Return a new self-signed certificate and its key. It is valid at any date, so clocks do not matter."""
+    # Imported lazily: it costs time and memory, and a replica without TLS connections never needs it.
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -276,10 +277,10 @@ def _generate_self_signed() -> tuple[bytes, bytes]:
 
 @contextlib.contextmanager
 def _as_file(data: bytes) -> Iterator[str]:
-    """Yield the path of a file with this data, for `ssl`, which reads nothing else."""
+    """Yield the path of a temporary file with `data`, because `ssl` loads keys only from files."""
     memfd_create: Callable[[str], int] | None = getattr(os, "memfd_create", None)
     if memfd_create is None or not os.path.isdir("/proc/self/fd"):
-        import tempfile  # nearly no process needs it
+        import tempfile  # rarely needed
 
         with tempfile.NamedTemporaryFile() as file:
             file.write(data)

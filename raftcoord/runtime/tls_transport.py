@@ -1,18 +1,18 @@
-"""TLS over a plain connection, in place of what asyncio and uvloop have.
+"""A minimal TLS transport that replaces the ones in asyncio and uvloop.
 
-It does only what frames and HTTP need, so a connection costs less. No timer runs here: whoever makes a
-connection bounds how long `shake_hands` takes.
+It supports only what the frame protocol and HTTP need, which makes connections cheaper, and it can run
+handshakes off the event loop. It has no timers: the caller limits how long `wait_for_handshake` may take.
 
 Invariants:
-  1. The protocol is told of a connection after its handshake, and then once of its end.
-  2. What has arrived is decrypted and passed on at once, in one piece. `pause_reading` holds back what comes
-     later, as without TLS.
-  3. What is written is encrypted and leaves at once. It waits only in the buffer of the connection below, and
-     the limits are those of that buffer.
-  4. After `close` or `abort`, the protocol is told of the end of the connection, and of nothing else.
-  5. A peer that sends much without any data is cut off. It may ask for new keys with 27 bytes each, and
-     250 kB of these would keep the process busy for a quarter of a second.
-  6. While another thread computes a step of the handshake, nothing is read, and nothing here touches TLS.
+  1. The protocol gets `connection_made` after the handshake, and then exactly one `connection_lost`.
+  2. Received data is decrypted and delivered immediately, in one call. `pause_reading` affects only later
+     data, as it does without TLS.
+  3. Written data is encrypted and passed on immediately. It is buffered only in the underlying transport,
+     whose flow control limits apply.
+  4. After `close` or `abort`, the protocol gets `connection_lost` and nothing else.
+  5. A peer that sends many bytes without application data is disconnected. A key update takes only 27 bytes,
+     and 250 kB of them would keep the process busy for a quarter of a second.
+  6. While a handshake step runs in another thread, reading is paused and nothing else touches the TLS object.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ import ssl
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, cast
 
-_RECORD_BYTES_MAX: Final = 16 * 1024  # as TLS defines it: so each reading takes a whole record
+_RECORD_BYTES_MAX: Final = 16 * 1024  # the TLS maximum, so each read returns a whole record
 _RECORD_OVERHEAD_BYTES: Final = 22  # header, type and tag
-_IDLE_BYTES_MAX: Final = 32 * 1024  # in all: more than a record that is not complete, and many new keys
-_NULL_PROTOCOL: Final = asyncio.Protocol()  # in place of a protocol whose connection has ended
+_IDLE_BYTES_MAX: Final = 32 * 1024  # cumulative; allows a partial record and many key updates
+_NULL_PROTOCOL: Final = asyncio.Protocol()  # replaces the protocol once the connection is lost
 
-# Calls a step of a handshake on another thread. The step returns what has stopped it, if anything.
+# Runs a handshake step in another thread. The step returns the error that interrupted it, or None when done.
 Offload: TypeAlias = Callable[[Callable[[], ssl.SSLError | None]], asyncio.Future[ssl.SSLError | None]]
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
-    """The protocol of the plain connection below, and the transport of the protocol above.
+    """Acts as the protocol of the underlying TCP transport, and as the transport of `protocol`.
 
     Args:
-        host: the name of the other side, for the end that dials; None for the one that accepts.
-        aside: where the handshake is computed; None for here.
+        host: the server's name on the client side; None on the server side.
+        offload: runs the handshake steps; None to run them on the event loop.
     """
 
     __slots__ = (
@@ -69,21 +69,21 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._app_protocol = cast(asyncio.Protocol, protocol)
         self._raw_transport: Any = None
         self._context, self._offload = context, offload
-        self._step: asyncio.Future[ssl.SSLError | None] | None = None  # that is computed aside
+        self._step: asyncio.Future[ssl.SSLError | None] | None = None  # the offloaded step in flight
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(
             self._incoming, self._outgoing, server_side=host is None, server_hostname=host
         )
         self._read, self._write = self._tls.read, self._tls.write
         self._is_open = self._is_closing = False
-        self._idle_bytes = 0  # arrived since the handshake, and have brought no data so far
+        self._idle_bytes = 0  # received since the handshake without yielding application data
         self._opened: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
 
     def __repr__(self) -> str:
         return f"<TlsTransport open={self._is_open} closing={self._is_closing} over {self._raw_transport!r}>"
 
     async def wait_for_handshake(self) -> None:
-        """Return when the connection is open; close it if this is cancelled.
+        """Wait for the handshake to complete. Cancellation aborts the connection.
 
         Raises:
             OSError: the handshake failed.
@@ -96,7 +96,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if error is not None:
             raise error
 
-    # What the connection below calls.
+    # Protocol interface, called by the underlying transport.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._raw_transport = transport
@@ -116,7 +116,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                     break
         except ssl.SSLError:
             has_failed = True
-        self._flush()  # an alert that says what is wrong
+        self._flush()  # sends any pending TLS alert
         if chunks and not self._is_closing:
             self._app_protocol.data_received(chunks[0] if len(chunks) == 1 else b"".join(chunks))
         if is_eof:
@@ -125,10 +125,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self.close()
 
     def _decrypt(self, data: bytes, chunks: list[bytes]) -> bool:
-        """Add what these bytes complete; return whether the other side has said that this was all.
+        """Decrypt `data` and append the plaintext to `chunks`. Return whether the peer sent close_notify.
 
         Raises:
-            SSLError: they are no TLS.
+            SSLError: the data is not valid TLS, or violates invariant 5.
         """
         incoming = self._incoming
         incoming.write(data)
@@ -137,22 +137,22 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._continue_handshake()
             idle_bytes = incoming.pending
         try:
-            while self._is_open and incoming.pending:  # to read in vain is slow
+            while self._is_open and incoming.pending:  # a read that raises is slow
                 chunk = self._read(_RECORD_BYTES_MAX)
                 if not chunk:
                     return True
                 idle_bytes -= len(chunk) + _RECORD_OVERHEAD_BYTES
                 chunks.append(chunk)
         except ssl.SSLWantReadError:
-            pass  # the rest of a record is on its way
+            pass  # the rest of the record has not arrived yet
         self._idle_bytes = idle_bytes
         if idle_bytes > _IDLE_BYTES_MAX:
-            raise ssl.SSLError("too much without data")
+            raise ssl.SSLError("too many bytes received without application data")
         return False
 
     def _continue_handshake(self) -> None:
-        """Go on with the handshake."""
-        if not self._opened.done():  # else it failed, or nobody waits for it
+        """Run the next handshake step on the event loop."""
+        if not self._opened.done():  # otherwise it has failed or was cancelled
             self._on_handshake_step(self._do_handshake_step())
 
     def _continue_handshake_offloaded(self, offload: Offload, data: bytes) -> None:
@@ -164,14 +164,14 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             if step.cancelled() or self._is_closing or self._opened.done():
                 self.abort()
                 return
-            self._raw_transport.resume_reading()  # before the protocol can pause it
+            self._raw_transport.resume_reading()  # first, because the protocol may pause it again
             try:
                 self._on_handshake_step(step.result())
-                # What came behind the end of the handshake goes the usual way, with its bounds.
+                # Bytes that followed the handshake take the normal path, so that its limits apply.
                 if self._is_open and not self._is_closing and self._incoming.pending:
                     self.data_received(self._incoming.read())
             except Exception:
-                self.abort()  # as the connection below does if `data_received` raises
+                self.abort()  # as asyncio does when `data_received` raises
                 raise
 
         self._incoming.write(data)
@@ -180,7 +180,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._step.add_done_callback(on_step_done)
 
     def _do_handshake_step(self) -> ssl.SSLError | None:
-        """Make a step of the handshake; return None if it was the last one. Any thread may call this."""
+        """Advance the handshake, in any thread. Return None when it is complete, otherwise the SSLError."""
         try:
             self._tls.do_handshake()
         except ssl.SSLError as error:
@@ -193,7 +193,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             return
         if error is not None:
             self._opened.set_result(error)
-            self.close()  # with an alert that says why
+            self.close()  # sends the alert with the reason
             return
         self._flush()
         self._is_open = True
@@ -201,7 +201,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._app_protocol.connection_made(self)
 
     def eof_received(self) -> None:
-        """The other side sends no more, whether TLS has said so or not."""
+        """Handle the end of the peer's data, with or without close_notify."""
         if self._is_open and not self._is_closing:
             self._app_protocol.eof_received()
         self.close()
@@ -222,7 +222,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def resume_writing(self) -> None:
         self._app_protocol.resume_writing()
 
-    # What the protocol above calls.
+    # Transport interface, called by the application protocol.
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if self._is_closing or not data:
@@ -231,19 +231,19 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             written = self._write(data)
             while written < len(data):
                 written += self._write(memoryview(data)[written:])
-        except ssl.SSLError:  # a damaged record came right behind what is answered here
+        except ssl.SSLError:  # a corrupt record followed the request that this responds to
             self.abort()
             return
         self._raw_transport.write(self._outgoing.read())
 
     def close(self) -> None:
-        """Write what was written, say that this was all, and close."""
+        """Flush written data, send close_notify and close."""
         if self._step is not None:
             self.abort()
         if self._is_closing:
             return
         self._is_closing = True
-        with contextlib.suppress(ssl.SSLError):  # it does not wait until the other side has said the same
+        with contextlib.suppress(ssl.SSLError):  # do not wait for the peer's close_notify
             self._tls.unwrap()
         self._flush()
         self._raw_transport.close()

@@ -1,8 +1,10 @@
-"""Reads files from a disk that refuses some of its sectors (EIO): that is damage, and heals like any other.
+"""Turns bad sectors (EIO on read) into checksum failures, so that they heal like any other corruption.
 
 Invariants:
-  1. What cannot be read does not become zeros. Those would look like a write that never arrived, and be cut.
-  2. If nothing of a file can be read, the disk has failed, or is away for a moment. That is no damage.
+  1. Unreadable bytes are never returned as zeros. Zeros would look like a torn write, and recovery would
+     truncate acknowledged entries.
+  2. If no part of a file is readable, the disk has failed or is briefly unavailable. That is an I/O error,
+     not corruption.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from typing import Final, Protocol
 
 from raftcoord.runtime import File
 
-_PAGE_BYTES: Final = 4096  # what the system reads at least
+_PAGE_BYTES: Final = 4096  # the smallest unit that the kernel reads
 _READ_ATTEMPTS: Final = 3
 _FILLER: Final = b"\xff"
 
@@ -21,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 class ReadableFile(Protocol):
-    """The part of `File` that reading needs; a snapshot may also be a part of a larger file."""
+    """The read-only subset of `File`. A snapshot can also be embedded in a larger file."""
 
     def pread(self, length: int, offset: int) -> bytes: ...
 
@@ -29,20 +31,20 @@ class ReadableFile(Protocol):
 
 
 class BadSectorReader:
-    """An open file whose unreadable pages have other bytes than they had. Closing it closes the file."""
+    """Wraps a file, and returns filler bytes for its unreadable pages. Closing it closes the file."""
 
     __slots__ = ("_bad_pages", "_file", "close", "size")
 
     def __init__(self, file: File) -> None:
         self._file = file
         self.close, self.size = file.close, file.size
-        self._bad_pages: set[int] = set()  # where these pages begin, as far as they were read
+        self._bad_pages: set[int] = set()  # offsets of the bad pages found so far
 
     def __repr__(self) -> str:
-        return f"<BadSectorReader {self._file!r} lost={len(self._bad_pages)}>"
+        return f"<BadSectorReader {self._file!r} bad_pages={len(self._bad_pages)}>"
 
     def pread(self, length: int, offset: int) -> bytes:
-        """See `File.pread`. Raises OSError if the disk has failed."""
+        """Read like `File.pread`, page by page after an EIO. Raises OSError if the whole disk has failed."""
         try:
             return self._file.pread(length, offset)
         except OSError as error:
@@ -54,7 +56,7 @@ class BadSectorReader:
         return b"".join(pages)[offset - first : end - first]
 
     def has_bad_pages_from(self, offset: int) -> bool:
-        """Whether anything could not be read from `offset` on."""
+        """Whether a bad page was found at or after `offset`."""
         return any(at + _PAGE_BYTES > offset for at in self._bad_pages)
 
     def _has_readable_page(self) -> bool:

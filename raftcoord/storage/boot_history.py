@@ -1,24 +1,27 @@
-"""One folder, one life: notices an older copy of a data folder, and a replica that runs twice.
+"""Rollback detection: finds a data directory that was restored from an old copy, or that runs twice.
 
-A replica whose folder goes back in time has forgotten votes and entries that it acknowledged. So each start
-has a random number, and the folder lists the numbers of all starts. Other replicas store the newest one that
-they met. If the list lacks what another replica remembers, the folder is an older copy. No leader is needed
-for that.
+Raft assumes that a replica never forgets a vote or an acknowledged entry. A restored VM image breaks that
+assumption, and all its checksums are valid. So each boot appends a random boot id to the file `starts`, and
+each peer stores the latest boot id that it saw. If a peer remembers a boot id that the file lacks, the
+directory was rolled back. The check needs no leader.
 
-A counter would not do: an older copy that is started again and again overtakes it.
+A boot counter would not work: an old copy that is restarted often enough overtakes it.
 
 Invariants:
-  1. The number of a start is durable in the folder before any other replica learns it.
-  2. A replica stores the number of another one, durably, before it says so; and only if the other one holds
-     the number that was stored before.
-  3. A replica votes, acknowledges and campaigns only once a majority, itself included, has stored its number.
-     Only a new folder needs nobody: at its first start, or while it knows no voters. Those that it does not
-     reach learn the number from others (`peers/boot_id_relay.py`).
+  1. A boot id is durable in the data directory before any peer learns it.
+  2. A replica stores a peer's boot id durably before confirming it, and only if the peer's history contains
+     the boot id that was stored before.
+  3. A replica votes, acknowledges and campaigns only after a quorum, including itself, has stored its boot
+     id. A new data directory is exempt on its first boot, and while it knows no voters. Peers that the
+     replica cannot reach learn the boot id from other peers (`peers/boot_id_relay.py`).
 
-The leader notices one more case: a log that is shorter than what this replica acknowledged to it
-(`replication.py`). What cannot be noticed: a copy that meets only replicas which never met a later start;
-a copy of a running folder that is started while its original cannot be reached; and one that was made while
-its replica was the only member, until a later member reaches it.
+The leader detects one more case: a log that is shorter than what the follower acknowledged to it
+(`raft/replication.py`).
+
+These cases cannot be detected:
+  - a copy that meets only peers that never saw a later boot;
+  - a copy of a running replica's directory that is started while the original is unreachable;
+  - a copy made while the replica was the only member, until a later member reaches it.
 """
 
 from __future__ import annotations
@@ -31,23 +34,23 @@ from raftcoord.storage.data_directory import DataDirectory, DataDirectoryError, 
 from raftcoord.storage.errors import os_error_text
 from raftcoord.storage.metadata_file import read_fields, write_fields
 
-BOOT_IDS_MAX: Final = (
-    2000  # the newest; older ones are kept only if another replica is known to remember them
-)
+BOOT_IDS_MAX: Final = 2000  # older ids are kept only while a peer is known to remember them
 REPLICAS_MAX: Final = 256
 _BOOT_ID_BYTES: Final = 8
 
 
 class BootHistory:
-    """The starts of one replica, and the newest one of each other replica that it met.
+    """This replica's boot ids, and the latest boot id seen from each peer.
+
+    Creating the object draws a new boot id and stores it durably (invariant 1).
 
     Raises:
-        DataFolderError: the file cannot be read or written, or is damaged.
+        DataDirectoryError: the file is corrupt, or cannot be read or written.
 
     Attributes:
-        start: the number of this start.
-        confirmed: the ids of those who have stored it.
-        identity: that of the folder.
+        boot_id: the random id of the current boot.
+        confirmed_by: the ids of the peers that have stored `boot_id`.
+        identity: the data directory's identity.
     """
 
     def __init__(self, disk: Disk, directory: DataDirectory, rng: Rng) -> None:
@@ -64,12 +67,19 @@ class BootHistory:
         self.rewrite()
 
     def __repr__(self) -> str:
-        return f"<BootHistory start={self.boot_id} of={len(self._boot_ids)} confirmed={sorted(self.confirmed_by)}>"
+        return (
+            f"<BootHistory boot_id={self.boot_id} boots={len(self._boot_ids)} "
+            f"confirmed_by={sorted(self.confirmed_by)}>"
+        )
 
-    # This replica.
+    # Own boots.
 
     def contains_boot(self, remembered: Collection[str]) -> bool:
-        """Whether this folder has lived through what another replica remembers of it."""
+        """Whether the (identity, boot id) that a peer remembers is consistent with this history.
+
+        False means that the directory was rolled back. No record, or a record of another identity, is
+        consistent.
+        """
         if not remembered:
             return True
         identity, boot_id = remembered
@@ -77,16 +87,16 @@ class BootHistory:
 
     @property
     def boot_ids(self) -> list[str]:
-        """All that this folder has lived through and is known to hold; the last one is the present one."""
+        """All boot ids that this directory remembers. The current boot is last."""
         return [*self._known_by.values(), *self._boot_ids]
 
     def record_confirmation(self, peer: str) -> None:
-        """Another replica has stored the number of this start."""
+        """Record that `peer` has stored the current boot id."""
         if self._confirm(peer):
             self.rewrite()
 
     def _confirm(self, peer: str) -> bool:
-        """Return whether that is to be stored here."""
+        """Record a confirmation in memory, and return whether the file needs rewriting."""
         self.confirmed_by.add(peer)
         if self._known_by.get(peer) == self.boot_id:
             return False
@@ -95,27 +105,32 @@ class BootHistory:
 
     @property
     def was_bootstrapped(self) -> bool:
-        """Whether this folder knew its cluster before this start."""
+        """Whether this directory already belonged to a cluster before the current boot."""
         return self._was_bootstrapped
 
     def can_activate(self, own_id: str, voters: Collection[str]) -> bool:
-        """Whether a majority knows of this start (invariant 3)."""
+        """Whether the replica may vote, acknowledge and campaign (invariant 3).
+
+        Any two quorums intersect. So a copy from before this boot cannot gather its own quorum without
+        meeting a voter that remembers this boot.
+        """
         known = self.confirmed_by.union([own_id]).intersection(voters)
-        # A folder that has only started so far may be a copy from before its replica first took part.
+        # A directory that has booted but never bootstrapped may be a copy from just before the replica first
+        # voted, so it needs a quorum too.
         may_be_old = self._was_bootstrapped or (self._has_booted_before and bool(voters))
         return not may_be_old or 2 * len(known) > len(voters)
 
-    # Others.
+    # Boots of peers.
 
     def last_boot_of(self, peer: str) -> list[str]:
-        """Return identity and newest start of a replica; nothing if it was never met."""
+        """Return a peer's [identity, latest boot id], or an empty list if it was never seen."""
         return self._peer_boots.get(peer, [])
 
     def record_peer_boot(self, peer: str, identity: str, boot_id: str, *, has_stored: bool = False) -> None:
-        """Store the newest start of a replica that holds the one before.
+        """Durably store a peer's boot id. The caller has checked the peer's history (invariant 2).
 
         Args:
-            has_stored: it has stored the number of this start already. Both go into one write.
+            has_stored: the peer has also confirmed this replica's boot id. Both facts go into one write.
         """
         has_changed = has_stored and self._confirm(peer)
         if self._peer_boots.get(peer) != [identity, boot_id]:
@@ -124,7 +139,7 @@ class BootHistory:
         if has_changed:
             self.rewrite()
 
-    # The file.
+    # Persistence.
 
     def _read(self) -> dict[str, Any]:
         try:
@@ -138,7 +153,7 @@ class BootHistory:
         return stored
 
     def rewrite(self) -> None:
-        """See `MetadataFile`."""
+        """Durably write the history to its file."""
         fields = {"known_by": self._known_by, "met": self._peer_boots, "starts": self._boot_ids}
         try:
             write_fields(self._disk, self.file_path, fields)
@@ -146,11 +161,11 @@ class BootHistory:
             raise self._unusable(os_error_text(error)) from error
 
     def _unusable(self, reason: str) -> DataDirectoryError:
-        return DataDirectoryError(f"data folder {self._directory.path}: {self.file_path}: {reason}")
+        return DataDirectoryError(f"data directory {self._directory.path}: {self.file_path}: {reason}")
 
 
 def _with_newest(table: dict[str, Any], key: str, value: Any) -> dict[str, Any]:
-    """Return the table with a value at its end, and without the oldest ones if there are too many."""
+    """Return a copy of `table` with `key` as its newest item, evicting the oldest beyond `REPLICAS_MAX`."""
     rest = {other: kept for other, kept in table.items() if other != key}
     rest[key] = value
     return dict(list(rest.items())[-REPLICAS_MAX:])

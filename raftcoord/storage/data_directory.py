@@ -1,20 +1,26 @@
-"""The data folder of one replica: its lock, the replica's identity, and what it must never forget.
+"""A replica's data directory: its layout, its lock and the replica's identity.
 
-    lock           locked for as long as a process uses the folder
-    identity       format, identity, id, name, members, removed, and what is optional; see small_files.py
-    journal/       see journal.py
-    snapshots/     see snapshot_store.py
-    differs        only if the state differed from that of the others; see server/health/quarantine.py
-    given_up/      an earlier folder of this replica that was of no use any more; see giving_up.py
+    lock         locked while a process uses the directory
+    identity     format version, name, identity and initial members (`Owner`)
+    journal/     the write-ahead log (WAL) of entries and hard state (`journal/journal.py`)
+    synced       the last batch known to be synced (`journal/synced_mark.py`)
+    snapshots/   the latest snapshot (`snapshot/store.py`)
+    starts       boot ids for rollback detection (`boot_history.py`)
+    *.reserve    preallocated disk space (`space_reserve.py`)
+    promise      the vote floor after a log repair (`vote_floor.py`)
+    damaged/     corrupt files kept by log repair (`repair.py`)
+    given_up/    the contents before a rejoin as a new member (`rejoin.py`)
+    differs      exists if the replica's state diverged (`server/health/quarantine.py`)
 
 Invariants:
-  1. An identity is drawn once, is durable before any other replica learns it, and never changes. So a replica
-     with this identity has this folder, and all data that was ever made durable in it.
-  2. The members with which the cluster began are stored once, and are durable before the replica takes part.
-     All replicas of a cluster have the same ones, also those that came later: they tell clusters apart.
-  3. A folder with data but without an identity never gets a new one: its log belongs to another identity.
-  4. A replica that was removed from its cluster stays out: its folder says so, and cannot be opened again.
-     So does one that has founded a second cluster beside the one to which it belongs.
+  1. An identity is generated once, is durable before any peer learns it, and never changes. So a replica with
+     this identity has this directory, and everything that was ever made durable in it.
+  2. The initial members are stored once, and are durable before the replica is active in Raft. Every replica
+     of a cluster stores the same initial members, even if it joined later, so they identify the cluster.
+  3. A directory with data but no identity file never gets a new identity: its log belongs to another
+     identity.
+  4. A removed replica stays out: the removal is recorded in its directory, which cannot be opened again. The
+     same holds for a replica that caused a split brain by bootstrapping a second cluster.
 """
 
 from __future__ import annotations
@@ -36,31 +42,31 @@ from raftcoord.storage.rejoin import archive_for_rejoin, clear_rejoin_marker
 from raftcoord.version import __version__
 
 FORMAT_VERSION: Final = 3
-_FORMAT_WITHOUT_ID: Final = 2  # can be read
+_FORMAT_WITHOUT_ID: Final = 2  # legacy, still readable
 QUARANTINE_FILE: Final = "differs"
 NAME_BYTES_MAX: Final = 255
 MEMBERS_MAX: Final = 1000
 _IDENTITY_BYTES: Final = 16
-_ID_DIGITS: Final = 8  # of the identity, in the id of a replica that joins
-# In such a folder this process may not sync names, or cannot: others have made what is there, e.g. a mount.
+_ID_DIGITS: Final = 8  # digits of the identity in a joining replica's id
+# Errors from syncing a parent directory that this process did not create and cannot sync, such as a mount.
 _FOREIGN_DIRECTORY_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL})
 
 logger = logging.getLogger(__name__)
 
 
 class DataDirectoryError(FatalError):
-    """The data folder cannot be used; the message says why and what to do."""
+    """The data directory cannot be used. The message says why, and what to do."""
 
 
 class MetadataFileDamaged(DataDirectoryDamaged, DataDirectoryError):
-    """A file of the folder that is neither journal nor snapshot is damaged."""
+    """A metadata file (any file outside the journal and the snapshots) is corrupt or missing."""
 
     def __init__(self, data_dir: str, path: str, error: object) -> None:
-        super().__init__(f"data folder {data_dir}: {path}: {error}; {ADVICE_DAMAGED}")
+        super().__init__(f"data directory {data_dir}: {path}: {error}; {ADVICE_DAMAGED}")
 
 
 class Excluded(DataDirectoryError):
-    """The replica with this folder must stay out of its cluster."""
+    """This data directory must never be used in its cluster again."""
 
     is_final = True
 
@@ -70,11 +76,11 @@ class Excluded(DataDirectoryError):
 
 
 class RestartRequired(DataDirectoryError):
-    """This replica has an empty folder, and members of a cluster await it: start it again, to join them."""
+    """The replica's data directory is now empty, and it must restart to join the cluster as a new member."""
 
 
 class _UnsupportedFormat(ValueError):
-    """The folder was used by another release."""
+    """The data directory has a format version that this release cannot read."""
 
 
 class Owner(
@@ -84,23 +90,24 @@ class Owner(
     omit_defaults=True,
     rename={"is_fresh": "fresh", "is_guarded": "guarded", "is_copy": "copy"},
 ):
-    """The contents of the identity file: the replica to which a folder belongs.
+    """The contents of the identity file: which replica a data directory belongs to.
 
-    Older releases do not know all of the optional ones, and drop the others. So they are stored only if they
-    say something, and without them nothing is forbidden that those releases allow.
+    Older releases drop the optional fields that they do not know. So these fields are stored only when set,
+    and their defaults forbid nothing that those releases allow.
 
     Attributes:
-        is_fresh: the replica began with an empty folder, and not with data of an older cluster.
-        second: why this folder is that of a second cluster, and what to do.
-        join: the peer addresses of members, if the replica has begun again and its settings name none.
-        is_guarded: others must prove the secret before this replica tells them anything.
-        release: the one that has begun this folder; "" before 0.3.0.
-        older: where the voters of the cluster were from which the data comes, until this one first serves.
-            One without a known address is in it as "".
-        is_copy: that cluster ran on when this one began: it is sent away by nobody.
-        id: the name for the consensus, which no other folder has: see `id_of`.
-        identity: 32 hexadecimal digits that no other folder has.
-        members: the identities of those with whom the cluster began, by name; None before they were stored.
+        is_fresh: the replica started with an empty directory, not with restored data.
+        second: if the directory was excluded to prevent a split brain, the message for the operator.
+        join: peer addresses to join after a rejoin, for a replica whose configuration has none.
+        is_guarded: peers must authenticate before this replica tells them anything.
+        release: the release that created the directory; "" before 0.3.0.
+        older: peer addresses of the predecessor cluster's voters ("" for an unknown address). Cleared when
+            the restored cluster first serves.
+        is_copy: the predecessor cluster was still running at the first start, so its replicas are not told
+            to stop.
+        id: the replica's unique id in Raft; see `id_of`.
+        identity: 32 random hexadecimal digits, unique to this directory.
+        members: the identities of the initial members by name, or None until they are known.
     """
 
     is_fresh: bool = False
@@ -119,34 +126,34 @@ class Owner(
 
     @property
     def has_bootstrapped(self) -> bool:
-        """Whether it has founded its cluster with a release from 0.3.0 on, and from an empty folder."""
+        """Whether this replica is an initial member, created from an empty directory by 0.3.0 or later."""
         return bool(self.release) and self.id == self.name
 
 
 def read_owner(disk: Disk, path: str) -> Owner:
-    """Read whose folder this is, without changing it.
+    """Read the identity file without modifying the directory.
 
     Raises:
-        ValueError: the file is damaged, or of a newer format.
-        OSError: there is no such file, or it cannot be read.
+        ValueError: the file is corrupt, or has an unsupported format.
+        OSError: the file is missing or unreadable.
     """
     fields = read_fields(disk, f"{path}/identity")
     if not isinstance(fields, dict) or not isinstance(fields.get("format"), int):
-        raise ValueError("the file is damaged: it has no format version")
+        raise ValueError("the file is corrupt: it has no format version")
     if fields["format"] not in (_FORMAT_WITHOUT_ID, FORMAT_VERSION):
         raise _UnsupportedFormat(
-            f"the folder has format {fields['format']}, this release knows {FORMAT_VERSION}: "
-            "start the release that last used it, or a newer one"
+            f"the directory has format {fields['format']}, but this release uses format "
+            f"{FORMAT_VERSION}: run the release that last used it, or a newer one"
         )
     absent = {"id": fields.get("name"), "removed": False}
     try:
         return msgspec.convert({**absent, **fields, "format": FORMAT_VERSION}, Owner)
     except msgspec.ValidationError as error:
-        raise ValueError(f"the file is damaged: its fields make no sense ({error})") from None
+        raise ValueError(f"the file is corrupt: invalid fields ({error})") from None
 
 
 class DataDirectory:
-    """A locked data folder; made by `open`."""
+    """An exclusively locked data directory. Use `open` or `create` to get one."""
 
     def __init__(self, *, disk: Disk, path: str, lock: File, owner: Owner) -> None:
         self.disk, self.path, self._lock = disk, path, lock
@@ -161,13 +168,14 @@ class DataDirectory:
 
     @classmethod
     def open(cls, *, disk: Disk, rng: Rng, path: str, name: str, joins: bool = False) -> DataDirectory:
-        """Lock the folder and read its identity; a new or empty folder gets one for `name`.
+        """Lock the directory and load its identity. A new or empty directory gets an identity for `name`.
 
         Args:
-            joins: the replica does not form a cluster, but comes to one that exists.
+            joins: the replica joins an existing cluster instead of bootstrapping one.
 
         Raises:
-            DataFolderError: the folder is in use, unreadable, full, damaged, or belongs to another replica.
+            DataDirectoryError: the directory is in use, unreadable, full or corrupt, or belongs to another
+                replica.
             ValueError: the name is empty or too long.
         """
         return cls._open(
@@ -178,16 +186,16 @@ class DataDirectory:
     def create(
         cls, *, disk: Disk, rng: Rng, path: str, name: str, older: tuple[str, ...] = ()
     ) -> DataDirectory:
-        """Lock a new folder for the first replica of a new cluster, which is filled before it starts.
+        """Lock a new directory for the first replica of a restored cluster. The caller fills it with data.
 
-        The identity file is only written by `record_members`. Until then, no replica starts with the folder
-        once it has a journal: it may not be complete.
+        The identity file is not written until `record_members`. If the caller crashes earlier, the directory
+        has a journal but no identity, and no replica starts with the incomplete data (invariant 3).
 
         Args:
-            older: see the attribute.
+            older: peer addresses of the predecessor cluster's voters.
 
         Raises:
-            DataFolderError, ValueError: as for `open`; also if the folder holds the data of a replica.
+            DataDirectoryError, ValueError: as for `open`, or if the directory already holds a replica's data.
         """
 
         def draw(path: str) -> Owner:
@@ -195,8 +203,8 @@ class DataDirectory:
                 disk.exists(f"{path}/{name}") for name in ("identity", QUARANTINE_FILE)
             ) or _directory_with_data(disk, path):
                 raise DataDirectoryError(
-                    f"data folder {path} already holds the data of a replica: name a new folder; if it is "
-                    "what an interrupted command left, delete it"
+                    f"data directory {path} already holds a replica's data: choose a new directory, "
+                    "or delete it if an interrupted command left it behind"
                 )
             return _new_owner(rng, name, joins=False, older=older)
 
@@ -205,7 +213,9 @@ class DataDirectory:
     @classmethod
     def _open(cls, disk: Disk, path: str, name: str, claim: Callable[[str], Owner]) -> DataDirectory:
         if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-            raise ValueError(f"a replica's name has 1 to {NAME_BYTES_MAX} bytes, not {len(name.encode())}")
+            raise ValueError(
+                f"a replica name must be 1 to {NAME_BYTES_MAX} bytes long, got {len(name.encode())}"
+            )
         path = path.rstrip("/") or "/"
         try:
             _make_durably(disk, path)
@@ -229,70 +239,81 @@ class DataDirectory:
 
     @property
     def id(self) -> str:
-        """See `Owner`."""
+        """The replica's unique id in Raft."""
         return self.owner.id
 
     @property
     def members(self) -> Mapping[str, str] | None:
-        """See `Owner`."""
+        """The identities of the initial members by name, or None until they are known."""
         members = self.owner.members
         return None if members is None else MappingProxyType(members)
 
     def record_first_serve(self, *, is_copy: bool) -> None:
-        """Store durably that this cluster serves from now on, and whether an older one does as well."""
+        """Durably record that the restored cluster now serves, and whether its predecessor still runs."""
         self._store(replace(self.owner, older=(), is_copy=is_copy))
 
     def record_members(self, members: Mapping[str, str]) -> None:
-        """Store with whom the cluster began, durably. Storing the same members again does nothing.
+        """Durably store the initial members. Storing the same members again is a no-op.
 
         Raises:
-            DataFolderError: other members were stored before, or the disk failed.
-            ValueError: this replica should be among them and is not, or there are too many.
+            DataDirectoryError: different members are already stored, or the disk failed.
+            ValueError: this replica should be an initial member but is missing, or there are too many
+                members.
         """
         if self.id == self.name and members.get(self.name) != self.identity:
-            raise ValueError(f"{dict(members)} does not hold {self.name!r} as {self.identity}")
+            raise ValueError(
+                f"initial members {dict(members)} do not include {self.name!r} with identity {self.identity}"
+            )
         if len(members) > MEMBERS_MAX:
-            raise ValueError(f"{len(members)} members; at most {MEMBERS_MAX}")
+            raise ValueError(f"too many members: {len(members)} (limit {MEMBERS_MAX})")
         if self.owner.members is not None:
             if self.owner.members == members:
                 return
             raise DataDirectoryError(
-                f"data folder {self.path}: its members are {self.owner.members}, "
-                f"which {dict(members)} would contradict"
+                f"data directory {self.path} already has the initial members {self.owner.members}, "
+                f"which conflict with {dict(members)}"
             )
         self._store(replace(self.owner, members=dict(sorted(members.items()))))
 
     def prepare_rejoin(self, addresses: Collection[str]) -> RestartRequired:
-        """Store that this replica, whose folder is still empty, joins members at these addresses.
+        """Record that this still empty directory will join the members at `addresses`.
+
+        Returns:
+            The error that restarts the replica.
 
         Raises:
-            DataFolderError: the folder is another one by now, as a mount came late; or the disk failed.
+            DataDirectoryError: the directory was replaced since it was opened, or the disk failed.
         """
         try:
             is_same = read_owner(self.disk, self.path) == self.owner
         except (OSError, ValueError):
             is_same = False
+        # A volume that is mounted late can put the real data directory over the empty one. Writing now would
+        # overwrite its identity.
         if not is_same:
-            raise DataDirectoryError(f"data folder {self.path} was replaced while it was in use: start again")
+            raise DataDirectoryError(
+                f"data directory {self.path} was replaced while in use: restart the replica"
+            )
         own_id = id_of(self.name, self.identity, joins=True)
         self._store(replace(self.owner, id=own_id, join=tuple(addresses)))
         return RestartRequired(
-            f"replica {self.name!r} joins the cluster that awaits it, with an empty data folder"
+            f"replica {self.name!r} is restarting with an empty data directory to join the cluster "
+            "that expects it"
         )
 
     def record_preauth_required(self) -> None:
-        """Store durably that others must prove the secret first. Raises DataFolderError if the disk fails."""
+        """Durably record that peers must authenticate first. Raises DataDirectoryError on I/O errors."""
         self._store(replace(self.owner, is_guarded=True))
 
     def rewrite(self) -> None:
-        """See `MetadataFile`."""
+        """Rewrite a corrupt identity file from memory."""
         self._store(self.owner)
 
     def record_exclusion(self, reason: str) -> None:
-        """Store durably that this folder must not be used. Raises DataFolderError if the disk fails.
+        """Durably record that this directory must not be used again. Raises DataDirectoryError on I/O errors.
 
         Args:
-            why: empty if its replica was removed.
+            reason: the message to show at later starts; empty if the replica was removed.
         """
         self._store(replace(self.owner, removed=True, second=reason))
 
@@ -309,23 +330,23 @@ class DataDirectory:
 
 
 def id_of(name: str, identity: str, *, joins: bool) -> str:
-    """Return the id of a replica: its name if the cluster began with it, else one that its identity makes
-    unique.
+    """Return a replica's Raft id: the name of an initial member, or name~identity-prefix for a joiner.
 
-    So everybody knows the id from what a replica says of itself, and nobody has to choose one.
+    Every peer can derive the id from the replica's hello, so ids need not be allocated.
     """
     return f"{name}~{identity[:_ID_DIGITS]}" if joins else name
 
 
 def _unusable(path: str, error: OSError) -> DataDirectoryError:
-    return DataDirectoryError(f"data folder {path} cannot be used: {os_error_text(error)}")
+    return DataDirectoryError(f"cannot use data directory {path}: {os_error_text(error)}")
 
 
 def _make_durably(disk: Disk, path: str) -> None:
-    """Make the folder with its parents, durably.
+    """Create the directory and its parents, and make their directory entries durable.
 
-    Names may not be durable although they exist: an earlier start was killed here, or an operator has just
-    moved the folder. So that of the folder is always synced, and all of them until it has an identity.
+    An entry can exist without being durable: an earlier start was killed here, or an operator has just moved
+    the directory. A power failure would then lose everything below it. So the directory's own entry is always
+    synced, and so are its ancestors' until it has an identity.
     """
     names = [path]
     if not disk.exists(f"{path}/identity"):
@@ -350,12 +371,12 @@ def _lock(disk: Disk, path: str) -> File:
         return disk.lock(f"{path}/lock")
     except BlockingIOError as error:
         raise DataDirectoryError(
-            f"data folder {path} is in use by another process: every replica needs a folder of its own"
+            f"data directory {path} is in use by another process: each replica needs its own directory"
         ) from error
 
 
 def _load_or_create_identity(disk: Disk, rng: Rng, path: str, name: str, joins: bool) -> Owner:
-    """Return the contents of the identity file; write it if the folder is new."""
+    """Finish any pending rejoin, then load the identity file, or create it if the directory is new."""
     file_path = f"{path}/identity"
     try:
         addresses = archive_for_rejoin(disk, path)
@@ -372,13 +393,13 @@ def _load_or_create_identity(disk: Disk, rng: Rng, path: str, name: str, joins: 
     try:
         owner = read_owner(disk, path)
     except _UnsupportedFormat as error:
-        raise DataDirectoryError(f"data folder {path}: {file_path}: {error}") from error
+        raise DataDirectoryError(f"data directory {path}: {file_path}: {error}") from error
     except ValueError as error:
         raise MetadataFileDamaged(path, file_path, error) from error
     if owner.name != name:
         raise DataDirectoryError(
-            f"data folder {path} belongs to replica {owner.name!r}, not to {name!r}: "
-            "correct the name or the folder in the configuration"
+            f"data directory {path} belongs to replica {owner.name!r}, not {name!r}: correct `name` "
+            "or `data_dir` in the configuration"
         )
     if owner.removed:
         diagnosis = Diagnosis(
@@ -388,15 +409,16 @@ def _load_or_create_identity(disk: Disk, rng: Rng, path: str, name: str, joins: 
         )
         raise Excluded(owner.second or diagnosis.advice, diagnosis.conditions)
     if owner.members is None and not owner.join and joins == (owner.id == owner.name):
-        if owner.is_fresh:  # it has promised nothing yet: go on as if the folder was still empty
+        if owner.is_fresh:  # it has not voted or acknowledged anything, so treat it as empty
             return _create_identity(disk, rng, path, name, joins=joins)
-        begun, now = ("to form a cluster", "--join") if joins else ("with --join", "no --join")
+        begun, now = ("to bootstrap a cluster", "--join") if joins else ("with --join", "no --join")
         raise DataDirectoryError(
-            f"data folder {path} was made {begun}, and the replica now starts with {now}; "
-            "start it as before, or give it an empty folder"
+            f"data directory {path} was created {begun}, but the replica was now started with {now}; "
+            "start it as before, or give it an empty data directory"
         )
-    # If the process was killed between rename and sync, a name is not durable yet. Also, a folder that cannot
-    # be written must be refused now, and not at the first entry.
+    # Write the file again. If an earlier start was killed between rename and fsync, peers would learn an
+    # identity that a power failure can still erase. This also rejects a read-only directory now rather than
+    # at the first entry.
     _store(disk, path, owner)
     return owner
 
@@ -404,7 +426,7 @@ def _load_or_create_identity(disk: Disk, rng: Rng, path: str, name: str, joins: 
 def _create_identity(
     disk: Disk, rng: Rng, path: str, name: str, *, joins: bool, join: tuple[str, ...] = ()
 ) -> Owner:
-    """Draw the identity of a replica that begins with this folder, and store it."""
+    """Generate and durably store the identity for an empty data directory."""
     owner = _new_owner(rng, name, joins=joins, is_fresh=True, join=join, release=__version__)
     _store(disk, path, owner)
     return owner
@@ -425,13 +447,18 @@ def _new_owner(rng: Rng, name: str, *, joins: bool, **optional: Any) -> Owner:
 
 
 def _refuse_data_without_identity(disk: Disk, path: str) -> None:
+    # With a new identity, another replica's log and vote would pass for this replica's own, even if they
+    # come from a different cluster (invariant 3).
     if directory := _directory_with_data(disk, path):
-        what = f"it is damaged or mixed, as {directory} holds data; bring that file back"
+        what = (
+            f"{directory} holds data, so the directory is corrupt or mixed with another; put the "
+            "identity file back"
+        )
         raise MetadataFileDamaged(path, "no identity file", what)
 
 
 def _directory_with_data(disk: Disk, path: str) -> str | None:
-    """Return the folder with a journal or a snapshot, or None."""
+    """Return the first subdirectory that holds a WAL segment or a snapshot, or None."""
     for directory, suffix in (("journal", ".log"), ("snapshots", ".snap")):
         subdirectory = f"{path}/{directory}"
         if disk.exists(subdirectory) and any(

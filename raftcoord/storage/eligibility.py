@@ -1,13 +1,15 @@
-"""May this data folder take part? The one rule for that, asked again with each fact that is found.
+"""Recovery policy: decides whether a data directory may still be used in Raft.
 
-A folder may be damaged, or an older copy, or its replica may have lost its place. Much of that only others
-know, and say later: so no answer is kept. `members/eligibility_actions.py` does what follows.
+A data directory may be corrupt or rolled back, or its replica may no longer be a member. Often only peers
+know this, and report it long after startup. So decisions are not cached: `POLICY` is consulted for each new
+`Diagnosis`. `members/eligibility_actions.py` carries out the chosen action.
 
 Invariants:
-  1. A replica goes on with its identity only if it can keep what it has promised with it.
-  2. The first row counts whose facts were all found. If the disk refuses what follows, the next one counts.
-     For each trouble, the last row needs nothing else: so there always is an answer. But no folder is
-     given up for want of room: its replica waits for some.
+  1. A replica keeps its identity only if it can honor the votes and acknowledgments that it gave under that
+     identity.
+  2. The first row of `POLICY` whose conditions all hold applies. If its action fails with an I/O error, the
+     next matching row applies. Each problem has a last row with no further condition, so there is always a
+     decision. A full disk never causes a rejoin: the replica waits for free space.
 """
 
 from __future__ import annotations
@@ -23,65 +25,66 @@ from raftcoord.storage.errors import DurableMark, IntactPrefix
 
 
 class Condition(Flag):
-    """One trouble, and what matters for it."""
+    """One problem with a data directory (the first group), plus the circumstances that affect the action."""
 
-    CORRUPT = auto()  # a part of the folder does not verify, cannot be read, or is missing
-    ROLLED_BACK = auto()  # it lacks a start that others remember, or entries that it acknowledged
-    REMOVED = auto()  # its replica was removed from the cluster
-    DIVERGED = auto()  # the state of its replica differed from that of a majority
-    EXPECTED_ELSEWHERE = auto()  # another cluster has a place for its replica, but not with this folder
-    PREDECESSOR_RUNNING = auto()  # the cluster from which its data comes still runs
-    WRONG_CLUSTER = auto()  # it has begun another cluster than the one that the settings name
+    CORRUPT = auto()  # a file fails verification, is unreadable or is missing
+    ROLLED_BACK = auto()  # it lacks a boot id that peers remember, or entries that it acknowledged
+    REMOVED = auto()  # the replica was removed from the cluster
+    DIVERGED = auto()  # the replica's state hash differed from the quorum's
+    EXPECTED_ELSEWHERE = auto()  # another cluster knows this replica by a different data directory
+    PREDECESSOR_RUNNING = auto()  # the cluster that its data was restored from is still running
+    WRONG_CLUSTER = auto()  # it bootstrapped its own cluster, but `join` names another
 
-    HEAL_ENABLED = auto()  # the settings let a replica help itself, and it has a cluster
-    FEW_VOTERS = auto()  # perhaps nobody else has what it acknowledged
-    MANY_VOTERS = auto()  # others have it; neither is known if it is not known who the members are
-    REPAIR_IN_PROGRESS = auto()  # damaged files were being set aside, and the promise is stored
-    DURABLE_MARK_KNOWN = auto()  # how far its log had reached is known, and so what it has promised
-    TAIL_LOST = auto()  # what is left of the log is whole
-    CATCHING_UP = auto()  # it was damaged, and may lack what it acknowledged
-    SAME_LOCATION = auto()  # its replica has the name, the address and the path that the members know
-    EMPTY = auto()  # it has promised nothing yet
-    JOIN_APPROVED = auto()  # the members have agreed to let a new replica in
-    SAME_HOST = auto()  # clients of that other cluster would find this one
+    HEAL_ENABLED = auto()  # the `heal` setting is on, and the replica belongs to a cluster
+    FEW_VOTERS = auto()  # fewer than three: it may hold the only copy of a committed entry
+    MANY_VOTERS = auto()  # three or more; neither flag is set if the membership is unknown
+    REPAIR_IN_PROGRESS = auto()  # a log repair stored the vote floor and was then interrupted
+    DURABLE_MARK_KNOWN = auto()  # the last synced term and entry are known despite the corruption
+    TAIL_LOST = auto()  # the end of the log is missing, but the rest is intact
+    CATCHING_UP = auto()  # its log was repaired, and may still lack acknowledged entries
+    SAME_LOCATION = auto()  # its name, address and path match the membership
+    EMPTY = auto()  # it has not voted or acknowledged anything yet
+    JOIN_APPROVED = auto()  # the cluster has agreed to admit a new replica
+    SAME_HOST = auto()  # clients of the predecessor cluster would reach this replica
 
     def when(self, is_true: bool) -> Condition:
-        """Return this fact, or none."""
+        """Return this condition if `is_true`, otherwise the empty set of flags."""
         return self if is_true else Condition(0)
 
 
 class Action(Enum):
-    """What follows."""
+    """The response to a diagnosis."""
 
     CONTINUE = auto()
-    ACCEPT_LOSS = auto()  # and go on: nobody else has what is missing
-    REPAIR_LOG = auto()  # what is damaged, and go on with a promise (`repair.py`)
-    REJOIN = auto()  # as a new member, in the old place
+    ACCEPT_LOSS = auto()  # continue without the lost tail, which no other replica can supply
+    REPAIR_LOG = auto()  # truncate at the corruption and set a vote floor (`repair.py`)
+    REJOIN = auto()  # take the old member's place under a new identity (`rejoin.py`)
     WAIT = auto()
     STOP = auto()
-    STOP_PERMANENTLY = auto()  # each start ends in the same way
-    EXCLUDE = auto()  # and say so in the folder: at the next start, nobody may be there who knows
+    STOP_PERMANENTLY = auto()  # every restart fails in the same way
+    EXCLUDE = auto()  # stop and record why: at the next start, no peer may be there to object
 
 
 _REPLACE: Final = "raftcoord member replace {name} --peer {address}"
-_RECOVER: Final = "To see what can be saved, run: raftcoord recover --data-dir {quoted_path}"
-_CORRUPT: Final = "Then replace this replica by a new member with an empty folder: " + _REPLACE
+_RECOVER: Final = "To see what can be recovered, run: raftcoord recover --data-dir {quoted_path}"
+_CORRUPT: Final = "Then replace this replica with a new member that has an empty data directory: " + _REPLACE
 _ROLLED_BACK: Final = (
-    "this folder ({path}) is older than what {name} acknowledged; bring back the newest one, or use: "
-    + _REPLACE
+    "data directory {path} was rolled back: it is older than what {name} acknowledged; put the "
+    "latest copy back, or run: " + _REPLACE
 )
 _REMOVED: Final = (
-    "this replica was removed from its cluster, and stays out (data folder {path}); "
-    "to bring this machine back, start it with an empty folder and --join"
+    "this replica was removed from its cluster and cannot rejoin with data directory {path}; to add "
+    "this machine again, start it with an empty data directory and --join"
 )
 _DIVERGED: Final = (
-    "the state of {name} differs from that of a majority of the replicas, so it has stopped for good. "
-    "Keep the folder {path} for an examination, and replace the replica: `" + _REPLACE + "`"
+    "the state of {name} diverged from the quorum, so the replica has stopped permanently. Keep "
+    "{path} for analysis, and replace the replica: `" + _REPLACE + "`"
 )
 _AWAITING_REJOIN: Final = (
-    "its place in the cluster of {others}, which knows {name!r} with another data folder; "
-    "if that takes long, bring that folder back, or use: " + _REPLACE
+    "admission to the cluster of {others}, which knows {name!r} by a different data directory; if "
+    "this persists, put that directory back, or run: " + _REPLACE
 )
+# `Action.EXCLUDE` stores the next two messages in the identity file (`Owner.second`).
 _SPLIT_BRAIN: Final = (
     "replica {name!r} belongs to the cluster of {others} ({join}), with another data folder; with this one "
     "({path}) it would be a second cluster. Bring the other folder back, or use: " + _REPLACE + ", and start "
@@ -93,9 +96,9 @@ _PREDECESSOR_RUNNING: Final = (
     "it anew"
 )
 _WRONG_CLUSTER: Final = (
-    "data folder {path} is a cluster of its own, and `join` (--join) names another: to go on with this "
-    "cluster, for example after `raftcoord restore` or `recover`, remove `join` from the settings; to join "
-    "the other one, start with an empty folder"
+    "data directory {path} belongs to its own cluster, but `join` (--join) names another. To keep "
+    "this cluster, for example after `raftcoord restore` or `recover`, remove `join` from the "
+    "configuration. To join the other cluster, start with an empty data directory"
 )
 
 POLICY: Final = (
@@ -136,14 +139,14 @@ POLICY: Final = (
 
 
 class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found of a folder.
+    """What is known about a data directory with a problem: the input to `POLICY`.
 
     Attributes:
-        name: that of its replica, which others reach at `address`.
-        others: the members who say so.
-        join: where members are.
-        left: of a damaged folder.
-        reached: how far its log had reached, if that is known.
+        name, address: the replica's name and peer address.
+        others: the members that reported the problem.
+        join: peer addresses of members through which the replica can rejoin.
+        intact_prefix: the usable part of a corrupt log.
+        durable_mark: the last synced term and entry, or None if unknown.
     """
 
     conditions: Condition
@@ -156,7 +159,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     durable_mark: DurableMark | None = None
 
     def actions(self) -> Iterator[tuple[Action, str]]:
-        """Yield what follows, with advice for the operator; then what does if the disk refuses that."""
+        """Yield each matching action with its advice for the operator: the preferred one, then fallbacks."""
         fields = {
             **msgspec.structs.asdict(self),
             "join": "".join(self.join[:1]),
@@ -170,5 +173,5 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def advice(self) -> str:
-        """The advice for the operator."""
+        """The advice that goes with the preferred action."""
         return next(self.actions())[1]

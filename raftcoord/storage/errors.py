@@ -1,4 +1,4 @@
-"""The errors that stop a replica, with advice for the operator."""
+"""Fatal storage errors, with advice for the operator and the facts that log repair needs."""
 
 from __future__ import annotations
 
@@ -6,32 +6,35 @@ import errno
 from typing import ClassVar, NamedTuple
 
 _ADVICE = {
-    errno.ENOSPC: "free space on this disk; a replica that runs goes on by itself then",
-    errno.EDQUOT: "raise the quota of this disk; a replica that runs goes on by itself then",
-    errno.EROFS: "the file system is read-only; check the disk, then start the replica again",
-    errno.EACCES: "give the replica's user the right to read and write the data folder",
-    errno.EPERM: "give the replica's user the right to read and write the data folder",
+    errno.ENOSPC: "free up space on this disk; a running replica then resumes automatically",
+    errno.EDQUOT: "raise the disk quota; a running replica then resumes automatically",
+    errno.EROFS: "the file system is read-only; check the disk, then restart the replica",
+    errno.EACCES: "give the replica's user read and write permission on the data directory",
+    errno.EPERM: "give the replica's user read and write permission on the data directory",
 }
-_ADVICE_DEFAULT = "check the disk, then start the replica again"
-ADVICE_DAMAGED = "remove no single file, keep this folder for analysis, and check the disk"
+_ADVICE_DEFAULT = "check the disk, then restart the replica"
+ADVICE_DAMAGED = "do not delete individual files, keep the data directory for analysis, and check the disk"
 
 
 class ConsensusError(Exception):
-    """Base class of all errors of the engine."""
+    """Base class for errors of the Raft engine."""
 
 
 class FatalError(ConsensusError):
-    """The replica must stop: a disk failed, the log is damaged, or the state machine raised.
+    """The replica must stop: the disk failed, the log is corrupt, or the state machine raised.
 
     Attributes:
-        is_final: another start with this data folder would end in the same way.
+        is_final: restarting with the same data directory would fail in the same way.
     """
 
     is_final: ClassVar[bool] = False
 
 
 class DurableMark(NamedTuple):
-    """What a replica has promised to others once a batch is synced: its term, and how long its log is."""
+    """The current term and the last log entry as of a synced batch.
+
+    It is an upper bound for what the replica may have acknowledged, or voted in, at that point.
+    """
 
     term: int
     last_term: int
@@ -39,13 +42,13 @@ class DurableMark(NamedTuple):
 
 
 class IntactPrefix(NamedTuple):
-    """What is left of the log in a damaged folder.
+    """The part of the log that precedes the corruption, and that log repair keeps.
 
     Attributes:
-        number, offset: the file of the journal, and the place in it, where the part that is whole ends.
-        reached: what the replica had reached with that part, or what a mark says that it had.
-        is_end_lost: all that is there is whole, and the mark says that there was more.
-        has_snapshots: whether they are whole.
+        number, offset: the segment file, and the byte offset in it, where the intact part ends.
+        durable_mark: the durable mark at that point, or the synced mark's if `is_tail_lost`. None if unknown.
+        is_tail_lost: every batch on disk verifies, but the synced mark shows that there were more.
+        has_intact_snapshots: False if the snapshot is corrupt.
     """
 
     number: int
@@ -56,51 +59,53 @@ class IntactPrefix(NamedTuple):
 
 
 class DataDirectoryDamaged(FatalError):
-    """A part of the data folder is damaged or missing.
+    """Part of the data directory is corrupt or missing.
 
     Attributes:
-        left: what could be used if the rest was set aside; None if nothing.
+        intact_prefix: what log repair can keep, or None if log repair does not apply.
     """
 
     intact_prefix: IntactPrefix | None = None
 
 
 class JournalDamaged(DataDirectoryDamaged):
-    """Durable data is damaged or missing."""
+    """Synced WAL data is corrupt or missing."""
 
 
 class JournalFailed(FatalError):
-    """The disk failed, or the journal is closed. Only data that was synced before is durable."""
+    """An I/O error occurred, or the journal is closed. Only previously synced data is durable."""
 
 
 class NewerFormat(ValueError):
-    """A file verifies, and has a format that this release does not know. That is no damage."""
+    """A file has valid checksums but an unknown format version. This is not corruption."""
 
     def __init__(self, found: int, known: int) -> None:
-        super().__init__(f"format version {found} is not known to this release, which writes {known}")
+        super().__init__(
+            f"format version {found} is not supported by this release, which writes version {known}"
+        )
 
 
 def newer_format(path: str, error: NewerFormat) -> FatalError:
-    """Return the error of a replica that was started with an older release than before."""
-    return FatalError(f"{path}: {error}: use the release that used this folder last, or a newer one")
+    """Return the error for a replica that was downgraded and cannot read its own files."""
+    return FatalError(f"{path}: {error}: run the release that last used this data directory, or a newer one")
 
 
 def journal_damaged(
     path: str, what: str, *, offset: int | None = None, intact_prefix: IntactPrefix | None = None
 ) -> JournalDamaged:
-    """Return the error for damage in a file, at `offset` in bytes if that is known."""
+    """Return the error for corruption in a WAL file, at byte `offset` if that is known."""
     place = path if offset is None else f"{path} at byte {offset}"
-    error = JournalDamaged(f"journal damaged: {place}: {what}; {ADVICE_DAMAGED}")
+    error = JournalDamaged(f"journal is corrupt: {place}: {what}; {ADVICE_DAMAGED}")
     error.intact_prefix = intact_prefix
     return error
 
 
 def journal_failed(operation: str, path: str, error: OSError) -> JournalFailed:
-    """Return the error for a failed disk."""
+    """Return the error for a failed I/O operation on the WAL."""
     return JournalFailed(f"journal failed: {operation} {path}: {os_error_text(error)}")
 
 
 def os_error_text(error: OSError) -> str:
-    """Return the name of an OSError, the text of the system, and advice."""
+    """Format an OSError as its message, its errno name and advice for the operator."""
     name = errno.errorcode.get(error.errno or 0, "unknown error")
     return f"{error.strerror or error} ({name}); {_ADVICE.get(error.errno or 0, _ADVICE_DEFAULT)}"

@@ -1,7 +1,8 @@
-"""Small files of a data folder, each replaced as a whole: JSON, and its CRC in a line of its own.
+"""Small metadata files that are replaced atomically: one line of JSON, then one line with its CRC.
 
 Invariants:
-  1. After a crash, a file has its old contents or the new ones. Once `replace_file` returned, the new ones.
+  1. After a crash, a file has either its old or its new contents. Once `replace_file` has returned, it has
+     the new contents.
 """
 
 from __future__ import annotations
@@ -19,36 +20,36 @@ _FILE_BYTES_MAX: Final = 1024 * 1024
 
 
 class MetadataFile(Protocol):
-    """Who keeps the contents of such a file in memory."""
+    """An object that keeps a metadata file's contents in memory, and so can repair the file."""
 
     @property
     def file_path(self) -> str: ...
 
     def rewrite(self) -> None:
-        """Store them once more, because the file is damaged. Raises OSError or FatalError."""
+        """Rewrite the corrupt file from memory. Raises OSError or FatalError."""
 
 
 def read_fields(disk: Disk, path: str) -> Any:
-    """Return what `write_fields` has stored.
+    """Read and verify a file written by `write_fields`.
 
     Raises:
-        ValueError: the file is damaged.
-        OSError: there is no such file, or it cannot be read.
+        ValueError: the file is corrupt.
+        OSError: the file is missing or unreadable.
     """
     with contextlib.closing(disk.open(path)) as file:
         return parse_fields(file)
 
 
 def parse_fields(file: ReadableFile) -> Any:
-    """Return what is in an open file; see `read_fields`."""
+    """Like `read_fields`, for an open file."""
     text, _, rest = file.pread(_FILE_BYTES_MAX, 0).partition(b"\n")
     if rest != _checksum_line(text):
-        raise ValueError("the file is damaged: its checksum is wrong")
+        raise ValueError("the file is corrupt: checksum mismatch")
     return json.loads(text)
 
 
 def write_fields(disk: Disk, path: str, fields: Mapping[str, Any]) -> None:
-    """Store fields durably. Raises OSError."""
+    """Atomically and durably replace a file with `fields`. Raises OSError."""
     text = json.dumps(fields).encode()
     replace_file(disk, path, text + b"\n" + _checksum_line(text))
 
@@ -58,8 +59,10 @@ def _checksum_line(text: bytes) -> bytes:
 
 
 def replace_file(disk: Disk, path: str, data: bytes) -> None:
-    """Store the contents of a file durably. Raises OSError."""
+    """Atomically and durably replace a file's contents. Raises OSError."""
     temporary = f"{path}.tmp"
+    # Sync before renaming. Otherwise a power failure could persist the rename but not the data, and destroy
+    # both versions.
     with contextlib.closing(disk.open(temporary, create=True)) as file:
         file.pwrite(data, 0)
         file.sync()

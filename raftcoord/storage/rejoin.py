@@ -1,12 +1,13 @@
-"""Gives up the contents of a data folder: its replica goes on as a new member, with another identity.
+"""Rejoin as a new member: archives an unusable data directory so that the replica gets a new identity.
 
-    giving_up   a file, only while the others are moved: where members are
-    given_up/   the folder as it was, of the last time; `raftcoord recover` can read it
+    giving_up   marker file with the peer addresses to join; exists until the new identity is durable
+    given_up/   the contents before the latest rejoin; `raftcoord recover` can read them
 
 Invariants:
-  1. Once `giving_up` is durable, nobody votes or acknowledges with the old identity any more. A start that
-     finds this file goes on with moving the others, before it reads any of them.
-  2. The old identity moves last. So if it is in `given_up`, one beside it is the new one.
+  1. Once `giving_up` is durable, the old identity never votes or acknowledges again. A start that finds the
+     marker finishes archiving before it reads any other file.
+  2. The old identity file is moved last. So if `given_up/` has an identity file, an identity file in the data
+     directory is the new one.
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ _IDENTITY: Final = "identity"
 
 
 def mark_for_rejoin(disk: Disk, path: str, addresses: Sequence[str]) -> None:
-    """Decide durably that the next start with this folder is that of a new member. Raises OSError.
+    """Durably record that the next start joins as a new member. Raises OSError.
 
     Args:
-        addresses: where members are that it can join.
+        addresses: peer addresses of the members to join.
     """
     target = f"{path}/{ARCHIVE_DIRECTORY}"
+    # Empty the archive before writing the marker. Otherwise an identity file left by an earlier rejoin would
+    # make the new rejoin look finished (invariant 2).
     for directory in (target, *(f"{target}/{each}" for each in _DIRECTORIES)):
         disk.make_directory(directory)
         for name in (*_FILES, _IDENTITY) if directory == target else disk.list_directory(directory):
@@ -42,16 +45,18 @@ def mark_for_rejoin(disk: Disk, path: str, addresses: Sequence[str]) -> None:
 
 
 def archive_for_rejoin(disk: Disk, path: str) -> tuple[str, ...] | None:
-    """If this folder was given up, move what is in it aside; return where members are, else None.
+    """If the rejoin marker exists, archive the old files and return the addresses to join; else None.
 
     Raises:
         OSError: the disk failed.
-        ValueError: the file that says so is damaged.
+        ValueError: the marker is corrupt.
     """
     if not disk.exists(f"{path}/{_REJOIN_MARKER}"):
         return None
     addresses = tuple(map(str, read_fields(disk, f"{path}/{_REJOIN_MARKER}")["join"]))
     target = f"{path}/{ARCHIVE_DIRECTORY}"
+    # After a crash between creating the new identity and clearing the marker, archiving again would overwrite
+    # the old identity with the new one.
     if not disk.exists(f"{target}/{_IDENTITY}"):
         for directory in _DIRECTORIES:
             if disk.exists(f"{path}/{directory}"):
@@ -62,7 +67,7 @@ def archive_for_rejoin(disk: Disk, path: str) -> tuple[str, ...] | None:
 
 
 def _move(disk: Disk, source: str, target: str, names: Sequence[str] | None = None) -> None:
-    """Move files, all of them by default, and return when that is durable."""
+    """Durably move the named files, or all files if `names` is None."""
     for name in disk.list_directory(source) if names is None else names:
         if disk.exists(f"{source}/{name}"):
             disk.rename(f"{source}/{name}", f"{target}/{name}")
@@ -71,7 +76,7 @@ def _move(disk: Disk, source: str, target: str, names: Sequence[str] | None = No
 
 
 def clear_rejoin_marker(disk: Disk, path: str) -> None:
-    """The new identity is durable. Raises OSError."""
+    """Remove the marker. Call this only once the new identity is durable. Raises OSError."""
     if disk.exists(f"{path}/{_REJOIN_MARKER}"):
         disk.remove(f"{path}/{_REJOIN_MARKER}")
         disk.sync_directory(path)

@@ -1,14 +1,16 @@
-"""Makes a damaged folder usable: sets aside what is damaged, so that the leader sends it again.
+"""Log repair: truncates a corrupt WAL to its intact prefix, so that the leader replicates the rest again.
 
-What its replica acknowledged may be the only other copy of a committed entry, and its vote may have been
-given. So it keeps what it promised, and not what it can read: until its log reaches as far again, it does not
-campaign, and it votes only for candidates whose log does.
+Truncation alone would be unsafe. The lost entries may have counted towards a commit quorum, and the lost hard
+state may have held a vote. So the replica stays bound by what it had synced, not by what it can still read:
+repair first stores the durable mark as a vote floor (`vote_floor.py`). Until its log reaches the floor again,
+the replica does not campaign, and votes only for candidates whose log reaches it.
 
-    promise     what it had reached; removed once its log has caught up
-    damaged/    the files as they were found, of the last time
+    promise     the vote floor; removed once the log has caught up
+    damaged/    the corrupt files as the latest repair found them
 
 Invariants:
-  1. The promise is durable before journal or snapshots change. So damage stays damage after another restart.
+  1. The vote floor is durable before the journal or the snapshots change. So a restart cannot mistake a
+     repaired log for one that was never corrupt.
 """
 
 from __future__ import annotations
@@ -30,12 +32,14 @@ _COPY_BYTES: Final = 1024 * 1024
 def repair_log(
     disk: Disk, data_dir: str, intact_prefix: IntactPrefix, durable_mark: DurableMark | None
 ) -> None:
-    """Keep of a folder only what is `left`, and promise what its replica had reached. Raises OSError.
+    """Store the vote floor, then move everything after `intact_prefix` to `damaged/`. Raises OSError.
 
     Args:
-        reached: None to go on where this was cut short: the promise covers all that there was.
+        durable_mark: the vote floor, or None to resume an interrupted repair, whose floor is already stored.
     """
     journal, snapshots, archive = f"{data_dir}/journal", f"{data_dir}/snapshots", f"{data_dir}/damaged"
+    # Store the floor first (invariant 1). After a crash between truncating and storing it, the replica would
+    # find a short but valid log, and vote as if it had never acknowledged the rest.
     if durable_mark is not None:
         disk.make_directory(archive)
         disk.sync_directory(data_dir)
@@ -54,14 +58,22 @@ def _segment_numbers(disk: Disk, journal: str, first: int) -> list[int]:
 
 
 def find_durable_mark(disk: Disk, data_dir: str, intact_prefix: IntactPrefix) -> DurableMark | None:
-    """Return what the last batch says that was ever synced; None if that cannot be known. Raises OSError."""
+    """Return the durable mark of the last batch that was ever synced, or None if it cannot be determined.
+
+    Each batch header has its own checksum, so headers at and after the corruption are usually still readable.
+    A mark that is too low would let the replica vote against an entry that it acknowledged, so any doubt
+    gives None.
+
+    Raises:
+        OSError: the disk failed.
+    """
     journal, durable_mark = f"{data_dir}/journal", intact_prefix.durable_mark
     for number in _segment_numbers(disk, journal, intact_prefix.number):
         try:
             stored = StoredSegment(disk=disk, directory=journal, number=number)
         except ValueError:
             if not _is_blank(disk, f"{journal}/{segment_name(number)}"):
-                durable_mark = None  # unless a later file says more
+                durable_mark = None  # it may hide later batches; a later segment can still tell
             continue
         try:
             at = intact_prefix.offset if number == intact_prefix.number else HEADER_BYTES
@@ -69,14 +81,14 @@ def find_durable_mark(disk: Disk, data_dir: str, intact_prefix: IntactPrefix) ->
                 place, head = found
                 at, durable_mark = stored.end_of(head, place), head.durable_mark
             if stored.written_end() > at and not stored.is_torn(at):
-                durable_mark = None  # another batch was synced, and its head cannot be read
+                durable_mark = None  # a later batch may have been synced, but its header is unreadable
         finally:
             stored.close()
     return durable_mark
 
 
 def _is_blank(disk: Disk, path: str) -> bool:
-    """Whether a file whose header does not verify never had a batch."""
+    """Whether a segment with a corrupt header holds only zeros, and so never had a batch."""
     with contextlib.closing(BadSectorReader(disk.open(path))) as file:
         size_bytes = file.size()
         pieces = range(HEADER_BYTES, size_bytes, _COPY_BYTES)
@@ -84,7 +96,10 @@ def _is_blank(disk: Disk, path: str) -> bool:
 
 
 def _last_head(stored: StoredSegment, at: int) -> tuple[int, BatchHead] | None:
-    """Return place and head of the last batch from `at` on; of the one at `at` also if a bit has flipped."""
+    """Return the offset and header of the last batch at or after `at`, or None.
+
+    If no header verifies, try to correct a single flipped bit in the header at `at`.
+    """
     found = max(stored.heads_after(at), default=None)
     if found is None and stored.written_end() > at and not stored.is_torn(at):
         head = stored.repaired_head_at(at)
@@ -93,7 +108,10 @@ def _last_head(stored: StoredSegment, at: int) -> tuple[int, BatchHead] | None:
 
 
 def _truncate_journal(disk: Disk, journal: str, archive: str, first: int, offset: int) -> None:
-    """Let the journal end in file `first` at `offset`; move what it had behind that."""
+    """Make the journal end at `offset` in segment `first`, and move the rest to `archive`.
+
+    Segments are moved newest first, so that a crash leaves no gap in their numbers.
+    """
     begins_whole = offset > HEADER_BYTES
     numbers = _segment_numbers(disk, journal, first + begins_whole)
     _move(disk, journal, archive, [segment_name(number) for number in reversed(numbers)])
@@ -104,7 +122,7 @@ def _truncate_journal(disk: Disk, journal: str, archive: str, first: int, offset
 
 
 def _move(disk: Disk, source: str, target: str, names: list[str]) -> None:
-    """Move files from folder to folder, each durably before the next, so that no gap can appear."""
+    """Move files in order, each durably before the next, so that a power failure cannot reorder them."""
     for name in names:
         disk.rename(f"{source}/{name}", f"{target}/{name}")
         disk.sync_directory(target)
@@ -112,7 +130,7 @@ def _move(disk: Disk, source: str, target: str, names: list[str]) -> None:
 
 
 def _copy_and_zero_tail(disk: Disk, path: str, copy: str, offset: int) -> None:
-    """Copy a file, then fill it with zeros from `offset` on."""
+    """Durably copy a file, then overwrite the original with zeros from `offset` on."""
     with (
         contextlib.closing(disk.open(path)) as file,
         contextlib.closing(disk.open(copy, create=True)) as other,

@@ -1,11 +1,11 @@
-"""Room on the disk that a replica holds for what must not fail: its next snapshot, and files of its journal.
+"""Disk space reserves: keep WAL and snapshot writes working when the disk fills up.
 
-A reserve is a file without contents. If the disk has no room for a write, as much of the file as the write
-needs is given up, and the write is repeated. `Reserves` makes the files whole again later.
+A reserve is a preallocated ballast file. When a write fails with ENOSPC or EDQUOT, the reserve is shrunk by
+what the write needs, and the write is retried. `Reserves` grows the files back later.
 
 Invariants:
-  1. Only what the disk refused for want of room is tried again. A failed sync never is.
-  2. A reserve serves one purpose: a snapshot cannot take the room of the journal.
+  1. Only operations that failed for lack of space are retried. A failed fsync never is.
+  2. Each reserve has one purpose: a snapshot cannot use the journal's reserve.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from raftcoord.runtime.disk import run_to_end
 
 NO_SPACE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 RETRY_S: Final = 1.0
-JOURNAL_FILES: Final = 2  # for which there is a reserve
-_STEP_BYTES: Final = 1024 * 1024  # given up at least
+JOURNAL_FILES: Final = 2  # segments that the journal reserve covers
+_STEP_BYTES: Final = 1024 * 1024  # the minimum released at a time
 
 _T = TypeVar("_T")
 logger = logging.getLogger(__name__)
 
 
 def is_out_of_space(error: BaseException | None) -> bool:
-    """Whether the cause of a failure is a disk that has no room."""
+    """Whether `error`, or any of its causes, is a full disk or an exceeded disk quota."""
     while error is not None:
         if isinstance(error, OSError) and error.errno in NO_SPACE_ERRNOS:
             return True
@@ -40,11 +40,11 @@ def is_out_of_space(error: BaseException | None) -> bool:
 
 
 class Reserve:
-    """One file. Its methods may run in any thread.
+    """One ballast file. Its methods are thread-safe.
 
     Attributes:
-        size_bytes: how much is held, as far as this process knows; 0 at first.
-        is_written: whether the file system reserves no room, so that the file had to be written.
+        size_bytes: the size of the file as last seen by this process; initially 0.
+        is_written: the file system cannot preallocate, so the file was filled with data.
     """
 
     def __init__(self, disk: Disk, path: str) -> None:
@@ -57,12 +57,12 @@ class Reserve:
         return f"<Reserve {self._path!r} bytes={self.size_bytes}>"
 
     def allocate(self, size_bytes: int) -> None:
-        """Hold this much, not more. Raises OSError; what was held before is then held still."""
+        """Resize the reserve to `size_bytes`. If growing it raises OSError, it keeps its previous size."""
         with self._lock, contextlib.closing(self._open()) as file:
             try:
                 if file.size() > size_bytes:
                     file.resize(size_bytes)
-                # Also if it has this size: an older release may have left a file that takes no place.
+                # Even if the size is right: an older release may have left a sparse file.
                 self.is_written = not file.resize(size_bytes) or self.is_written
                 self._is_in_use = False
             finally:
@@ -72,7 +72,7 @@ class Reserve:
         return self._disk.open(self._path, create=not self._disk.exists(self._path))
 
     def release(self, needed_bytes: int) -> bool:
-        """Leave so much to others, or all there is. Return False if there is nothing."""
+        """Free at least `needed_bytes`, or all that is left. Return False if nothing could be freed."""
         with self._lock:
             try:
                 if not self._disk.exists(self._path):
@@ -90,7 +90,7 @@ class Reserve:
         return held_bytes > 0
 
     def run_with_reserve(self, work: Callable[[], _T], needed_bytes: int = 0) -> _T:
-        """Do disk work that may need room: that of the reserve, if the disk has no other."""
+        """Call `work`, releasing reserved space and retrying for as long as the disk is full."""
         while True:
             try:
                 return work()
@@ -100,12 +100,12 @@ class Reserve:
 
 
 def journal_reserve(disk: Disk, data_dir: str) -> Reserve:
-    """Return the reserve for the journal of the replica with this folder."""
+    """Return the journal reserve of a data directory."""
     return Reserve(disk, f"{data_dir}/journal.reserve")
 
 
 class ReservedFile:
-    """A file whose writes may use a reserve."""
+    """A `File` whose writes fall back on a reserve when the disk is full."""
 
     __slots__ = ("_file", "_reserve", "close", "pread", "resize", "size", "sync")
 
@@ -118,7 +118,6 @@ class ReservedFile:
         return f"<ReservedFile {self._file!r}>"
 
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
-        """See `File.pwrite`."""
         try:
             self._file.pwrite(data, offset)
         except OSError as error:
@@ -128,7 +127,7 @@ class ReservedFile:
 
 
 class ReservedDisk:
-    """A disk whose writes may use a reserve."""
+    """A `Disk` whose writes fall back on a reserve when it is full."""
 
     def __init__(self, disk: Disk, reserve: Reserve) -> None:
         self._disk, self._reserve = disk, reserve
@@ -140,29 +139,25 @@ class ReservedDisk:
         return f"<ReservedDisk {self._disk!r} {self._reserve!r}>"
 
     def open(self, path: str, *, create: bool = False) -> ReservedFile:
-        """See `Disk.open`."""
         file = self._reserve.run_with_reserve(lambda: self._disk.open(path, create=create))
         return ReservedFile(file, self._reserve)
 
     def make_directory(self, path: str) -> None:
-        """See `Disk.make_directory`."""
         self._reserve.run_with_reserve(lambda: self._disk.make_directory(path))
 
     def rename(self, source: str, target: str) -> None:
-        """See `Disk.rename`."""
         self._reserve.run_with_reserve(lambda: self._disk.rename(source, target))
 
     async def run(self, function: Callable[[], _T]) -> _T:
-        """See `Disk.run`."""
         return await self._disk.run(function)
 
 
 class Reserves:
-    """The reserves of one replica, which follow the size of its store.
+    """A replica's journal and snapshot reserves. The snapshot reserve tracks the size of the store.
 
     Attributes:
-        has_room: whether the disk had room for them when they were made last. If not, others fill the disk,
-            or the store has become too large for it.
+        has_room: whether the reserves fitted when they were last allocated. If not, other processes have
+            filled the disk, or the store has outgrown it.
     """
 
     def __init__(self, *, disk: Disk, clock: Clock, data_dir: str, segment_bytes: int) -> None:
@@ -180,20 +175,20 @@ class Reserves:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether the room for the journal is held, and nothing is being made."""
+        """Whether the journal reserve is fully allocated, and no resize is in progress."""
         is_whole = self.journal.size_bytes == self._journal_bytes
         return is_whole and self.has_room and not self._is_busy
 
     @property
     def can_retry(self) -> bool:
-        """Whether the disk has room, or it was refused so long ago that a try makes sense."""
+        """Whether the disk has space, or `RETRY_S` has passed since it was last found full."""
         return self.has_room or self._clock.now() >= self._retry_at
 
     def needs_resize(self, snapshot_bytes: int) -> bool:
-        """Whether to run `follow`: a reserve is too small, or far too large.
+        """Whether `resize` is due: a reserve is too small, or far too large.
 
         Args:
-            snapshot_bytes: the largest size that the next snapshot can have.
+            snapshot_bytes: an upper bound for the size of the next snapshot.
         """
         if self._is_busy or not self.can_retry:
             return False
@@ -202,7 +197,7 @@ class Reserves:
         return not (self.has_room and is_right and self.journal.size_bytes == self._journal_bytes)
 
     async def resize(self, snapshot_bytes: int) -> None:
-        """Make the reserves as large as they should be. Raises OSError if the disk fails otherwise."""
+        """Resize both reserves. A full disk clears `has_room`; any other I/O error raises OSError."""
         self._is_busy = True
         try:
             await run_to_end(self._disk, lambda: self._allocate(snapshot_bytes))
@@ -217,8 +212,8 @@ class Reserves:
                 self._has_warned = True
                 logger.warning(
                     "reserve_written text=%r",
-                    "the file system reserves no room, so the reserves are written; if it takes snapshots of "
-                    "them, these keep the room, which cannot be checked",
+                    "the file system cannot preallocate space, so the reserves were filled with "
+                    "data; file system snapshots can pin that space, which raftcoord cannot detect",
                 )
             self.has_room = True
         finally:
@@ -226,11 +221,11 @@ class Reserves:
 
     def _allocate(self, snapshot_bytes: int) -> None:
         self.journal.allocate(self._journal_bytes)
-        # A quarter more, so that it need not be made anew with every entry.
+        # Add headroom, so that the file is not resized for every entry.
         self.snapshot.allocate(snapshot_bytes + snapshot_bytes // 4 + self._step_bytes)
 
     def on_disk_full(self, error: BaseException) -> None:
-        """The disk had no room for something: the leader must know."""
+        """Record that a write failed for lack of space. `has_room` is reported to the leader."""
         if self.has_room:
             logger.warning("disk_is_full error=%r", str(error))
         self.has_room = False
@@ -238,7 +233,7 @@ class Reserves:
 
 
 async def wait_for_space(disk: Disk, data_dir: str, segment_bytes: int) -> None:
-    """Return when a replica that found no room on its disk can be started again."""
+    """Wait until a replica that stopped on a full disk has enough space to restart."""
     reserve = journal_reserve(disk, data_dir)
 
     def hold() -> None:
@@ -252,4 +247,4 @@ async def wait_for_space(disk: Disk, data_dir: str, segment_bytes: int) -> None:
         except OSError as error:
             if error.errno in NO_SPACE_ERRNOS:
                 continue
-        return  # if the disk fails otherwise, the start will say how
+        return  # the restart reports any other I/O error

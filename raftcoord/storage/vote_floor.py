@@ -1,6 +1,10 @@
-"""What a replica promised to others before its disk was damaged (`repair.py`).
+"""The vote floor: keeps elections safe while a replica catches up after log repair (`repair.py`).
 
-This is a file of its data folder for as long as the log does not reach as far again.
+The election restriction (Raft, 5.4.1) assumes that a voter still has every entry that it acknowledged.
+Suppose r1 and r2 commit entry 9, and r2 loses it to corruption. Going by its truncated log, r2 would elect
+r3, whose log ends at 8, and entry 9 would be lost. So r2 compares candidates with the old end of its log.
+
+The floor is stored in the file `promise` until the log has reached it again.
 """
 
 from __future__ import annotations
@@ -14,19 +18,20 @@ from raftcoord.storage.errors import DurableMark, FatalError, os_error_text
 from raftcoord.storage.journal.journal import Journal
 from raftcoord.storage.metadata_file import read_fields, write_fields
 
-_UNKNOWN_VOTE: Final = ""  # whom a replica may have voted for, if that is not known
+_UNKNOWN_VOTE: Final = ""  # matches no candidate, so no vote is granted in that term
 
 logger = logging.getLogger(__name__)
 
 
 class VoteFloor:
-    """How far this replica had reached when it was damaged; nothing if it was not, or has caught up.
+    """The durable mark that this replica had before its log was repaired.
 
     Raises:
-        FatalError: the file is damaged, or the disk failed.
+        FatalError: the file is corrupt, or the disk failed.
 
     Attributes:
-        is_moving: files are being set aside; cut short, that is repeated at the next start.
+        durable_mark: the floor (`reached` on disk), or None if there was no repair or the log has caught up.
+        is_repairing: a repair has started but not finished (`is_moving` on disk). The next start resumes it.
     """
 
     def __init__(self, disk: Disk, data_dir: str) -> None:
@@ -43,11 +48,11 @@ class VoteFloor:
             raise MetadataFileDamaged(data_dir, self.file_path, error) from error
 
     def __repr__(self) -> str:
-        return f"<VoteFloor {self.durable_mark} is_moving={self.is_repairing}>"
+        return f"<VoteFloor {self.durable_mark} is_repairing={self.is_repairing}>"
 
     @property
     def last_entry(self) -> tuple[int, int]:
-        """(term, index) that the log of a candidate must reach to get this replica's vote."""
+        """The (term, index) that a candidate's log must reach to get this replica's vote."""
         return (
             (0, 0)
             if self.durable_mark is None
@@ -55,12 +60,16 @@ class VoteFloor:
         )
 
     def rewrite(self) -> None:
-        """See `MetadataFile`. A promise that was kept meanwhile stays away."""
+        """Rewrite a corrupt file from memory, unless the floor has been cleared meanwhile."""
         if self.durable_mark is not None:
             self._store(is_repairing=self.is_repairing)
 
     def raise_to(self, durable_mark: DurableMark) -> None:
-        """Store a promise, before files are set aside. An earlier one stays in force. Raises OSError."""
+        """Durably raise the floor and mark a repair as in progress. Raises OSError.
+
+        The floor never drops: a log that is corrupted again while it catches up is still bound by the earlier
+        floor.
+        """
         term = max(durable_mark.term, 0 if self.durable_mark is None else self.durable_mark.term)
         self.durable_mark = DurableMark(
             term, *max(self.last_entry, (durable_mark.last_term, durable_mark.last_index))
@@ -68,13 +77,15 @@ class VoteFloor:
         self._store(is_repairing=True)
 
     def finish_repair(self, journal: Journal) -> None:
-        """The folder is whole again: its replica gives no second vote in a term in which it may have voted.
+        """Restore a safe hard state in the repaired journal, and mark the repair as finished.
 
         Raises:
             FatalError: the disk failed.
         """
         if self.durable_mark is None or not self.is_repairing:
             return
+        # The truncated tail may have held a vote (Raft, 5.2). Without this, r2 votes for r1 in term 5, loses
+        # the record, votes for r3 in term 5, and the term has two leaders.
         if journal.term <= self.durable_mark.term:
             journal.set_hard_state(self.durable_mark.term, _UNKNOWN_VOTE)
             journal.sync()
@@ -84,9 +95,9 @@ class VoteFloor:
             raise FatalError(f"{self.file_path}: {os_error_text(error)}") from error
 
     def clear_if_caught_up(self, last: tuple[int, int]) -> None:
-        """The log is durable up to (term, index): the promise is kept once that is as far. Raises OSError."""
+        """Remove the floor if `last`, the last durable (term, index), has reached it. Raises OSError."""
         if self.durable_mark is not None and last >= self.last_entry:
-            self._disk.remove(self.file_path)  # if that is not durable, the promise is kept once more
+            self._disk.remove(self.file_path)  # no fsync: a file that reappears is cleared again
             self.durable_mark = None
             logger.warning("caught_up_after_damage last_index=%d", last[1])
 

@@ -1,18 +1,18 @@
-"""How batches stand in a journal file, in its two formats, and what can be said of one that does not verify.
+"""On-disk formats of WAL batches, and how to tell a torn write from corruption.
 
-    format 1: head (magic, body length, batch number, CRC of the body, CRC of these four), body
-    format 2: head (as above, with what the replica has reached), body; stamps between, as told below
+    format 1: header (magic, body length, batch number, body CRC, header CRC), body
+    format 2: the same, with the durable mark in the header, and with stamps
 
-A disk writes a sector whole or not at all, and a file is all zeros before it is written. So format 2 has
-stamps, which are not zero: the last byte of each sector that a batch covers, of its head, and of the batch.
-If a stamp is missing, the write never arrived as a whole: it is torn, and was never acknowledged. If all are
-there, and the batch does not verify, it is damaged.
+A disk writes each sector atomically, and a segment is zero-filled before use. Format 2 relies on both. It
+puts a nonzero *stamp* byte at the end of every sector that the batch covers, of the header, and of the batch.
+If a stamp is zero, part of the write never reached the disk: the batch is torn, and was never acknowledged.
+If all stamps are present and a checksum fails, the batch is corrupt.
 
 Invariants:
-  1. The CRC of a head depends on its offset and on the file's header (with its salt): bytes that only look
-     like a batch, e.g. a copy of one inside a user's value, do not verify.
-  2. A head stands before its body is read, and says what the whole journal reached with this batch.
-  3. Batches of format 2 begin at multiples of 8. So no stamp can part the magic of a head.
+  1. The header CRC is seeded with the batch's offset and the salted segment header. So bytes that only look
+     like a batch, such as a copy of one inside a user's value, do not verify.
+  2. A header can be verified without its body, and holds the durable mark of the whole WAL as of its batch.
+  3. Format 2 batches are aligned to 8 bytes, so a stamp never splits the magic.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ STAMPED: Final = 2
 
 _MAGIC: Final = b"\xb7RcB"
 _CRC: Final = struct.Struct("<I")
-_PLAIN_HEAD: Final = struct.Struct("<4sIQI")  # magic, body length in bytes, batch number, CRC of the body
-_STAMPED_HEAD: Final = struct.Struct("<4sIQIQQQ")  # as above; term, term and index of the last entry
+_PLAIN_HEAD: Final = struct.Struct("<4sIQI")  # magic, body length, batch number, body CRC
+_STAMPED_HEAD: Final = struct.Struct("<4sIQIQQQ")  # plus current term, last entry's term and index
 _ALIGNMENT: Final = 8
-_HEAD_BYTES_MAX: Final = 64  # with stamps
+_HEAD_BYTES_MAX: Final = 64  # including stamps
 _U32: Final = 0xFFFFFFFF
 
 
 class BatchHead(NamedTuple):
-    """A head that verifies. `reached` is None in format 1."""
+    """A verified batch header. `durable_mark` is None in format 1."""
 
     number: int
     body_bytes: int
@@ -47,7 +47,7 @@ class BatchHead(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """A batch that verifies; `end` is where the next one begins."""
+    """A verified batch. `end` is the offset of the next batch."""
 
     number: int
     body: bytes
@@ -55,34 +55,34 @@ class Batch(NamedTuple):
 
 
 class BatchLayout(Protocol):
-    """One format of batches. Offsets count from the start of the file, whose header has the CRC `seed`."""
+    """A batch format. Offsets are relative to the segment file, and `seed` is its header's CRC."""
 
     format: int
 
     def encode(self, body: bytes, number: int, durable_mark: DurableMark, seed: int, offset: int) -> bytes:
-        """Return the bytes of a batch, up to where the next one begins."""
+        """Encode a batch to be written at `offset`, including padding."""
 
     def head_at(self, data: bytes, seed: int, offset: int) -> BatchHead | None:
-        """Return the head at an offset if it verifies."""
+        """Return the batch header at `offset`, or None if it does not verify."""
 
     def batch_at(self, data: bytes, seed: int, offset: int) -> Batch | None:
-        """Return the batch at an offset if all of it verifies."""
+        """Return the batch at `offset`, or None if any part of it does not verify."""
 
     def end_of(self, head: BatchHead, offset: int) -> int:
-        """Return where the next batch begins, if a batch with this head begins at an offset."""
+        """Return the offset of the next batch, given the header of the batch at `offset`."""
 
     def is_torn(self, data: bytes, seed: int, offset: int) -> bool:
-        """Whether what stands at an offset, and does not verify, may be a write that never arrived whole."""
+        """Whether the invalid batch at `offset` may be a torn write rather than corruption."""
 
     def batch_bytes(self, body_bytes: int) -> int:
-        """Return at least as many bytes as a batch with such a body takes."""
+        """Return an upper bound for the encoded size of a batch with a body of this size."""
 
     def body_bytes_max(self, free_bytes: int) -> int:
-        """Return how large a body may be that certainly fits."""
+        """Return a body size that is guaranteed to fit into `free_bytes`."""
 
 
 class _Plain:
-    """Format 1. Whatever does not verify at the end may be torn."""
+    """Format 1. It has no stamps, so any invalid last batch may be a torn write."""
 
     format = PLAIN
     _head_bytes = _PLAIN_HEAD.size + _CRC.size
@@ -124,7 +124,7 @@ class _Plain:
 
 
 class _Stamped:
-    """Format 2."""
+    """Format 2, with stamps and the durable mark."""
 
     format = STAMPED
     _head_bytes = _STAMPED_HEAD.size + _CRC.size + len(STAMP)
@@ -173,7 +173,7 @@ class _Stamped:
         length = self._head_bytes + (0 if head is None else head.body_bytes)
         raw = data[offset : offset + _stamped_bytes(length, offset)]
         if head is None:
-            raw = raw[:-1]  # the stamp of the head is the last byte of what can be judged
+            raw = raw[:-1]  # the body length is unknown, so check only up to the header's stamp
         return not raw or raw[0] == 0 or raw[-1] == 0 or 0 in raw[_first_stamp(offset) :: SECTOR_BYTES]
 
     def batch_bytes(self, body_bytes: int) -> int:
@@ -185,17 +185,17 @@ class _Stamped:
 
 
 def _first_stamp(offset: int) -> int:
-    """Return how far behind an offset the next sector ends: its last byte is a stamp."""
+    """Return the distance from `offset` to the last byte of its sector, which is a stamp."""
     return SECTOR_BYTES - 1 - offset % SECTOR_BYTES
 
 
 def _stamped_bytes(length: int, offset: int) -> int:
-    """Return how many bytes `length` bytes take with their stamps."""
+    """Return the size of `length` bytes at `offset` once stamps are inserted."""
     return length + 1 + max(0, -(-(length - _first_stamp(offset)) // (SECTOR_BYTES - 1)))
 
 
 def _without_stamps(data: bytes, offset: int, length: int) -> bytes | None:
-    """Return `length` bytes without the stamps of their sectors; None if these are not all there."""
+    """Read `length` bytes at `offset` and strip the sector stamps. Return None if a stamp is missing."""
     raw = bytearray(memoryview(data)[offset : offset + _stamped_bytes(length, offset)])
     first = _first_stamp(offset)
     stamps = raw[first::SECTOR_BYTES]
@@ -206,8 +206,8 @@ def _without_stamps(data: bytes, offset: int, length: int) -> bytes | None:
 
 
 def repaired_head_at(layout: BatchLayout, data: bytes, seed: int, offset: int) -> BatchHead | None:
-    """Return the head at an offset also if one of its bits has flipped: its CRC tells which one."""
-    start = offset - offset % SECTOR_BYTES  # stamps stand in the same places, counted from here
+    """Recover a batch header with one flipped bit, by trying each bit until the CRC matches; else None."""
+    start = offset - offset % SECTOR_BYTES  # a sector-aligned window keeps the stamp positions
     window = bytearray(data[start : offset + _HEAD_BYTES_MAX])
     seed, offset = seed + start, offset - start
     for at in range(offset, len(window)):

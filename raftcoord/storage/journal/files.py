@@ -1,17 +1,17 @@
-"""The journal's files as one endless sequence of batches.
+"""Segment management: presents the WAL's files as one unbounded sequence of batches.
 
-This module does not know what the records mean, or when a file can be removed.
+This module does not interpret records, and the caller decides when a segment can be deleted.
 
 Invariants:
-  1. Batches are numbered without a gap, and so are files.
-  2. The first batch of a file begins with the record that the caller passes for that purpose.
-  3. Files are removed oldest first, each durably before the next, so that a power failure leaves no gap.
-  4. New files have the format that `format` says. An active one of another format, or one that was given up,
-     is left as soon as there is a next one.
+  1. Batches and segments are both numbered consecutively.
+  2. The first batch of each segment starts with the caller's `opening` record, the hard state.
+  3. Segments are deleted oldest first, each durably before the next, so a power failure leaves no gap.
+  4. New segments use `format`. If the active segment has another format or was abandoned, the WAL rolls over
+     as soon as a spare is ready.
 
-Threads: `prepare` and `remove_retired` may run in another thread, all else on the event loop. The lock is
-held while a file is made. A roll-over meanwhile waits for that file, and uses it. After a roll-over that came
-first, `prepare` has nothing to do.
+Threads: `prepare` and `remove_retired` may run in a worker thread, and everything else on the event loop. The
+lock is held while a segment is created, so a concurrent rollover waits for that segment and uses it. If the
+rollover comes first, `prepare` does nothing.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftcoord.storage.journal.segment import Segment, create_segment, segment_b
 
 
 class JournalFiles:
-    """The active file, a blank next one, and the full ones before. Every method raises OSError."""
+    """The active segment, a preallocated spare, and the full segments. Methods may raise OSError."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class JournalFiles:
         self._full = deque(closed)
         self._next_batch = next_batch
         self.format = active.format
-        self._abandoned_number = -1  # the number of an active file that is damaged
+        self._abandoned_number = -1  # a corrupt segment that must not stay active
         self._retired: deque[str] = deque()
         self._is_closed = False
         self._lock = threading.Lock()
@@ -66,18 +66,18 @@ class JournalFiles:
 
     @property
     def last_batch(self) -> int:
-        """The number of the last batch; 0 before the first."""
+        """The number of the last batch, or 0 if there is none."""
         return self._next_batch - 1
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether the next file is there when it should be, and no file that may go."""
+        """Whether no segment is waiting to be preallocated or deleted."""
         return not (self.needs_spare or self._retired)
 
     def append(self, body: bytes, opening: bytes, durable_mark: DurableMark) -> int:
-        """Write and sync one batch. If it needs a new file, that begins with `opening`.
+        """Write and fsync one batch, and return the number of its segment.
 
-        Returns the number of the file.
+        If the batch is the first in its segment, `opening` is prepended to it.
         """
         active, spare = self._active, self._spare
         can_roll_over = spare is not None and spare.format == self.format and self._should_roll_over
@@ -94,9 +94,11 @@ class JournalFiles:
             old, spare = self._active, self._spare
             if not old.is_empty and spare is not None and body_bytes <= spare.body_bytes_max:
                 fresh, self._spare = spare, None
+            # An empty segment that is too small is replaced, not skipped: recovery would take a blank segment
+            # before a used one for lost batches.
             else:
                 number = old.number if old.is_empty else old.number + 1
-                if spare is not None and spare.number == number:  # it is too small: replace its file
+                if spare is not None and spare.number == number:  # too small, so replace it
                     spare.close()
                     self._spare = None
                 size_bytes = max(self._segment_bytes, segment_bytes_for(body_bytes, self.format))
@@ -119,7 +121,7 @@ class JournalFiles:
 
     @property
     def needs_spare(self) -> bool:
-        """Whether there is no next file, and the active one is more than half full, or of another format."""
+        """Whether to preallocate a segment: the spare has an old format, or is missing and needed soon."""
         if self._spare is not None:
             return self._spare.format != self.format
         return self._active.is_half_full or self._should_roll_over
@@ -129,15 +131,15 @@ class JournalFiles:
         return self._active.format != self.format or self._active.number == self._abandoned_number
 
     def abandon_active(self) -> None:
-        """Leave the active file as soon as there is a next one."""
+        """Roll over as soon as a spare is ready."""
         self._abandoned_number = self._active.number
 
     def segment_ends(self) -> list[tuple[int, int | None]]:
-        """Return the number of each file with batches, and where they end in the active one."""
+        """Return (number, end offset) for each segment in use. The offset is None for a full segment."""
         return [*((number, None) for number in self._full), (self._active.number, self._active.offset)]
 
     def prepare(self) -> None:
-        """Make the next file if it is needed. May run in a thread."""
+        """Preallocate the spare segment if one is needed. May run in a thread."""
         with self._lock:
             if self.needs_spare and not self._is_closed:
                 old, self._spare = self._spare, None
@@ -146,12 +148,14 @@ class JournalFiles:
                 self._spare = self._create(self._active.number + 1, self._segment_bytes)
 
     def retire_before(self, number: int | None) -> None:
-        """Mark the full files before file `number` as removable; all of them if None."""
+        """Mark the full segments before segment `number` for deletion, or all of them if it is None."""
         while self._full and (number is None or self._full[0] < number):
             self._retired.append(f"{self._directory}/{segment_name(self._full.popleft())}")
 
     def remove_retired(self) -> None:
-        """Remove the files that `retire_before` marked. May run in a thread."""
+        """Delete the segments that `retire_before` marked. May run in a thread."""
+        # Sync after each deletion. Otherwise a power failure could bring back segment 3 but not 4, and
+        # recovery would report the gap as corruption (invariant 3).
         while self._retired:
             self._disk.remove(self._retired[0])
             self._disk.sync_directory(self._directory)

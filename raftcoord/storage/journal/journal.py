@@ -1,16 +1,20 @@
-"""The durable log: entries, term and vote in one stream of batches, each synced before it counts.
+"""The journal: the write-ahead log (WAL) of Raft entries and hard state (current term and vote).
 
-This module does not know replication or snapshots.
+Changes apply to an in-memory copy of the log and are buffered as records. `sync` writes the buffered records
+as one batch with one fsync (group commit). Raft requires that this happens before the replica replies to a
+message (Raft, figure 2). Replication and snapshot files are handled elsewhere.
 
 Invariants:
-  1. Changes are durable only after `sync` has returned: either all of them, or the replica stops.
-  2. After any failure of the disk, every change is refused. A failed sync is never repeated, because
-     the system may have dropped the pages and would report success.
-  3. Nothing is rewritten in place. Truncation is a record; compaction removes whole files, and only once
-     all that replaces them is synced. Files are removed oldest first, each durably, so no gap can appear.
-  4. The log holds the entry at the snapshot's index (or begins right behind it) whenever there is a snapshot.
+  1. Changes are durable only after `sync` returns. Either all of them are, or the replica stops.
+  2. After any I/O error, every change is refused. A failed fsync is never retried: the kernel may have
+     dropped the dirty pages, and the retry would report success.
+  3. Nothing is rewritten in place. Truncation appends a record. Compaction deletes whole segments, and only
+     after everything that replaces them is synced. Segments are deleted oldest first, each durably, so no gap
+     can appear.
+  4. If there is a snapshot, the log contains the entry at the snapshot's index, or starts right after it.
 
-Threads: `prepare_segment` and `collect_garbage` may run in another thread, all else on the event loop.
+Threads: `prepare_segment` and `collect_garbage` may run in a worker thread. Everything else runs on the event
+loop.
 """
 
 from __future__ import annotations
@@ -54,22 +58,22 @@ from raftcoord.storage.space_reserve import is_out_of_space
 
 __all__ = ["BATCH_BYTES_MAX", "COMMAND_BYTES_MAX", "Journal", "JournalDamaged", "JournalFailed"]
 
-BATCH_BYTES_MAX: Final = 128 * 1024 * 1024  # larger buffers are split into several batches
+BATCH_BYTES_MAX: Final = 128 * 1024 * 1024  # `sync` splits a larger buffer into several batches
 COMMAND_BYTES_MAX: Final = BATCH_BYTES_MAX - 4096
 REWRITTEN_BYTES_MAX: Final = BATCH_BYTES_MAX // 2
-STUB_COMMAND: Final = b"\x01"  # the library's no-op, in place of the last entry that a snapshot covers
+STUB_COMMAND: Final = b"\x01"  # PySyncObj's no-op; stands in for the snapshot's last entry
 _FREED_AT_ONCE: Final = 1000
 
 logger = logging.getLogger(__name__)
 
 
 class Journal:
-    """The durable log of one replica; made by `open`.
+    """A replica's write-ahead log. Use `open` to get one.
 
     Attributes:
-        pending: changes that wait for `sync`: heads and payloads of records in turn.
-        commit_index, applied_index: up to where the entries are known to be committed, and are applied. Both
-            are at the snapshot after a start, and then rise: nothing of them is stored.
+        pending: the records that await `sync`, as alternating headers and payloads.
+        commit_index, applied_index: the highest entry known to be committed, and the highest applied. Both
+            are volatile, and restart at the snapshot's index.
     """
 
     def __init__(self, *, directory: str, files: JournalFiles, log: MemoryLog, commit: int) -> None:
@@ -77,19 +81,17 @@ class Journal:
         self._files = files
         self._log = log
         self.commit_index = self.applied_index = commit
-        self._hard_state_record = hard_state_record(
-            log.term, log.vote
-        )  # every file begins with the newest term and vote
-        self._durable_mark = log.durable_mark  # with the last sync
-        # Bounded by the input of one turn of the engine.
+        self._hard_state_record = hard_state_record(log.term, log.vote)  # starts each segment
+        self._durable_mark = log.durable_mark  # as of the last sync
+        # Bounded by the input of one engine turn.
         self.pending: list[bytes] = []
-        self._pending_first: int | None = None  # the lowest index whose entry is in `pending`
-        self._compacted = False  # since files were last retired
+        self._pending_first: int | None = None  # the lowest entry index in `pending`
+        self._compacted = False  # whether entries were dropped since segments were last retired
         self._discarded: list[list[Entry]] = []
         self._failure: JournalFailed | None = None
 
     def __repr__(self) -> str:
-        return f"<Journal {self._log!r} {self._files!r} pending={len(self.pending)} refusal={self._failure}>"
+        return f"<Journal {self._log!r} {self._files!r} pending={len(self.pending)} failure={self._failure}>"
 
     @classmethod
     def open(
@@ -104,29 +106,30 @@ class Journal:
         was_repaired: bool = False,
         synced: SyncedBatch | None = None,
     ) -> Journal:
-        """Recover the log from `directory`, or begin a new one, and align it to the snapshot.
+        """Recover the WAL in `directory`, or create an empty one, and align it with the snapshot.
 
         Args:
-            snapshot: (index, term) of the newest durable snapshot.
-            salt: random bytes (16) for new files, so that no value of a user can look like a batch.
-            must_exist: this replica already had a journal; an empty folder means that it was lost.
-            was_moved: its files were set aside on purpose; an empty folder is right.
-            synced: how far it was synced at least.
+            snapshot: (index, term) of the latest durable snapshot, or None.
+            salt: up to 16 random bytes for new segments, so that user data cannot pass for a batch.
+            must_exist: the replica already had a journal, so an empty directory means data loss.
+            was_repaired: log repair may have moved every segment away, so an empty directory is fine.
+            synced: the synced mark, a batch that the WAL must contain.
 
         Raises:
-            JournalDamaged: durable entries, term or vote are damaged or missing.
+            JournalDamaged: synced entries or hard state are corrupt or missing.
             JournalFailed: the disk failed.
-            ValueError: `segment_bytes` is out of bounds, or the salt is too long.
+            ValueError: `segment_bytes` is out of range, or the salt is too long.
         """
         if not SEGMENT_BYTES_MIN <= segment_bytes <= SEGMENT_BYTES_MAX:
             raise ValueError(f"segment_bytes={segment_bytes} not in {SEGMENT_BYTES_MIN}..{SEGMENT_BYTES_MAX}")
         if len(salt) > SALT_BYTES:
-            raise ValueError(f"a salt of {len(salt)} bytes; at most {SALT_BYTES} are stored")
+            raise ValueError(f"salt is too long: {len(salt)} bytes (limit {SALT_BYTES})")
         recovered = recover(disk, directory, synced)
         if recovered is None:
+            # A new WAL would forget the vote, and the replica could vote twice in one term.
             if (snapshot is not None or must_exist) and not was_repaired:
                 raise journal_damaged(
-                    directory, "the journal's files are missing, and with them term and vote"
+                    directory, "all segment files are missing, including the hard state (term and vote)"
                 )
             recovered = _create_journal(disk, directory, segment_bytes, salt)
         files = JournalFiles(
@@ -151,25 +154,29 @@ class Journal:
         return journal
 
     def _align_to_snapshot(self, snapshot: tuple[int, int] | None) -> None:
+        """Establish invariant 4. Raises JournalDamaged if entries between snapshot and log are missing."""
         log = self._log
         if snapshot is None:
             if log.entries and log.first_index != 1:
                 raise _missing_snapshot_error(
-                    self._directory, f"the log begins at {log.first_index}, and there is no snapshot"
+                    self._directory, f"the log starts at entry {log.first_index}, but there is no snapshot"
                 )
             return
         index, term = snapshot
-        if log.last_index < index:  # the power failed between a snapshot's installation and the reset
+        # The replica crashed after installing the leader's snapshot, but before resetting its log.
+        if log.last_index < index:
             self._reset_durably(index, term)
         elif log.first_index > index + 1:
             raise _missing_snapshot_error(
                 self._directory,
-                f"the log begins at {log.first_index}, but the newest snapshot ends at {index}",
+                f"the log starts at entry {log.first_index}, but the latest snapshot ends at entry {index}",
             )
         elif log.first_index == index + 1:
             log.entries.insert(0, (STUB_COMMAND, index, term))
             log.command_bytes += len(STUB_COMMAND)
         elif log.entries[index - log.first_index][2] != term:
+            # The same crash, with a log that conflicts with the snapshot. Its entries from there on are an
+            # old leader's and were never committed (Raft, 7).
             self._reset_durably(index, term)
 
     def _reset_durably(self, index: int, term: int) -> None:
@@ -177,14 +184,14 @@ class Journal:
         self.reset_to(index, term)
         self.sync()
 
-    # Changes.
+    # Mutations.
 
     def add(self, command: bytes, index: int, term: int) -> None:
-        """Append one entry; durable after the next `sync`.
+        """Append an entry. It is durable after the next `sync`.
 
         Raises:
-            ValueError: the entry does not follow the last one, or is too large.
-            JournalFailed: see invariant 2.
+            ValueError: `index` is not the next index, or the command is too large.
+            JournalFailed: the journal has failed or is closed (invariant 2).
         """
         if self._failure is not None:
             raise self._failure
@@ -194,7 +201,7 @@ class Journal:
             raise ValueError(f"entry {index} cannot follow entry {entries[-1][1]}")
         size = len(command)
         if size > COMMAND_BYTES_MAX:
-            raise ValueError(f"an entry of {size} bytes; at most {COMMAND_BYTES_MAX} can be stored")
+            raise ValueError(f"entry is too large: {size} bytes (limit {COMMAND_BYTES_MAX})")
         self.pending += (RECORD.pack(ENTRY, size, index, term), command)
         entries.append((command, index, term))
         log.last_index = index
@@ -205,13 +212,13 @@ class Journal:
             self._pending_first = index
 
     def append(self, command: bytes) -> int:
-        """Add an entry of the present term behind the last one, as `add`; return its index."""
+        """Append an entry with the next index and the current term, and return its index."""
         index = self._log.last_index + 1
         self.add(command, index, self._log.term)
         return index
 
     def clear(self) -> None:
-        """Forget all entries; the next one may have any index."""
+        """Drop all entries. The next entry may have any index."""
         self._raise_if_failed()
         self._discarded.append(self._log.clear())
         self.pending += (RECORD.pack(CLEAR, 0, 0, 0), b"")
@@ -219,7 +226,7 @@ class Journal:
         self._compacted = True
 
     def truncate(self, position: int) -> None:
-        """Forget the entries from list `position` on, because a leader has replaced them."""
+        """Drop the entries from list `position` on, because they conflict with the leader's (Raft, 5.3)."""
         self._raise_if_failed()
         if position < 0:
             raise ValueError(f"cannot truncate at position {position}")
@@ -232,18 +239,22 @@ class Journal:
             self._pending_first = None
 
     def discard_before(self, position: int) -> None:
-        """Forget the entries before list `position`, which a durable snapshot must cover.
+        """Drop the entries before list `position`. A durable snapshot must cover them.
 
         Raises:
-            ValueError: that would be all entries.
+            ValueError: no entry would remain.
         """
         self._raise_if_failed()
         if position <= 0:
             return
         if position >= len(self._log.entries):
-            raise ValueError(f"cannot forget {position} of {len(self._log.entries)} entries")
+            raise ValueError(
+                f"cannot discard {position} of {len(self._log.entries)} entries: at least one must remain"
+            )
         self._discarded.append(self._log.discard_before(position))
         self._compacted = True
+        # With unsynced changes, leave this to `sync`. A pending truncation may be all that makes a segment
+        # obsolete, and a crash after deleting the segment would lose both (invariant 3).
         if not self.pending:
             self._retire()
 
@@ -260,40 +271,40 @@ class Journal:
         return len(self._log.entries)
 
     def set_hard_state(self, term: int, vote: str | None) -> None:
-        """Store term and vote; durable after the next `sync`."""
+        """Set the current term and vote. They are durable after the next `sync`."""
         self._raise_if_failed()
         self._hard_state_record = hard_state_record(term, vote)
         self.pending += (self._hard_state_record, b"")
         self._log.term, self._log.vote = term, vote
 
-    # What there is.
+    # Accessors.
 
     @property
     def term(self) -> int:
-        """The newest term of which this replica knows."""
+        """The latest term that this replica has seen (currentTerm)."""
         return self._log.term
 
     @property
     def vote(self) -> str | None:
-        """To whom it has given its vote in this term."""
+        """The candidate that it voted for in the current term (votedFor), or None."""
         return self._log.vote
 
     @property
     def synced(self) -> SyncedBatch:
-        """The last batch, which is synced."""
+        """The number and durable mark of the last synced batch."""
         return SyncedBatch(self._files.last_batch, self._durable_mark)
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether all is synced, and nothing is kept of what was forgotten."""
+        """Whether everything is synced, and no garbage collection or preallocation is outstanding."""
         return not (self.pending or self._compacted or self._discarded) and self._files.is_at_rest
 
     @property
     def log_bytes(self) -> int:
-        """The size of all commands held, in bytes."""
+        """The total size of the commands in the log."""
         return self._log.command_bytes
 
-    # Read often, so without a function in between. Once the replica has recovered, there is always an entry.
+    # Hot path: `attrgetter` avoids a Python call. After startup the log always has at least one entry.
     entries: Sequence[Entry] = property(attrgetter("_log.entries"))  # type: ignore[assignment]
     first_index: int = property(attrgetter("_log.first_index"))  # type: ignore[assignment]
     last_index: int = property(attrgetter("_log.last_index"))  # type: ignore[assignment]
@@ -303,20 +314,23 @@ class Journal:
         return self._log.entries[-1][2]
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry that the log holds."""
+        """Return the term of the entry at `index`, which must be in the log."""
         entries = self._log.entries
         return entries[index - entries[0][1]][2]
 
     @property
     def membership_entries(self) -> list[tuple[int, int]]:
-        """Index and term of each entry that says who the members are, in order."""
+        """The (index, term) of each membership entry, in log order."""
         return self._log.members
 
     def sync(self) -> bool:
-        """Make all changes durable, with one write and one sync. Return whether there were any.
+        """Make all pending changes durable, normally with one write and one fsync.
+
+        Returns:
+            Whether there was anything to write.
 
         Raises:
-            JournalFailed: see invariant 2.
+            JournalFailed: this or an earlier I/O operation failed (invariant 2).
         """
         if self._failure is not None:
             raise self._failure
@@ -328,7 +342,8 @@ class Journal:
             for part, batch_mark in batches:
                 number = self._files.append(part, self._hard_state_record, batch_mark)
                 if self._pending_first is not None:
-                    # Later bodies of this sync get the same mark: one that is too early is safe.
+                    # If the sync spans several segments, all its entries are attributed to the first. That
+                    # can only delay a deletion.
                     if not marks or marks[-1][1] != number:
                         marks.append((self._pending_first, number))
                     self._pending_first = None
@@ -341,39 +356,46 @@ class Journal:
         return True
 
     def reset_to(self, index: int, term: int) -> None:
-        """Replace the log by one stub for the last entry that a durable snapshot covers."""
+        """Replace the log with a stub for the last entry that a durable snapshot covers."""
         self.clear()
         self.add(STUB_COMMAND, index, term)
         self.commit_index = self.applied_index = index
 
     def compact_to(self, index: int) -> None:
-        """Forget the entries before `index`, which a durable snapshot must cover.
+        """Drop the entries before `index`. A durable snapshot must cover them.
 
         Raises:
-            ValueError: the log does not reach to `index`.
+            ValueError: the log ends before `index`.
         """
         self.discard_before(index - self._log.first_index)
 
     def set_cluster_version(self, version: int) -> None:
-        """The cluster has this version. Before it rises, older releases must be able to read new files."""
+        """Select the batch format for new segments.
+
+        The old format stays in use until the cluster version is raised, so that a replica can still be
+        downgraded.
+        """
         if version >= STAMPED_SINCE:
             self._files.format = STAMPED
 
     def segment_ends(self) -> list[tuple[int, int | None]]:
-        """Return the number of each file, and up to where the last one has been synced."""
+        """Return (number, synced end offset) for each segment. The offset is None for a full segment."""
         return self._files.segment_ends()
 
     def abandon_active_segment(self) -> None:
-        """Write to the present file no more once there is a next one: it is damaged."""
+        """Stop writing to the active segment, which is corrupt, as soon as a spare is ready."""
         self._files.abandon_active()
 
     def rewrite(self) -> bool:
-        """Put all entries into the next batch again, so that no older file is needed once that is synced.
+        """Write the whole log from memory into the next batch, which makes all older segments obsolete.
 
-        Returns False if that would be more than one batch, which may be torn in between.
+        Returns:
+            False, without any change, if the log is too large for one batch.
         """
         self._raise_if_failed()
         log = self._log
+        # The rewrite must be atomic. Split across batches, a crash after the first would leave a log that was
+        # cleared and only partly refilled, without entries that were acknowledged.
         if log.command_bytes + RECORD.size * len(log.entries) > REWRITTEN_BYTES_MAX:
             return False
         self.pending = [self._hard_state_record, b"", RECORD.pack(CLEAR, 0, 0, 0), b""]
@@ -386,17 +408,17 @@ class Journal:
 
     @property
     def needs_segment(self) -> bool:
-        """Whether to run `prepare_segment`: the active file is more than half full, or has an old format."""
+        """Whether `prepare_segment` is due: the active segment is half full or must be replaced."""
         return self._files.needs_spare
 
     def prepare_segment(self) -> None:
-        """Make the next file, so that the roll-over to it takes no time. May run in a thread.
+        """Preallocate the next segment, so that the rollover does not block. May run in a thread.
 
-        A roll-over meanwhile waits for the file. After a roll-over that came first, this returns at once.
+        A concurrent rollover waits for the new file. If the rollover came first, this returns immediately.
 
         Raises:
-            OSError: the disk has no room. Nothing has changed: the active file may be good for a while.
-            JournalFailed: the disk failed otherwise.
+            OSError: the disk is full. The journal is unchanged, and the active segment may last a while.
+            JournalFailed: any other I/O error.
         """
         if self._failure is not None:
             return
@@ -405,43 +427,48 @@ class Journal:
         except OSError as error:
             if is_out_of_space(error):
                 raise
-            raise self._fail("preparing a file in", self._directory, error) from error
+            raise self._fail("preallocating a segment in", self._directory, error) from error
 
     def collect_garbage(self) -> None:
-        """Remove the files that are not needed any more, and free forgotten entries. May run in a thread.
+        """Delete retired segments and free discarded entries. May run in a thread.
 
         Raises:
             JournalFailed: the disk failed.
         """
         while self._discarded:
             entries = self._discarded.pop()
-            while entries:  # freeing a million entries at once would block the interpreter for too long
+            while entries:  # freeing a million entries at once would hold the GIL for too long
                 del entries[-_FREED_AT_ONCE:]
         try:
             self._files.remove_retired()
         except OSError as error:
-            raise self._fail("removing a file from", self._directory, error) from error
+            raise self._fail("deleting a segment from", self._directory, error) from error
 
     def close(self) -> None:
-        """Close the files, without a sync. Every later change raises JournalFailed."""
+        """Close the files without syncing. Any later change raises JournalFailed."""
         if self._failure is None:
             self._failure = JournalFailed(f"journal failed: {self._directory} is closed")
         self._files.close()
 
-    # Inside.
+    # Internals.
 
     def _raise_if_failed(self) -> None:
         if self._failure is not None:
             raise self._failure
 
     def _fail(self, operation: str, path: str, error: OSError) -> JournalFailed:
+        """Fail the journal permanently (invariant 2), and return the first error."""
         if self._failure is None:
             self._failure = journal_failed(operation, path, error)
             logger.error("journal_failed path=%s error=%s", path, error)
         return self._failure
 
     def _batches(self, durable_mark: DurableMark) -> Iterator[tuple[bytes, DurableMark]]:
-        """Yield the bodies of several batches, and what is reached with each: nothing new before the last."""
+        """Split the pending records into batches, and yield each body with its durable mark.
+
+        Only the last batch carries the new mark, because nothing is acknowledged until all of them are
+        synced.
+        """
         group: list[bytes] = []
         group_bytes = 0
         for head, payload in zip(self.pending[::2], self.pending[1::2], strict=True):
@@ -454,13 +481,13 @@ class Journal:
         yield b"".join(group), durable_mark
 
     def _retire(self) -> None:
-        """Retire the files before that of the first entry; only called with all changes synced."""
+        """Mark the segments before the first entry for deletion. All changes must be synced."""
         self._files.retire_before(self._log.first_segment())
         self._compacted = False
 
 
 def _missing_snapshot_error(directory: str, what: str) -> JournalDamaged:
-    """Return the error for a log that is whole, and of no use."""
+    """Return the error for a log that is intact, but unusable without the snapshot that precedes it."""
     return journal_damaged(directory, what, intact_prefix=IntactPrefix(0, 0, None))
 
 
@@ -468,5 +495,5 @@ def _create_journal(disk: Disk, directory: str, segment_bytes: int, salt: bytes)
     try:
         active = create_segment(disk=disk, directory=directory, number=1, size_bytes=segment_bytes, salt=salt)
     except OSError as error:
-        raise journal_failed("creating a file in", directory, error) from error
+        raise journal_failed("creating a segment in", directory, error) from error
     return RecoveredJournal(log=MemoryLog(), active=active, spare=None, closed=(), next_batch=1)

@@ -1,12 +1,12 @@
-"""The contents of the journal in memory: entries, term and vote. This module does no I/O.
+"""The WAL's record format, and the in-memory log and hard state that the records build. No I/O.
 
 Invariants:
-  1. Entries are contiguous: each index is one more than the one before.
-  2. `members` has the index and the term of each entry that begins with `MEMBERS`, in order. What such an
-     entry means is not known here.
-  3. `marks` are (first index, segment number), both growing. The entries from a mark's index on, up to the
-     next mark, are in its segment or in a later one. So a segment may be kept too long, but is never removed
-     too early.
+  1. Entry indexes are consecutive.
+  2. `members` lists the (index, term) of each entry whose first byte is `MEMBERS`, in log order. The contents
+     of these entries are opaque here.
+  3. `marks` lists (first index, segment number) pairs, increasing in both. The entries from one mark up to
+     the next are in that mark's segment or a later one. So a segment may be kept too long, but is never
+     deleted too early.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from raftcoord.storage.errors import DurableMark
 
 Entry = tuple[bytes, int, int]  # command, index, term
 
-RECORD: Final = struct.Struct("<BIQQ")  # kind, payload length in bytes, two numbers
-ENTRY: Final = 1  # index, term; the payload is the command
-TRUNCATE: Final = 2  # forget the entries from index on; 0
-CLEAR: Final = 3  # forget all entries; the next one may have any index; 0, 0
-HARD_STATE: Final = 4  # term, whether there is a vote; the payload is the vote in UTF-8
+RECORD: Final = struct.Struct("<BIQQ")  # kind, payload length, two fields that depend on the kind
+ENTRY: Final = 1  # fields: index, term; payload: the command
+TRUNCATE: Final = 2  # drops the entries from an index on; fields: index, 0
+CLEAR: Final = 3  # drops all entries, and the next may have any index; fields: 0, 0
+HARD_STATE: Final = 4  # fields: term, whether there is a vote; payload: the vote in UTF-8
 
 VOTE_BYTES_MAX: Final = 1024
 
-# The first byte of a command.
-COMMAND: Final = b"\x00"  # for the state machine
-NO_OP: Final = b"\x01"  # with which a leader begins its term
-MEMBERS: Final = 0x10  # says who the members are
+# Entry types: the first byte of a command.
+COMMAND: Final = b"\x00"  # applied by the state machine
+NO_OP: Final = b"\x01"  # appended by a leader at the start of its term
+MEMBERS: Final = 0x10  # a membership change
 
 
 def hard_state_record(term: int, vote: str | None) -> bytes:
-    """Encode term and vote. Raises ValueError if the vote is too long."""
+    """Encode the hard state (term and vote). Raises ValueError if the vote is too long."""
     payload = b"" if vote is None else vote.encode()
     if len(payload) > VOTE_BYTES_MAX:
-        raise ValueError(f"a vote of {len(payload)} bytes; at most {VOTE_BYTES_MAX} can be stored")
+        raise ValueError(f"vote is too long: {len(payload)} bytes (limit {VOTE_BYTES_MAX})")
     return RECORD.pack(HARD_STATE, len(payload), term, vote is not None) + payload
 
 
 def resets_log(body: bytes) -> bool:
-    """Whether a verified batch forgets all entries before it adds any."""
+    """Whether the first record of a verified batch, apart from hard state, clears the log."""
     at = 0
     while at + RECORD.size <= len(body):
         kind, length, _, _ = RECORD.unpack_from(body, at)
@@ -52,7 +52,7 @@ def resets_log(body: bytes) -> bool:
 
 
 class MemoryLog:
-    """Entries, term and vote according to the records so far; `last_index` is 0 without an entry."""
+    """The log entries and hard state after the records so far. `last_index` is 0 if the log is empty."""
 
     __slots__ = ("command_bytes", "entries", "last_index", "marks", "members", "term", "vote")
 
@@ -77,11 +77,11 @@ class MemoryLog:
 
     @property
     def durable_mark(self) -> DurableMark:
-        """What a replica has promised to others with all this."""
+        """The current term and the last entry, which become the durable mark once they are synced."""
         return DurableMark(self.term, self.entries[-1][2] if self.entries else 0, self.last_index)
 
     def truncate(self, index: int) -> None:
-        """Forget the entries from `index` on."""
+        """Drop the entries from `index` on."""
         keep = max(index - self.first_index, 0)
         self.command_bytes -= sum(len(entry[0]) for entry in self.entries[keep:])
         del self.entries[keep:]
@@ -92,7 +92,7 @@ class MemoryLog:
             self.marks.pop()
 
     def clear(self) -> list[Entry]:
-        """Forget all entries; return them."""
+        """Drop all entries and return them."""
         forgotten, self.entries = self.entries, []
         self.command_bytes = self.last_index = 0
         self.members.clear()
@@ -100,9 +100,9 @@ class MemoryLog:
         return forgotten
 
     def discard_before(self, position: int) -> list[Entry]:
-        """Keep the entries from list `position` on; return the others."""
+        """Drop the entries before list `position` and return them."""
         forgotten, kept = self.entries, self.entries[position:]
-        if len(kept) < position:  # count the shorter part: the longer one may have a million entries
+        if len(kept) < position:  # sum the shorter part; the other may have a million entries
             self.command_bytes = sum(len(entry[0]) for entry in kept)
         else:
             self.command_bytes -= sum(len(entry[0]) for entry in forgotten[:position])
@@ -113,29 +113,29 @@ class MemoryLog:
         return forgotten
 
     def first_segment(self) -> int | None:
-        """Return the number of the segment with the first entry; None if there is no entry."""
+        """Return the number of the oldest segment that is still needed, or None if the log is empty."""
         first = self.first_index
         while len(self.marks) > 1 and self.marks[1][0] <= first:
             del self.marks[0]
         return self.marks[0][1] if self.marks else None
 
     def replay(self, data: bytes, number: int) -> None:
-        """Apply the records of one verified batch of segment `number`.
+        """Apply the records of a verified batch from segment `number`.
 
         Raises:
-            ValueError: the checksum is right, but the records are invalid.
+            ValueError: the records are invalid, although the checksum matched.
         """
         entries, unpack, size = self.entries, RECORD.unpack_from, RECORD.size
         last = self.last_index
         at, end = 0, len(data)
         while at < end:
             if at + size > end:
-                raise ValueError("half a record")
+                raise ValueError("truncated record header")
             kind, length, first, second = unpack(data, at)
             at += size
             stop = at + length
             if stop > end:
-                raise ValueError("a record that is longer than its batch")
+                raise ValueError("a record extends beyond its batch")
             if kind != ENTRY:
                 self.last_index = last
                 self._replay_other(kind, first, second, data[at:stop])
@@ -161,4 +161,4 @@ class MemoryLog:
         elif kind == CLEAR:
             self.clear()
         else:
-            raise ValueError(f"a record of the unknown kind {kind}")
+            raise ValueError(f"unknown record kind {kind}")

@@ -1,19 +1,24 @@
-"""Reads the journal after a stop of any kind, and distinguishes a torn tail from damage.
+"""WAL crash recovery: replays the journal, and tells a torn tail from corruption.
 
-Batches are numbered without a gap through all files. If batch b is the last of an unbroken run from the
-start, then batch b+1 follows, and:
+A torn tail is an interrupted write that was never acknowledged, so it is safe to truncate. Corruption affects
+synced data, and is left to log repair (`storage/repair.py`).
+
+Batches are numbered consecutively across all segments. Let b be the last batch of the unbroken run of valid
+batches from the start.
 
 Invariants:
-  1. Batch b+2 is written only after b+1 was synced. So if the head of another batch verifies, then b+1 was
-     durable, perhaps acknowledged, and is now lost. That is damage, and no file is changed. The same is true
-     if b+1 arrived as a whole (`batch_format.py`), and does not verify.
-  2. Otherwise b+1 was never acknowledged. Its remains are removed, durably, before the next append, so that
-     no later recovery can take them for data.
-  3. All files except the last one in use contain whole batches and zeros. A file that is missing between two
-     others, or a file whose header does not verify, is damage.
-  4. The first batch of every file states term and vote, so that removing older files never loses them.
-  5. If that batch then begins the log anew, damage in older files does not matter: they were about to go.
-  6. If a mark names a later batch than the last one (`synced_mark.py`), that is lost. That is damage, too.
+  1. Batch b+2 is written only after b+1 was synced. So if any later batch header verifies, b+1 was durable,
+     may have been acknowledged, and is now lost. That is corruption, and no file is modified. The same holds
+     if b+1 was written completely (`batch_format.py`) but does not verify.
+  2. Otherwise b+1 was never acknowledged. Its remains are durably zeroed before the next append, so that a
+     later recovery cannot mistake them for data.
+  3. Every segment before the active one holds only complete batches and zeros. A gap in the segment numbers,
+     or an invalid segment header, is corruption.
+  4. The first batch of every segment starts with the hard state, so deleting older segments never loses the
+     term or the vote.
+  5. If that batch goes on to rewrite the whole log, corruption in older segments is harmless: they were about
+     to be deleted.
+  6. If the synced mark (`synced_mark.py`) names a batch after b, the tail was lost. That is corruption too.
 """
 
 from __future__ import annotations
@@ -50,7 +55,7 @@ logger = logging.getLogger(__name__)
 
 
 class RecoveredJournal(msgspec.Struct, frozen=True):
-    """The recovered log. `closed` are the numbers of the files before the active one, in order."""
+    """The result of recovery. `closed` has the numbers of the segments before the active one, in order."""
 
     log: MemoryLog
     active: Segment
@@ -60,15 +65,15 @@ class RecoveredJournal(msgspec.Struct, frozen=True):
 
 
 def recover(disk: Disk, directory: str, synced: SyncedBatch | None = None) -> RecoveredJournal | None:
-    """Read and verify all files, and cut a torn tail. Return None if there is no file.
+    """Replay and verify all segments, and truncate a torn tail. Return None if there are no segments.
 
     Args:
-        synced: the mark, if there is one.
+        synced: the synced mark, if there is one.
 
     Raises:
-        JournalDamaged: durable data is damaged or missing; the files are unchanged.
+        JournalDamaged: synced data is corrupt or missing. The segments are unchanged.
         JournalFailed: the disk failed.
-        FatalError: a newer release has written them.
+        FatalError: a newer release wrote the segments.
     """
     try:
         numbers = _segment_numbers(disk, directory)
@@ -77,6 +82,8 @@ def recover(disk: Disk, directory: str, synced: SyncedBatch | None = None) -> Re
         try:
             return _recover(disk, directory, (), numbers, synced)
         except JournalDamaged as error:
+            # The replica may have found this corruption while running, rewritten its log from memory, and
+            # crashed before deleting the corrupt segment (invariant 5).
             first = _last_rewrite_position(disk, directory, numbers)
             if error.intact_prefix is None or not first or error.intact_prefix.number >= numbers[first]:
                 raise
@@ -89,7 +96,7 @@ def recover(disk: Disk, directory: str, synced: SyncedBatch | None = None) -> Re
 def _recover(
     disk: Disk, directory: str, obsolete: Sequence[int], numbers: Sequence[int], synced: SyncedBatch | None
 ) -> RecoveredJournal:
-    """Read these files; see `recover`. The needless ones can be removed."""
+    """Replay the segments in `numbers`. Those in `obsolete` are not read, and are deleted later."""
     replay = _WalReplay(disk, directory, obsolete)
     try:
         for number in numbers:
@@ -106,7 +113,7 @@ def _recover(
 
 
 def _last_rewrite_position(disk: Disk, directory: str, numbers: Sequence[int]) -> int:
-    """Return which of these files is the last one that begins with the whole log; 0 if none does."""
+    """Return the position in `numbers` of the last segment that starts by clearing the log, or 0."""
     for position in range(len(numbers) - 1, 0, -1):
         with (
             contextlib.suppress(JournalDamaged),
@@ -119,8 +126,8 @@ def _last_rewrite_position(disk: Disk, directory: str, numbers: Sequence[int]) -
 
 
 def _segment_numbers(disk: Disk, directory: str) -> list[int]:
-    # If the process was killed between rename and sync, a name is visible but not durable. Without this sync,
-    # acknowledged batches in that file would be lost with it at the next power failure.
+    # If the process was killed between rename and fsync, a segment is visible but its name is not durable.
+    # Without this sync, we would acknowledge batches in it and lose the whole file at the next power failure.
     disk.sync_directory(directory)
     names = disk.list_directory(directory)
     for name in names:
@@ -128,6 +135,7 @@ def _segment_numbers(disk: Disk, directory: str) -> list[int]:
             disk.remove(f"{directory}/{name}")
     numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
     for before, number in pairwise(numbers):
+        # Segments are deleted oldest first, so no crash can leave a gap (invariant 3).
         if number != before + 1:
             intact_prefix = IntactPrefix(before + 1, HEADER_BYTES, None)
             raise journal_damaged(
@@ -151,7 +159,10 @@ def _read_segment(
 
 
 class _WalReplay:
-    """The run of batches so far. It ends in file `_tail` at byte `_end`; its last batch starts at `_last`."""
+    """Replays consecutive valid batches.
+
+    The run so far ends at byte `_end` of segment `_tail`, and its last batch starts at byte `_last`.
+    """
 
     def __init__(self, disk: Disk, directory: str, obsolete: Sequence[int]) -> None:
         self._disk = disk
@@ -169,36 +180,40 @@ class _WalReplay:
 
     @property
     def intact_prefix(self) -> IntactPrefix | None:
-        """The run so far, if what comes next is damaged."""
+        """The run so far, for log repair. None before the first segment."""
         return (
             None if self._tail is None else IntactPrefix(self._tail.number, self._end, self._log.durable_mark)
         )
 
     @property
     def durable_mark(self) -> DurableMark | None:
-        """What the replica had reached with the run."""
+        """The durable mark at the end of the run. None before the first segment."""
         return None if self._tail is None else self._log.durable_mark
 
     def replay_segment(self, stored: StoredSegment) -> None:
-        """Continue with the next file."""
+        """Extend the run with the next segment. Raises JournalDamaged."""
         tail = self._tail
         if tail is None:
             self._expected = 1 if stored.number == 1 else None
             self._replay_batches(stored)
+            # Older segments are deleted only after their successor has a synced batch. Accepting an empty
+            # successor would reset the term and the vote (invariant 4).
             if stored.number > 1 and self._end == HEADER_BYTES:
                 raise journal_damaged(
-                    stored.path, "no batch verifies, though older files were removed", offset=self._end
+                    stored.path, "no valid batch, although older segments were deleted", offset=self._end
                 )
             return
         first = stored.batch_at(HEADER_BYTES)
         is_next = first is not None and first.number == self._expected and not self._unused
         self._unused.append(stored)
+        # Either this is the preallocated spare, blank or with a torn first batch, or a batch is missing.
         if not is_next:
             self._check_tail_is_torn(stored, HEADER_BYTES)
             return
+        # The run continues in the next segment, so no write to the tail was interrupted (invariant 3).
         if tail.written_end() > self._end:
             raise journal_damaged(
-                tail.path, "bytes that belong to no batch, in a file that was full", offset=self._end
+                tail.path, "stray bytes after the last batch of a full segment", offset=self._end
             )
         tail.close()
         self._closed.append(tail.number)
@@ -211,7 +226,9 @@ class _WalReplay:
                 break
             if self._end == HEADER_BYTES and batch.body[0] != HARD_STATE:
                 raise journal_damaged(
-                    stored.path, "the file does not begin with term and vote", offset=self._end
+                    stored.path,
+                    "the segment does not start with the hard state (term and vote)",
+                    offset=self._end,
                 )
             try:
                 self._log.replay(batch.body, stored.number)
@@ -221,31 +238,39 @@ class _WalReplay:
         self._check_tail_is_torn(stored, self._end)
 
     def _check_tail_is_torn(self, stored: StoredSegment, offset: int) -> None:
-        """The next batch should be at `offset` of this file: raise JournalDamaged if it was there."""
+        """Raise JournalDamaged unless `offset`, where the next batch belongs, is blank or a torn write."""
         assert self._tail is not None
+        # Batch 7 is synced and acknowledged, batch 8 is written, then a bit flips in 7. Truncating at 7 as if
+        # it were torn would drop entries that may be committed (invariant 1).
         for at, head in stored.heads_after(offset):
             if (at, head.number) != (offset, self._expected) or stored.batch_at(at) is not None:
                 raise journal_damaged(
                     self._tail.path,
-                    f"batch {self._expected} does not verify, but batch {head.number} behind it does "
-                    f"({stored.path} at byte {at}), so it had been synced",
+                    f"batch {self._expected} is corrupt, not torn: it had been synced, because batch "
+                    f"{head.number} follows it ({stored.path} at byte {at})",
                     offset=self._end,
                 )
+        # No batch follows, but this batch has all its stamps. Its write completed, so it may have been
+        # acknowledged.
         if stored.written_end() > offset and not stored.is_torn(offset):
             raise journal_damaged(
-                stored.path, f"batch {self._expected} was written whole, and does not verify", offset=offset
+                stored.path,
+                f"batch {self._expected} is corrupt, not torn: it was written completely",
+                offset=offset,
             )
 
     def check_tail_not_lost(self, synced: SyncedBatch | None) -> None:
-        """Raise JournalDamaged if the journal ends before a batch that was synced."""
+        """Raise JournalDamaged if the WAL ends before the batch that the synced mark names."""
         assert self._tail is not None
+        # A synced batch whose sectors the disk has zeroed looks as if it was never written. Only the mark
+        # shows that it may have been acknowledged (invariant 6).
         if synced is not None and synced.number >= (self._expected or 1):
             intact_prefix = IntactPrefix(self._tail.number, self._end, synced.durable_mark, is_tail_lost=True)
-            what = f"batch {synced.number} had been synced, and is lost"
+            what = f"batch {synced.number} was synced but is missing"
             raise journal_damaged(self._tail.path, what, offset=self._end, intact_prefix=intact_prefix)
 
     def finish(self) -> RecoveredJournal:
-        """Cut the torn tail and return the result."""
+        """Truncate the torn tail, and reopen the last segment for appending."""
         tail = self._tail
         assert tail is not None
         spare = self._reopen_next(tail.number + 1)
@@ -261,12 +286,12 @@ class _WalReplay:
         )
 
     def close(self) -> None:
-        """Close all files; for when recovery fails."""
+        """Close all files after a failed recovery."""
         for stored in filter(None, (self._tail, *self._unused)):
             stored.close()
 
     def _reopen_next(self, next_number: int) -> Segment | None:
-        """Return the next file if it exists; blank it again if it begins with a torn batch."""
+        """Return the spare segment with any torn first batch zeroed, or None if there is no spare."""
         spare = None
         for stored in self._unused:
             if stored.number == next_number:

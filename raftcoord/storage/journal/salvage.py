@@ -1,4 +1,4 @@
-"""Reads what is left of a journal, also of a damaged one: runs in which no batch is missing."""
+"""Salvages the readable parts of a possibly corrupt WAL, without modifying it."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from raftcoord.storage.journal.segment import HEADER_BYTES, StoredSegment, segme
 
 
 class JournalRuns:
-    """The runs of a journal. There is one, unless the journal is damaged.
+    """A WAL split into runs of consecutive valid batches. An intact WAL has a single run.
 
     Attributes:
-        logs: what each run holds, in order.
-        flaws: what is missing or damaged between them.
+        logs: the entries and hard state of each run, oldest first.
+        gaps: a description of each missing or corrupt part.
     """
 
     def __init__(self, disk: Disk, directory: str) -> None:
         self._disk, self._directory = disk, directory
-        self._expected: int | None = None  # the number of the next batch; None where a run begins
+        self._expected: int | None = None  # the next batch number; None at the start of a run
         self.logs: list[MemoryLog] = []
         self.gaps: list[str] = []
 
     def __repr__(self) -> str:
-        return f"<JournalRuns {self.logs!r} flaws={self.gaps}>"
+        return f"<JournalRuns {self.logs!r} gaps={self.gaps}>"
 
     def read(self) -> None:
-        """Read all files."""
+        """Read all segments, and fill in `logs` and `gaps`."""
         names = self._disk.list_directory(self._directory)
         numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
         for position, number in enumerate(numbers):
@@ -42,7 +42,7 @@ class JournalRuns:
             finally:
                 stored.close()
         if not self.logs and numbers != [1]:
-            self.gaps.append(f"{self._directory}: the entries are missing")
+            self.gaps.append(f"{self._directory}: the log entries are missing")
 
     def _record_gap(self, name: str, problem: str) -> None:
         self.gaps.append(f"{self._directory}/{name}: {problem}")
@@ -54,13 +54,14 @@ class JournalRuns:
             while (batch := stored.batch_at(at)) is not None:
                 self._replay_batch(stored, batch)
                 at = batch.end
-            # What follows the last batch may be torn. But if another batch follows, then this one was synced.
+            # Invalid bytes after the last batch may be a torn write. If a valid batch follows them, they had
+            # been synced, and this is corruption.
             following = next(
                 (position for position, _ in stored.heads_after(at) if stored.batch_at(position)), None
             )
             if following is None and (stored.written_end() <= at or stored.is_torn(at)):
                 return
-            self._record_gap(name, f"what was written at byte {at} does not verify")
+            self._record_gap(name, f"corrupt batch at byte {at}")
             if following is None:
                 return
             at = following

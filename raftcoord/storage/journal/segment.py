@@ -1,14 +1,14 @@
-"""One file of the journal: a header page, then batches (`batch_format.py`), then zeros up to the end.
+"""A WAL segment file: a header page, then batches (`batch_format.py`), then zeros.
 
-This module does not know what the records in a batch mean, or what to do about damage.
+    header page (4096 bytes): magic, batch format, segment number, file size, salt, zeros, CRC
 
-    header page (4096 bytes): magic, format of the batches, segment number, file size, salt, zeros, CRC
+This module neither interprets records nor decides how to handle corruption.
 
 Invariants:
-  1. A file gets its final name only when all of it, zeros included, is on stable storage. So if the header of
-     a named file does not verify, it is damaged, and a sync after a write needs no file metadata.
-  2. One batch is one write and one sync, and a batch is written only after the one before it was synced.
-  3. Files are never reused, so only zeros, or the rest of a torn write, follow the last batch.
+  1. A segment gets its final name only after all of it, including the zeros, is durable. So an invalid header
+     in a named segment is corruption, and syncing a batch needs no file metadata update.
+  2. Each batch is one write and one fsync, and is written only after the previous batch was synced.
+  3. Segments are never recycled, so the last batch is followed only by zeros or the remains of a torn write.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ SALT_BYTES: Final = 16
 TEMPORARY_SUFFIX: Final = ".tmp"
 
 _SUFFIX: Final = ".log"
-_HEADER: Final = struct.Struct("<8sIQQ16s")  # magic, format, segment number, file size in bytes, salt
+_HEADER: Final = struct.Struct("<8sIQQ16s")  # magic, format, segment number, file size, salt
 _HEADER_MAGIC: Final = b"raftlog\n"
 _CRC: Final = struct.Struct("<I")
 _ZEROS: Final = bytes(4096)
-CHECKED_BYTES: Final = 8 * 1024  # in one step, which takes a millisecond if the batches are small
-_FILL_BYTES: Final = 1024 * 1024  # of zeros in one sync, so that other syncs need not wait long
+CHECKED_BYTES: Final = 8 * 1024  # per step of `check_segment`; about 1 ms with small batches
+_FILL_BYTES: Final = 1024 * 1024  # zeros per fsync, so that preallocation does not stall WAL syncs
 
 
 def segment_name(number: int) -> str:
@@ -52,27 +52,27 @@ def segment_name(number: int) -> str:
 
 
 def segment_number(name: str) -> int | None:
-    """Return the number in a segment file's name; None for any other name."""
+    """Return the segment number in a file name, or None if it is not a segment's name."""
     stem = name.removesuffix(_SUFFIX)
     return int(stem) if name != stem and len(stem) == 20 and stem.isascii() and stem.isdigit() else None
 
 
 def written_end(data: bytes) -> int:
-    """Return the offset behind the last byte that is not zero."""
+    """Return the offset just past the last nonzero byte."""
     end = len(data)
-    while end >= len(_ZEROS) and data.startswith(_ZEROS, end - len(_ZEROS)):  # `rstrip` looks at each byte
+    while end >= len(_ZEROS) and data.startswith(_ZEROS, end - len(_ZEROS)):  # faster than `rstrip`
         end -= len(_ZEROS)
     start = max(0, end - len(_ZEROS))
     return start + len(data[start:end].rstrip(b"\0"))
 
 
 def segment_bytes_for(body_bytes: int, format_: int) -> int:
-    """Return the size of a file that holds just one batch with this body, all in bytes."""
+    """Return the size of a segment that fits one batch with a body of this size."""
     return HEADER_BYTES + LAYOUTS[format_].batch_bytes(body_bytes)
 
 
 class Segment:
-    """A segment file that batches are appended to. `offset` and `size_bytes` count from its beginning."""
+    """A segment that is open for appending. `offset` is where the next batch goes."""
 
     __slots__ = ("_file", "_layout", "_seed", "format", "number", "offset", "path", "size_bytes")
 
@@ -101,11 +101,11 @@ class Segment:
 
     @property
     def body_bytes_max(self) -> int:
-        """How large the next batch may be."""
+        """The largest batch body that still fits."""
         return self._layout.body_bytes_max(self.size_bytes - self.offset)
 
     def append(self, body: bytes, number: int, durable_mark: DurableMark) -> None:
-        """Write one batch and sync it. After an OSError, the file must not be used any more."""
+        """Write and fsync one batch. After an OSError, the segment must not be used again."""
         batch = self._layout.encode(body, number, durable_mark, self._seed, self.offset)
         self._file.pwrite(batch, self.offset)
         self._file.sync()
@@ -118,10 +118,10 @@ class Segment:
 def create_segment(
     *, disk: Disk, directory: str, number: int, size_bytes: int, salt: bytes, format_: int = PLAIN
 ) -> Segment:
-    """Make a file of zeros, durable under its name; replace an existing one.
+    """Durably create a zero-filled segment, replacing any segment with the same number.
 
     Raises:
-        OSError: the disk failed; the temporary file is removed.
+        OSError: the disk failed. The temporary file is removed.
     """
     path = f"{directory}/{segment_name(number)}"
     temporary = path + TEMPORARY_SUFFIX
@@ -154,11 +154,11 @@ def create_segment(
 
 
 class StoredSegment:
-    """The contents of a segment file during recovery.
+    """A segment that has been read into memory for recovery.
 
     Raises:
         OSError: the file cannot be read.
-        ValueError: the header does not verify, or the file is not as long as the header says.
+        ValueError: the header is corrupt, or the file size does not match it.
     """
 
     __slots__ = ("_disk", "_file", "_layout", "_reader", "_seed", "data", "number", "path")
@@ -182,7 +182,7 @@ class StoredSegment:
     def _read_all(self) -> bytes:
         size_bytes = self._file.size()
         if not HEADER_BYTES < size_bytes <= SEGMENT_BYTES_MAX:
-            raise ValueError(f"the file has {size_bytes} bytes, which no journal file has")
+            raise ValueError(f"invalid segment size: {size_bytes} bytes")
         return self._reader.pread(size_bytes, 0)
 
     @property
@@ -190,11 +190,11 @@ class StoredSegment:
         return self._layout.format
 
     def batch_at(self, offset: int) -> Batch | None:
-        """Return the batch at `offset` if it verifies."""
+        """Return the batch at `offset`, or None if it does not verify."""
         return self._layout.batch_at(self.data, self._seed, offset)
 
     def heads_after(self, offset: int) -> Iterator[tuple[int, BatchHead]]:
-        """Yield (offset, head) of every head that verifies at or after `offset`, wherever it stands."""
+        """Scan from `offset` on, across corrupt regions, and yield (offset, header) for each valid header."""
         at = self.data.find(MAGIC, offset)
         while at >= 0:
             head = self._layout.head_at(self.data, self._seed, at)
@@ -203,30 +203,33 @@ class StoredSegment:
             at = self.data.find(MAGIC, at + 1)
 
     def repaired_head_at(self, offset: int) -> BatchHead | None:
-        """Return the head at `offset` also if one of its bits has flipped."""
+        """Recover the batch header at `offset` if it has one flipped bit; else None."""
         return repaired_head_at(self._layout, self.data, self._seed, offset)
 
     def end_of(self, head: BatchHead, offset: int) -> int:
-        """Return where the next batch begins if one with this head begins at `offset`."""
+        """Return the offset of the next batch, given the header of the batch at `offset`."""
         return self._layout.end_of(head, offset)
 
     def is_torn(self, offset: int) -> bool:
-        """Whether what stands at `offset`, and does not verify, may be a write that never arrived whole."""
+        """Whether the invalid batch at `offset` may be a torn write rather than corruption."""
         if self.format == PLAIN and self.data[offset] and self._reader.has_bad_pages_from(offset):
-            return False  # this format cannot tell, and the disk says that it has lost something
+            return False  # format 1 cannot tell, but a bad sector means that the disk lost data
         return self._layout.is_torn(self.data, self._seed, offset)
 
     def written_end(self) -> int:
-        """Return the offset behind the last byte that is not zero."""
+        """Return the offset just past the last nonzero byte."""
         return written_end(self.data)
 
     def reopen(self, *, offset: int, rewrite_from: int) -> Segment:
-        """Cut everything from `offset` on, make the rest durable, and return the segment for appending.
+        """Zero everything from `offset` on, make the rest durable, and return the segment for appending.
 
-        The bytes from `rewrite_from` to `offset` are written again. They can be read, but the process that
-        wrote them may have been killed before the sync, or the sync may have failed. After a failed sync, the
-        system may treat pages as clean that never reached the disk. An earlier process may have failed to cut
-        the file in this way, so what is to be cut is read from the disk itself.
+        The bytes from `rewrite_from` to `offset` are written again, because readable does not mean durable.
+        The writer may have been killed before its fsync, or the fsync may have failed, after which the kernel
+        can treat unwritten pages as clean. The replica would acknowledge that batch, and lose it at the next
+        power failure.
+
+        An earlier attempt to zero the tail may have failed in the same way, so the tail is read with direct
+        I/O.
 
         Raises:
             OSError: the disk failed.
@@ -253,30 +256,30 @@ class StoredSegment:
 
 
 def _verified_header(data: bytes, number: int) -> tuple[int, BatchLayout]:
-    """Return the CRC of a file's header, and the layout of its batches. Raises ValueError."""
+    """Verify a segment header, and return its CRC and the batch format. Raises ValueError."""
     page = data[: HEADER_BYTES - _CRC.size]
     seed = zlib.crc32(page)
     if len(data) <= HEADER_BYTES or _CRC.unpack_from(data, HEADER_BYTES - _CRC.size) != (seed,):
-        raise ValueError("the header does not verify")
+        raise ValueError("the segment header is corrupt")
     magic, format_, stored_number, size_bytes, _salt = _HEADER.unpack_from(page)
     if magic != _HEADER_MAGIC:
-        raise ValueError("the header does not verify")
+        raise ValueError("the segment header is corrupt")
     if format_ not in LAYOUTS:
         raise NewerFormat(format_, max(LAYOUTS))
     if stored_number != number:
-        raise ValueError(f"the header says that this is file {stored_number}")
+        raise ValueError(f"the header belongs to segment {stored_number}")
     if size_bytes != len(data):
-        raise ValueError(f"the file has {len(data)} bytes, the header says {size_bytes}")
+        raise ValueError(f"the file has {len(data)} bytes, but its header says {size_bytes}")
     return seed, LAYOUTS[format_]
 
 
 def check_segment(data: bytes, number: int, end: int | None) -> Iterator[int]:
-    """Check the contents of a file that was synced up to `end`, or is full if that is None.
+    """Verify a segment up to offset `end`, or completely if `end` is None.
 
-    Yields how many bytes were checked, again and again: a file may have 50,000 batches, which takes long.
+    A segment may hold 50,000 batches, so this works in steps, and yields the number of bytes checked in each.
 
     Raises:
-        ValueError: something does not verify.
+        ValueError: the segment is corrupt.
     """
     seed, layout = _verified_header(data, number)
     at = yielded = HEADER_BYTES
@@ -286,4 +289,4 @@ def check_segment(data: bytes, number: int, end: int | None) -> Iterator[int]:
             yield at - yielded
             yielded = at
     if at < (written_end(data) if end is None else end):
-        raise ValueError(f"what was written at byte {at} does not verify")
+        raise ValueError(f"corrupt batch at byte {at}")

@@ -1,12 +1,14 @@
-"""Says how far the journal was synced, in a file of its own: so a disk that has lost its end is noticed.
+"""The synced mark: a separate file that names the last synced batch, to detect a lost WAL tail.
 
-Where the last sectors of the journal are lost, its end looks like a write that never arrived. The mark counts
-batches, not entries: the log may get shorter, but its journal never does.
+If the disk loses the last sectors of the WAL, they look like a write that never happened, and recovery would
+silently drop acknowledged entries. The mark counts batches rather than entries, because truncation can
+shorten the Raft log, while batch numbers only grow.
 
 Invariants:
-  1. What the mark names was synced before. It is written after a pause, so no write waits for it.
-  2. A mark that is damaged, missing or older proves nothing.
-  3. It is removed, durably, before the journal is made shorter than it says (`storage/repair.py`).
+  1. The batch that the mark names was synced before the mark was written. The mark is written after a delay,
+     so no client write waits for it.
+  2. A corrupt, missing or outdated mark proves nothing.
+  3. The mark is durably removed before the WAL is truncated below it (`storage/repair.py`).
 """
 
 from __future__ import annotations
@@ -19,19 +21,19 @@ from typing import Final, NamedTuple
 from raftcoord.runtime import Disk
 from raftcoord.storage.errors import DurableMark
 
-_FIELDS: Final = struct.Struct("<QQQQ")  # batch number; term, term and index of the last entry
+_FIELDS: Final = struct.Struct("<QQQQ")  # batch number, current term, last entry's term and index
 _CRC: Final = struct.Struct("<I")
 
 
 class SyncedBatch(NamedTuple):
-    """The last batch that was synced, and what the replica had reached with it."""
+    """The number and durable mark of a synced batch."""
 
     number: int
     durable_mark: DurableMark
 
 
 class SyncedMark:
-    """The mark in a data folder. Every method raises OSError."""
+    """The file `synced` in a data directory. Every method may raise OSError."""
 
     def __init__(self, disk: Disk, data_dir: str) -> None:
         self._disk, self._data_dir, self._path = disk, data_dir, f"{data_dir}/synced"
@@ -40,7 +42,7 @@ class SyncedMark:
         return f"<SyncedMark {self._path}>"
 
     def read(self) -> SyncedBatch | None:
-        """Return what the mark says; None if there is none, or it is damaged."""
+        """Return the recorded batch, or None if the mark is missing or corrupt."""
         if not self._disk.exists(self._path):
             return None
         with contextlib.closing(self._disk.open(self._path)) as file:
@@ -52,7 +54,7 @@ class SyncedMark:
         return SyncedBatch(number, DurableMark(*durable_mark))
 
     def write(self, synced: SyncedBatch) -> None:
-        """Replace the mark, in place: half of it would prove nothing."""
+        """Overwrite the mark in place. A torn write fails its CRC and is ignored (invariant 2)."""
         is_new = not self._disk.exists(self._path)
         with contextlib.closing(self._disk.open(self._path, create=is_new)) as file:
             fields = _FIELDS.pack(synced.number, *synced.durable_mark)
@@ -62,7 +64,7 @@ class SyncedMark:
             self._disk.sync_directory(self._data_dir)
 
     def remove(self) -> None:
-        """Remove the mark durably, if there is one."""
+        """Durably remove the mark if it exists."""
         if self._disk.exists(self._path):
             self._disk.remove(self._path)
             self._disk.sync_directory(self._data_dir)

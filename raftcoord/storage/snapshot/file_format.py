@@ -1,16 +1,16 @@
-"""The format of a snapshot file.
+"""The snapshot file format.
 
-    header: magic, version, index, term, length of the part about members, CRC of these
-            that part, and its CRC; neither if its length is zero
-    chunk:  length, CRC; that many bytes
-    footer: zero length, CRC of all chunk heads, number of chunks, CRC of these
+    header:      magic, version, index, term, membership length, header CRC
+    membership:  encoded membership, CRC; omitted if its length is zero
+    each chunk:  length, CRC, data
+    footer:      zero length, CRC of all chunk headers, chunk count, footer CRC
 
 Invariants:
-  1. A chunk is one slice of the state machine, unchanged; none is empty.
-  2. The footer covers the number, the order and the CRCs of the chunks, and ends the file. So a file that is
-     cut, extended, or combined from others does not verify.
+  1. Each chunk is one unmodified, nonempty slice of the serialized state machine.
+  2. The footer covers the count, order and CRCs of the chunks, and ends the file. So a file that was
+     truncated, extended or spliced from other files does not verify.
 
-Version 1 had no part about members. Its files can be read.
+Version 1 has no membership section, and is still readable.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ _VERSION: Final = struct.Struct("<8sI")
 _HEADER: Final = struct.Struct("<8sIQQI")
 _HEADER_1: Final = struct.Struct("<8sIQQ")
 _CRC: Final = struct.Struct("<I")
-_CHUNK: Final = struct.Struct("<II")  # length in bytes, CRC
+_CHUNK: Final = struct.Struct("<II")  # length, CRC
 _COUNT: Final = struct.Struct("<Q")
 HEADER_BYTES: Final = _HEADER.size + _CRC.size
 _FOOTER_BYTES: Final = _CHUNK.size + _COUNT.size + _CRC.size
-_BIT_FLIP_SEARCH_BYTES: Final = 4096  # in which a flipped bit is sought
+_BIT_FLIP_SEARCH_BYTES: Final = 4096  # how far `repaired_header` searches
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True):
-    """The last entry that a snapshot file covers, and the members as of that entry, as bytes."""
+    """The last entry that a snapshot covers, and the encoded membership as of that entry."""
 
     index: int
     term: int
     members: bytes = b""
-    chunks_at: int = HEADER_BYTES  # where the chunks begin in the file
+    chunks_at: int = HEADER_BYTES  # file offset of the first chunk
 
     def encode(self) -> bytes:
         head = _HEADER.pack(_MAGIC, FORMAT_VERSION, self.index, self.term, len(self.members))
@@ -57,7 +57,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True):
 
 
 class ChunkWriter:
-    """Turns slices into the bytes that follow the header."""
+    """Encodes state machine slices as chunks, and produces the footer."""
 
     __slots__ = ("_count", "_heads_crc")
 
@@ -69,11 +69,11 @@ class ChunkWriter:
         return f"<ChunkWriter chunks={self._count}>"
 
     def encode(self, slices: Iterable[bytes]) -> bytes:
-        """Return chunks for the slices, in order. Raises ValueError if a slice is too large."""
+        """Encode each slice as a chunk. Raises ValueError if a slice is too large."""
         parts: list[bytes] = []
         for data in slices:
             if len(data) > CHUNK_BYTES_MAX:
-                raise ValueError(f"a slice of {len(data)} bytes; at most {CHUNK_BYTES_MAX} can be stored")
+                raise ValueError(f"snapshot slice is too large: {len(data)} bytes (limit {CHUNK_BYTES_MAX})")
             head = _CHUNK.pack(len(data), zlib.crc32(data))
             self._heads_crc = zlib.crc32(head, self._heads_crc)
             self._count += 1
@@ -90,10 +90,10 @@ def _footer(count: int, heads_crc: int) -> bytes:
 
 
 def read_header(file: ReadableFile) -> SnapshotHeader:
-    """Return the verified header.
+    """Read and verify the header.
 
     Raises:
-        ValueError: it does not verify, or has another format version.
+        ValueError: the header is corrupt, or has an unknown format version.
         OSError: the disk failed.
     """
     data = file.pread(HEADER_BYTES, 0)
@@ -102,10 +102,10 @@ def read_header(file: ReadableFile) -> SnapshotHeader:
     if len(data) < header.size + _CRC.size or _CRC.unpack_from(data, header.size) != (
         zlib.crc32(data[: header.size]),
     ):
-        raise ValueError("the header does not verify")
+        raise ValueError("the snapshot header is corrupt")
     magic, version, index, term, *lengths = header.unpack_from(data)
     if magic != _MAGIC:
-        raise ValueError("this is not a snapshot file")
+        raise ValueError("not a snapshot file")
     if version not in (1, FORMAT_VERSION):
         raise NewerFormat(version, FORMAT_VERSION)
     length, at = sum(lengths), header.size + _CRC.size
@@ -113,12 +113,12 @@ def read_header(file: ReadableFile) -> SnapshotHeader:
         return SnapshotHeader(index, term, chunks_at=at)
     part = file.pread(length + _CRC.size, at) if length <= MEMBERS_BYTES_MAX else b""
     if len(part) < length + _CRC.size or _CRC.unpack_from(part, length) != (zlib.crc32(part[:length]),):
-        raise ValueError("the part about members does not verify")
+        raise ValueError("the membership section is corrupt")
     return SnapshotHeader(index, term, part[:length], at + length + _CRC.size)
 
 
 def repaired_header(file: ReadableFile) -> SnapshotHeader | None:
-    """Return the header also if one of its bits has flipped: its CRCs tell which one. Raises OSError."""
+    """Read the header, correcting one flipped bit if needed; None if that fails. Raises OSError."""
     start = _FilePrefix(bytearray(file.pread(_BIT_FLIP_SEARCH_BYTES, 0)))
     with contextlib.suppress(ValueError):
         return read_header(start)
@@ -131,7 +131,7 @@ def repaired_header(file: ReadableFile) -> SnapshotHeader | None:
 
 
 class _FilePrefix(msgspec.Struct, frozen=True):
-    """The first bytes of a file, in memory."""
+    """An in-memory copy of the start of a file."""
 
     data: bytearray
 
@@ -143,33 +143,33 @@ class _FilePrefix(msgspec.Struct, frozen=True):
 
 
 def read_chunks(file: ReadableFile) -> Iterator[bytes]:
-    """Yield the chunks, each verified; the last step verifies the footer.
+    """Yield each chunk after verifying it. The footer is verified when the iterator is exhausted.
 
     Raises:
-        ValueError: a part does not verify; discard all chunks.
+        ValueError: the file is corrupt. Discard the chunks yielded so far.
         OSError: the disk failed.
     """
     size_bytes, at = file.size(), read_header(file).chunks_at
     count = heads_crc = 0
-    ahead = file.pread(_FOOTER_BYTES, at)  # the head of the next chunk and what follows it, or the footer
+    ahead = file.pread(_FOOTER_BYTES, at)  # starts with the next chunk header, or is the footer
     while len(ahead) == _FOOTER_BYTES:
         length, crc = _CHUNK.unpack_from(ahead)
         if length == 0:
             break
         if length > CHUNK_BYTES_MAX or at + _CHUNK.size + length > size_bytes:
-            raise ValueError(f"a chunk of {length} bytes does not fit the file")
+            raise ValueError(f"invalid chunk length: {length} bytes")
         heads_crc = zlib.crc32(ahead[: _CHUNK.size], heads_crc)
         at += _CHUNK.size
         both = file.pread(length + _FOOTER_BYTES, at)
         data, ahead = both[:length], both[length:]
         if zlib.crc32(data) != crc:
-            raise ValueError(f"chunk {count} does not verify")
+            raise ValueError(f"checksum mismatch in chunk {count}")
         count += 1
         at += length
         yield data
     if len(ahead) < _FOOTER_BYTES:
-        raise ValueError("the file ends too early")
+        raise ValueError("the file is truncated")
     if ahead != _footer(count, heads_crc):
-        raise ValueError("the footer does not verify")
+        raise ValueError("the footer is corrupt")
     if at + _FOOTER_BYTES != size_bytes:
-        raise ValueError("bytes follow the footer")
+        raise ValueError("unexpected data after the footer")

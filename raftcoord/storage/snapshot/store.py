@@ -1,15 +1,15 @@
-"""Writes, reads and replaces the durable snapshots of the state machine.
+"""The snapshot store: writes, reads and atomically replaces state machine snapshots (Raft, 7).
 
-This module does not know the contents of the slices, or whether a snapshot may be installed.
+Slices are opaque here, and the caller decides whether a snapshot may be installed.
 
 Invariants:
-  1. A file gets its final name only when all of it is on stable storage.
-  2. `latest` never goes back. Older files are removed only after the name of the newer one is durable.
-  3. If the newest snapshot is damaged, that is an error. An older one cannot replace it, because the log is
-     compacted behind the newest.
-  4. A received snapshot is installed only if all of it verifies and its header is as announced.
+  1. A file gets its final name only after all of it is durable.
+  2. `latest` never moves backwards. Older snapshots are deleted only after the newer one's name is durable.
+  3. Corruption in the latest snapshot is an error. An older snapshot cannot stand in for it, because the log
+     has been compacted up to the latest.
+  4. A received snapshot is installed only if all of it verifies and its header matches what was announced.
 
-All methods are called on the event loop; slow work runs through `Disk.run`.
+All methods are called on the event loop. Slow work goes through `Disk.run`.
 """
 
 from __future__ import annotations
@@ -53,15 +53,15 @@ __all__ = [
 
 _TEMPORARY_SUFFIX: Final = ".tmp"
 _NAME: Final = re.compile(r"snapshot-([0-9]{20})-([0-9]{10,20})\.snap")
-_WRITE_BYTES: Final = 256 * 1024  # size of the slices that are written at a time
-_YIELD_BYTES: Final = 32 * 1024  # size of the slices that are produced before other tasks may run
+_WRITE_BYTES: Final = 256 * 1024  # buffered before each write
+_YIELD_BYTES: Final = 32 * 1024  # serialized before yielding to the event loop
 
 _T = TypeVar("_T")
 logger = logging.getLogger(__name__)
 
 
 class SnapshotStore:
-    """The snapshots of one replica; made by `open`."""
+    """A replica's snapshot directory. Use `open` to get one."""
 
     def __init__(self, *, disk: Disk, directory: str, latest: SnapshotMeta | None) -> None:
         self._disk = disk
@@ -76,19 +76,21 @@ class SnapshotStore:
     def open(
         cls, *, disk: Disk, directory: str, restore: Callable[[Iterable[bytes]], None] | None = None
     ) -> SnapshotStore:
-        """Find and verify the newest snapshot; remove older and unfinished ones.
+        """Find and verify the latest snapshot, and delete older and unfinished ones.
 
         Args:
-            restore: takes the slices as they are verified, so that the file is read only once. If this method
-                raises, discard them.
+            restore: consumes the slices as they are verified, so that the file is read only once. If `open`
+                raises, discard what was restored.
 
         Raises:
-            SnapshotDamaged: the newest snapshot does not verify.
+            SnapshotDamaged: the latest snapshot is corrupt.
             SnapshotFailed: the disk failed, or `restore` raised ValueError.
         """
         store = cls(disk=disk, directory=directory, latest=None)
         try:
-            # If the process was killed between rename and sync, a name is not durable yet.
+            # If the process was killed between rename and fsync, the latest snapshot's name is not durable.
+            # We would delete its predecessor and compact the log, and a power failure would then take the
+            # only snapshot.
             disk.sync_directory(directory)
             for name in disk.list_directory(directory):
                 if name.endswith(_TEMPORARY_SUFFIX):
@@ -104,9 +106,9 @@ class SnapshotStore:
 
     @classmethod
     def open_newest_intact(cls, *, disk: Disk, directory: str) -> tuple[SnapshotStore, list[str]]:
-        """Find the newest whole snapshot, without changing anything; return also what newer ones lack.
+        """Open the newest intact snapshot read-only. Return the store and the errors in newer snapshots.
 
-        This breaks invariant 3, for the only case in which there is no other replica to take the state from.
+        This sets invariant 3 aside for disaster recovery, where no other replica can supply the state.
 
         Raises:
             OSError: the disk failed.
@@ -123,9 +125,9 @@ class SnapshotStore:
 
     @classmethod
     def newest_header(cls, *, disk: Disk, directory: str) -> tuple[int, SnapshotHeader | None]:
-        """Return index and header of the newest snapshot, which may be damaged; (0, None) without one.
+        """Return the index and header of the newest snapshot, even if the file is corrupt.
 
-        The header is None also if it cannot be read.
+        The header is None if it is unreadable. Without any snapshot, the result is (0, None).
 
         Raises:
             OSError: the disk failed.
@@ -138,14 +140,14 @@ class SnapshotStore:
 
     @property
     def latest(self) -> SnapshotMeta | None:
-        """The newest durable snapshot."""
+        """The latest durable snapshot, or None."""
         return self._latest
 
     def read(self) -> Generator[bytes]:
-        """Yield the slices of the latest snapshot, each verified.
+        """Yield the verified slices of the latest snapshot.
 
         Raises:
-            SnapshotDamaged: a part does not verify; discard all slices.
+            SnapshotDamaged: the file is corrupt. Discard the slices yielded so far.
             SnapshotFailed: the disk failed, or there is no snapshot.
         """
         latest = self._require_latest()
@@ -156,10 +158,10 @@ class SnapshotStore:
             raise snapshot_failed("reading", latest.path, error) from error
 
     def open_reader(self) -> SnapshotReader:
-        """Open the latest snapshot's file. Raises SnapshotFailed, also when there is no snapshot."""
+        """Open the latest snapshot for sending. Raises SnapshotFailed on I/O errors, or if there is none."""
         latest = self._require_latest()
         try:
-            # Whoever gets a damaged one refuses it, and then there is a new one.
+            # Not verified here: the receiver rejects a corrupt snapshot, and a new one is then written.
             return SnapshotReader(self._disk, BadSectorReader(self._disk.open(latest.path)), latest)
         except OSError as error:
             raise snapshot_failed("opening", latest.path, error) from error
@@ -167,15 +169,15 @@ class SnapshotStore:
     async def write(
         self, index: int, term: int, slices: Iterator[bytes], members: bytes = b"", *, overwrite: bool = False
     ) -> SnapshotMeta:
-        """Write a snapshot that ends with the entry (index, term), unless the latest reaches as far.
+        """Write a snapshot up to entry (index, term), unless the latest covers it. Return the latest.
+
+        `slices` is always closed. Only one `write` may be in progress at a time.
 
         Args:
-            anew: replace also one that reaches as far: its file is damaged.
-
-        `slices` is closed in any case. Only one `write` may be under way.
+            overwrite: also replace a snapshot with the same index, because its file is corrupt.
 
         Raises:
-            SnapshotFailed: the disk failed or `slices` raised; the stored snapshot is unchanged.
+            SnapshotFailed: the disk failed or `slices` raised. The stored snapshot is unchanged.
         """
         path = self._temporary_path("write")
         try:
@@ -195,7 +197,7 @@ class SnapshotStore:
             self._remove_quietly(path)
 
     def receive(self, *, index: int, term: int, size_bytes: int) -> SnapshotReceiver:
-        """Begin to receive a snapshot file. Raises SnapshotFailed if the disk fails."""
+        """Start receiving a snapshot from the leader. Raises SnapshotFailed on I/O errors."""
         path = self._temporary_path("receive")
         try:
             return SnapshotReceiver(disk=self._disk, path=path, index=index, term=term, size_bytes=size_bytes)
@@ -203,11 +205,11 @@ class SnapshotStore:
             raise snapshot_failed("receiving", path, error) from error
 
     async def install(self, receiver: SnapshotReceiver) -> SnapshotMeta:
-        """Make a received file the latest snapshot, unless the latest reaches further.
+        """Verify a received snapshot, and make it the latest unless a newer one exists. Return the latest.
 
         Raises:
-            SnapshotDamaged: it is incomplete or does not verify; it is discarded.
-            SnapshotFailed: the disk failed; it is discarded.
+            SnapshotDamaged: the file is incomplete or corrupt, and was discarded.
+            SnapshotFailed: the disk failed, and the file was discarded.
         """
         try:
             meta = await self._in_thread(lambda: self._check_received(receiver))
@@ -217,7 +219,7 @@ class SnapshotStore:
         finally:
             receiver.discard()
 
-    # Names.
+    # File names.
 
     def _path(self, index: int, term: int) -> str:
         return f"{self._directory}/snapshot-{index:020d}-{term:010d}.snap"
@@ -238,11 +240,11 @@ class SnapshotStore:
                 self._remove_quietly(path)
 
     def _remove_quietly(self, path: str) -> None:
-        with contextlib.suppress(OSError):  # a remaining file is removed at the next start
+        with contextlib.suppress(OSError):  # the next start removes leftovers
             if self._disk.exists(path):
                 self._disk.remove(path)
 
-    # Replacing the latest.
+    # Replacing the latest snapshot.
 
     def _require_latest(self) -> SnapshotMeta:
         if self._latest is None:
@@ -258,7 +260,7 @@ class SnapshotStore:
         logger.info("snapshot_stored index=%d term=%d bytes=%d", meta.index, meta.term, meta.size_bytes)
 
     async def _make_latest(self, temporary_path: str, meta: SnapshotMeta) -> SnapshotMeta:
-        """Make a complete, synced file the latest snapshot, unless there is a newer one by now."""
+        """Rename a complete, synced file into place, unless a newer snapshot was stored meanwhile."""
         is_stored = False
 
         def store() -> None:
@@ -270,8 +272,9 @@ class SnapshotStore:
             try:
                 await self._in_thread(store)
             finally:
-                # Also after a cancellation: the file exists. While the thread ran, another call may have
-                # stored a newer snapshot, which stays.
+                # Even if this task was cancelled, the file is in place. Check again: while the thread ran, a
+                # concurrent install may have stored a newer snapshot, and `latest` must not move back from it
+                # (invariant 2).
                 if is_stored and self._is_newest(meta):
                     self._latest = meta
         index = self._require_latest().index
@@ -281,7 +284,7 @@ class SnapshotStore:
     def _check_received(self, receiver: SnapshotReceiver) -> SnapshotMeta:
         index, term, file = receiver.index, receiver.term, receiver.file
         if file is None or not receiver.complete:
-            raise SnapshotDamaged(f"{receiver!r} is not complete")
+            raise SnapshotDamaged(f"received snapshot is incomplete: {receiver!r}")
         file.sync()
         header = _verify(file, receiver.path, index, term, _discard)
         return SnapshotMeta(index, term, receiver.size_bytes, self._path(index, term), header.members)
@@ -289,8 +292,8 @@ class SnapshotStore:
     # Writing.
 
     async def _write_file(self, path: str, header: SnapshotHeader, slices: Iterator[bytes]) -> int:
-        """Write and sync a whole file; return its size in bytes."""
-        with contextlib.ExitStack() as opened:  # closed also if this is cancelled while the thread opens it
+        """Write and sync a complete snapshot file, and return its size in bytes."""
+        with contextlib.ExitStack() as opened:  # closes the file even if cancelled while opening it
             output = await self._in_thread(
                 lambda: opened.enter_context(
                     contextlib.closing(_SnapshotWriter(self._disk.open(path, create=True), header))
@@ -317,7 +320,7 @@ class SnapshotStore:
 
 
 class _SnapshotWriter:
-    """A snapshot file that is being written. Raises OSError."""
+    """A snapshot file that is being written. Methods may raise OSError."""
 
     __slots__ = ("_chunks", "_file", "_size_bytes")
 
@@ -339,7 +342,7 @@ class _SnapshotWriter:
         self._write(self._chunks.encode(slices))
 
     def finish(self, slices: list[bytes]) -> int:
-        """Write the rest, sync, and return the size in bytes."""
+        """Write the last slices and the footer, sync, and return the file size in bytes."""
         self._write(self._chunks.encode(slices) + self._chunks.footer())
         self._file.sync()
         return self._size_bytes
@@ -372,18 +375,18 @@ def _verify(
         header = read_header(file)
         if (header.index, header.term) != (index, term):
             found = f"index {header.index} of term {header.term}"
-            raise ValueError(f"the header says {found}, not index {index} of term {term}")
+            raise ValueError(f"the header has {found}, expected index {index} of term {term}")
     except ValueError as error:
         raise _damaged(path, error) from error
     try:
         restore(_verified_chunks(file, path))
     except ValueError as error:
-        raise SnapshotFailed(f"the snapshot {path} cannot be restored: {error}") from error
+        raise SnapshotFailed(f"cannot restore snapshot {path}: {error}") from error
     return header
 
 
 def _verified_chunks(file: ReadableFile, path: str) -> Iterator[bytes]:
-    """Yield the slices, each verified. Raises SnapshotDamaged, OSError."""
+    """Yield the verified slices. Raises SnapshotDamaged or OSError."""
     try:
         yield from read_chunks(file)
     except ValueError as error:
@@ -391,4 +394,4 @@ def _verified_chunks(file: ReadableFile, path: str) -> Iterator[bytes]:
 
 
 def _damaged(path: str, error: ValueError) -> SnapshotDamaged:
-    return SnapshotDamaged(f"snapshot damaged: {path}: {error}; {ADVICE_DAMAGED}")
+    return SnapshotDamaged(f"snapshot is corrupt: {path}: {error}; {ADVICE_DAMAGED}")

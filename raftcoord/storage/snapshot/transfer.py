@@ -1,8 +1,8 @@
-"""Snapshot files that are sent and received, and the errors of all modules that handle snapshots.
+"""Snapshot files in transfer between replicas (InstallSnapshot), and the snapshot errors.
 
 Invariants:
-  1. A transfer keeps its file open: a newer snapshot may replace it on disk meanwhile.
-  2. A receiver accepts bytes only in order, and never more than were announced. It does not verify them.
+  1. A transfer keeps its file open, because a newer snapshot may replace the file meanwhile.
+  2. A receiver accepts bytes only in order, and only up to the announced size. It does not verify them.
 """
 
 from __future__ import annotations
@@ -17,30 +17,28 @@ from raftcoord.runtime.disk import run_to_end
 from raftcoord.storage.bad_sectors import BadSectorReader
 from raftcoord.storage.errors import DataDirectoryDamaged, FatalError, IntactPrefix, os_error_text
 
-SNAPSHOT_BYTES_MAX: Final = 1 << 40  # a receiver refuses larger ones
+SNAPSHOT_BYTES_MAX: Final = 1 << 40  # the largest snapshot that a receiver accepts
 _T = TypeVar("_T")
 
 
 class SnapshotDamaged(DataDirectoryDamaged):
-    """A snapshot does not verify. If it was received, the stored one is unchanged."""
+    """A snapshot is corrupt. If it was a received snapshot, the stored one is unchanged."""
 
-    intact_prefix = IntactPrefix(
-        0, 0, None, has_intact_snapshots=False
-    )  # the log before it is gone: all has to come anew
+    intact_prefix = IntactPrefix(0, 0, None, has_intact_snapshots=False)  # the log depends on it
 
 
 class SnapshotFailed(FatalError):
-    """Writing, reading or receiving a snapshot failed; the stored one is unchanged."""
+    """Writing, reading or receiving a snapshot failed. The stored snapshot is unchanged."""
 
 
 def snapshot_failed(operation: str, path: str, error: Exception) -> SnapshotFailed:
-    """Return the error for a failed disk, or for an exception of the state machine."""
+    """Return the error for an I/O failure, or for an exception raised by the state machine."""
     text = os_error_text(error) if isinstance(error, OSError) else f"{type(error).__name__}: {error}"
     return SnapshotFailed(f"snapshot failed: {operation} {path}: {text}")
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True):
-    """A durable snapshot: the last entry that it covers, its file, and the members as of that entry."""
+    """A durable snapshot: its last entry, its file, and the encoded membership as of that entry."""
 
     index: int
     term: int
@@ -79,18 +77,18 @@ class SnapshotReader:
         return self._meta.path
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return `length` bytes from `offset`; fewer only at the end. Raises SnapshotFailed."""
+        """Return `length` bytes at `offset`, or fewer at the end of the file. Raises SnapshotFailed."""
         try:
             data = self._file.pread(length, offset)
         except OSError as error:
             raise snapshot_failed("reading", self._meta.path, error) from error
-        if len(data) < min(length, self.size_bytes - offset):  # else its reader would wait for more for ever
-            cut = ValueError(f"the file ends at byte {offset + len(data)}, and had {self.size_bytes}")
+        if len(data) < min(length, self.size_bytes - offset):  # the receiver would wait forever
+            cut = ValueError(f"the file was truncated to {offset + len(data)} of {self.size_bytes} bytes")
             raise snapshot_failed("reading", self._meta.path, cut)
         return data
 
     async def read_in_thread(self, offset: int, length: int) -> bytes:
-        """See `OpenSnapshot.read_in_thread`."""
+        """Like `read`, without blocking the event loop."""
         return await run_to_end(self._disk, lambda: self.read(offset, length))
 
     def close(self) -> None:
@@ -98,10 +96,10 @@ class SnapshotReader:
 
 
 class SnapshotReceiver:
-    """A snapshot file that is received in pieces, under a temporary name.
+    """Receives a snapshot in chunks into a temporary file.
 
     Raises:
-        OSError: the file cannot be made.
+        OSError: the file cannot be created.
     """
 
     __slots__ = ("_disk", "_file", "index", "path", "received_bytes", "size_bytes", "term")
@@ -121,19 +119,19 @@ class SnapshotReceiver:
 
     @property
     def complete(self) -> bool:
-        """Whether all bytes have arrived; they are not verified yet."""
+        """Whether all bytes have arrived. They have not been verified yet."""
         return self._file is not None and self.received_bytes == self.size_bytes
 
     @property
     def file(self) -> File | None:
-        """The file; None after it was discarded or installed."""
+        """The temporary file, or None once it is discarded or installed."""
         return self._file
 
     def add(self, offset: int, data: bytes) -> bool:
-        """Write the bytes at `offset`; return False if they are not the next ones, or more than announced.
+        """Write the next chunk. Return False if it is out of order or exceeds the announced size.
 
         Raises:
-            SnapshotFailed: the disk failed; the received bytes are discarded.
+            SnapshotFailed: the disk failed. The partial file is discarded.
         """
         end = offset + len(data)
         if self._file is None or offset != self.received_bytes:
@@ -149,11 +147,11 @@ class SnapshotReceiver:
         return True
 
     def discard(self) -> None:
-        """Remove the file, unless it was installed."""
+        """Close the file, and delete it unless it was installed."""
         file, self._file = self._file, None
         if file is None:
             return
         file.close()
-        with contextlib.suppress(OSError):  # a remaining file is removed at the next start
+        with contextlib.suppress(OSError):  # the next start removes leftovers
             if self._disk.exists(self.path):
                 self._disk.remove(self.path)
