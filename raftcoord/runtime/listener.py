@@ -399,11 +399,9 @@ class Listener(asyncio.AbstractServer):
             protocol = self._factory()
             offload = partial(self._offload_step, pending)
             transport = TlsTransport(protocol, self._certificate.server_context(), offload=offload)
-            pending.has_transport, pending.is_queued, pending.last_progress_at = (
-                True,
-                False,
-                self._loop.time(),
-            )
+            pending.has_transport = True
+            pending.is_queued = False
+            pending.last_progress_at = self._loop.time()
             await self._loop.connect_accepted_socket(lambda: transport, pending.socket)
             await transport.wait_for_handshake()
             greeted: asyncio.Future[None] | None = getattr(protocol, "greeted", None)

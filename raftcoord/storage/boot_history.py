@@ -54,7 +54,9 @@ class BootHistory:
     """
 
     def __init__(self, disk: Disk, directory: DataDirectory, rng: Rng) -> None:
-        self._disk, self._directory, self.identity = disk, directory, directory.identity
+        self._disk = disk
+        self._directory = directory
+        self.identity = directory.identity
         self.file_path = f"{directory.path}/starts"
         self._was_bootstrapped = directory.members is not None
         self.boot_id = rng.token(_BOOT_ID_BYTES).hex()

@@ -156,7 +156,9 @@ class DataDirectory:
     """An exclusively locked data directory. Use `open` or `create` to get one."""
 
     def __init__(self, *, disk: Disk, path: str, lock: File, owner: Owner) -> None:
-        self.disk, self.path, self._lock = disk, path, lock
+        self.disk = disk
+        self.path = path
+        self._lock = lock
         self.name, self.identity = owner.name, owner.identity
         self.journal_directory, self.snapshot_directory = f"{path}/journal", f"{path}/snapshots"
         self.file_path = f"{path}/identity"
@@ -234,7 +236,7 @@ class DataDirectory:
         except BaseException:
             lock.close()
             raise
-        logger.info("data_folder_opened folder=%r", data_directory)
+        logger.info("data_folder_opened folder=%s name=%s identity=%s", path, owner.name, owner.identity)
         return data_directory
 
     @property

@@ -207,7 +207,7 @@ class Reserves:
             self.on_disk_full(error)
         else:
             if not self.has_room:
-                logger.info("disk_has_room reserves=%r", self)
+                logger.info("disk_has_room reserves=%d", self.journal.size_bytes + self.snapshot.size_bytes)
             if self.journal.is_written and not self._has_warned:
                 self._has_warned = True
                 logger.warning(

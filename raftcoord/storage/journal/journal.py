@@ -150,7 +150,8 @@ class Journal:
             journal.close()
             raise
         journal._retire()
-        logger.info("journal_opened directory=%s journal=%r", directory, journal)
+        span = f"{journal.first_index}..{journal.last_index}"
+        logger.info("journal_opened directory=%s journal=%s term=%d", directory, span, journal.term)
         return journal
 
     def _align_to_snapshot(self, snapshot: tuple[int, int] | None) -> None:
@@ -336,7 +337,9 @@ class Journal:
             raise self._failure
         if not self.pending:
             return False
-        body, durable_mark, marks = b"".join(self.pending), self._log.durable_mark, self._log.marks
+        body = b"".join(self.pending)
+        durable_mark = self._log.durable_mark
+        marks = self._log.marks
         batches = [(body, durable_mark)] if len(body) <= BATCH_BYTES_MAX else self._batches(durable_mark)
         try:
             for part, batch_mark in batches:

@@ -36,7 +36,9 @@ class SyncedMark:
     """The file `synced` in a data directory. Every method may raise OSError."""
 
     def __init__(self, disk: Disk, data_dir: str) -> None:
-        self._disk, self._data_dir, self._path = disk, data_dir, f"{data_dir}/synced"
+        self._disk = disk
+        self._data_dir = data_dir
+        self._path = f"{data_dir}/synced"
 
     def __repr__(self) -> str:
         return f"<SyncedMark {self._path}>"

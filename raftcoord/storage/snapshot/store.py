@@ -101,7 +101,8 @@ class SnapshotStore:
                 store._remove_older(store._latest.index)
         except OSError as error:
             raise snapshot_failed("opening", directory, error) from error
-        logger.info("snapshots_opened directory=%s latest=%r", directory, store._latest)
+        latest = "none" if store._latest is None else store._latest.path
+        logger.info("snapshots_opened directory=%s latest=%s", directory, latest)
         return store
 
     @classmethod
