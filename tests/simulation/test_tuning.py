@@ -63,7 +63,7 @@ NOT_DRAWN = {
     "raftcoord.machine.object_kind.HOLDERS_SHOWN_MAX": "bounds what is shown to people",
     "raftcoord.machine.table.SORTED_AT_ONCE_MAX": "the model knows no list that must be asked for again",
     "raftcoord.machine.tokens.TOKENS_MAX": "no run has that many tokens",
-    "raftcoord.objects.queue.state._NO_DELIVERIES_MAX": "an answer, not a bound",
+    "raftcoord.objects.queue.admission._NO_DELIVERIES_MAX": "an answer, not a bound",
     "raftcoord.objects.store.operations.PAGE_NAMES_MAX": _WIRE,
     "raftcoord.objects.store.operations.PARTS_MAX": _WIRE,
     "raftcoord.objects.store.state._PAGE_BYTES_MAX": "no run has that many names",

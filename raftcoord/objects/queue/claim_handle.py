@@ -124,7 +124,9 @@ class Claim(LeaseHandle, Generic[T]):
         on_lost: Callable[[], object] | None,
     ) -> None:
         # Not the constructor of the base: the queue has checked and packed its name already.
-        self._client, self._timeout, self._on_lost = client, timeout, on_lost
+        self._client = client
+        self._timeout = timeout
+        self._on_lost = on_lost
         self._bind_sources(sources)
         self._loop: ClaimLoop[T] | None = None  # which waits for the acknowledgement, if its block does not
         self._item: tuple[bytes, int, bytes | None] | None = None
@@ -297,7 +299,10 @@ class ClaimLoop(Generic[T]):
         *,
         ack_with_next: bool,
     ) -> None:
-        self._handle, self._sources, self._timeout, self._on_lost = handle, sources, timeout, on_lost
+        self._handle = handle
+        self._sources = sources
+        self._timeout = timeout
+        self._on_lost = on_lost
         self._ack_with_next = ack_with_next
         self._last: Claim[T] | None = None
         self._acks: set[asyncio.Task[None]] = set()  # under way

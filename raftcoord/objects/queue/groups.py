@@ -21,6 +21,7 @@ from raftcoord.machine.outcome import OK, WAITING, Result
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.wait_queue import Waiter, Waiters
+from raftcoord.objects.queue.admission import check_request
 from raftcoord.objects.queue.items import Claim
 from raftcoord.objects.queue.operations import CLAIMED_MAX, ClaimMany, Options
 from raftcoord.objects.queue.queue import Queue
@@ -41,7 +42,6 @@ def slot_cost(operation: Any) -> int:
 class QueueOperations(Protocol):
     """What is done with one queue; see `Queues`."""
 
-    def check_request(self, name: bytes, declared: Options | None, count: int) -> Result | None: ...
     def open_and_mark_used(self, name: bytes, declared: Options | None) -> Queue: ...
     def can_claim(self, queue: Queue) -> bool: ...
     def grant_claim(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]: ...
@@ -60,7 +60,10 @@ class Groups:
     """
 
     def __init__(self, kind: ObjectKind[Queue], queues: QueueOperations) -> None:
-        self._kind, self._queues, self._context, self._table = kind, queues, kind.context, kind.table
+        self._kind = kind
+        self._queues = queues
+        self._context = kind.context
+        self._table = kind.table
         self.slots_used = 0
         self.changed: dict[Queue, None] = {}
         self._to_serve: list[Queue] = []
@@ -104,7 +107,7 @@ class Groups:
         if not self._kind.has_room_for(existing.count(None)):
             return TOO_MANY_OBJECTS
         for index, (name, declared) in enumerate(zip(operation.names, operation.options, strict=False)):
-            rejection = None if declared is None else self._queues.check_request(name, declared, 1)
+            rejection = None if declared is None else check_request(self._kind, name, declared, 1)
             if rejection is not None:
                 return rejection[0], [*rejection[1], index]
         if waits and not all(queue is None or self._context.can_enqueue(queue.getters) for queue in existing):

@@ -196,7 +196,10 @@ class Loan:
         position: int | None = None,
     ) -> None:
         self.kind, self.position = kind, position
-        self.queue, self.incarnation, self.number, self.items = queue, incarnation, number, items
+        self.queue = queue
+        self.incarnation = incarnation
+        self.number = number
+        self.items = items
         self.size_bytes = (
             _LOAN_BYTES + len(queue) + stored_bytes(items) + (0 if position is None else SLOT_BYTES)
         )

@@ -24,6 +24,7 @@ from raftcoord.machine.session import Loan as BaseLoan
 from raftcoord.machine.session import Session
 from raftcoord.machine.sizes import size_of
 from raftcoord.machine.wait_queue import Waiter, Waiters, list_waiters
+from raftcoord.objects.queue import admission
 from raftcoord.objects.queue.groups import Groups
 from raftcoord.objects.queue.items import (
     Claim,
@@ -42,7 +43,6 @@ from raftcoord.objects.queue.items import (
 from raftcoord.objects.queue.listing import list_page
 from raftcoord.objects.queue.operations import (
     ALL,
-    NO_OPTIONS,
     OPTION_NAMES,
     Ack,
     ClaimLabelled,
@@ -69,20 +69,11 @@ from raftcoord.objects.queue.queue import DedupKeys, Queue
 from raftcoord.protocol import quota
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import HOLDERS_MAX
-from raftcoord.protocol.versions import (
-    CUMULATIVE_PUT_CHECK_SINCE,
-    DEAD_LETTER_CHECK_SINCE,
-    STABLE_ITEM_ORDER_SINCE,
-)
+from raftcoord.protocol.versions import STABLE_ITEM_ORDER_SINCE
 
-_NO_DELIVERIES_MAX: Result = (int(Code.CONFLICT), ["deliveries_max", 0])
-EXCEEDS_MAXSIZE: Result = (int(Code.TOO_LARGE), "more items than the queue's maxsize")
-_FULL: Result = (int(Code.FULL), None)
 _EMPTY: Result = (int(Code.EMPTY), None)
 _CLOSED: Result = (int(Code.CLOSED), None)
-_DUPLICATE: Result = (OK, 0)
 _TOO_LARGE: Result = (int(Code.TOO_LARGE), "these items do not fit into one answer; ask for fewer")
-_TOO_MANY_KEYS: Result = (int(Code.LIMIT), "too many keys that this queue takes once")
 _TOO_MANY_CLAIMS: Result = (int(Code.LIMIT), "too many claims on this queue")
 
 _Requeued: TypeAlias = (
@@ -157,11 +148,11 @@ class Queues(ObjectKind[Queue]):
     def put(self, session: Session, sequence: int, operation: Put, items: Sequence[Item] = ()) -> Result:
         """Apply a put. If it does not wait, `items` may stand for its values, each with its own labels."""
         name, count = operation.name, len(operation.values)
-        rejection = self.check_request(name, operation.options, count)
+        rejection = admission.check_request(self, name, operation.options, count)
         if rejection is not None:
             return rejection
         queue = self.open(name, operation.options)
-        dedup_result = None if operation.key is None else self._dedup_result(queue, operation)
+        dedup_result = None if operation.key is None else admission.check_key(queue, operation)
         if dedup_result is not None:
             result = dedup_result
         elif not queue.putters and queue.has_room(count):
@@ -169,21 +160,9 @@ class Queues(ObjectKind[Queue]):
         elif operation.wait:
             result = self.register_wait(queue.putters, name, session, sequence, operation)
         else:
-            result = _FULL
+            result = admission.FULL
         self._serve_and_drop(queue)
         return result
-
-    @staticmethod
-    def _dedup_result(queue: Queue, operation: Put) -> Result | None:
-        """Return the answer to a put whose key is taken, or must not be remembered; None for all others."""
-        key = operation.key
-        if key in queue.keys:
-            return _DUPLICATE
-        if key is None or not isinstance(operation, PutLabelled) or not operation.once_for_ms:
-            return None
-        if queue.dedup is None:
-            return None
-        return _DUPLICATE if key in queue.dedup else _TOO_MANY_KEYS if queue.dedup.is_full else None
 
     def _accept(self, queue: Queue, operation: Put, items: Sequence[Item] = ()) -> int:
         """Take in the items of a put for which there is room; return the new size."""
@@ -210,7 +189,7 @@ class Queues(ObjectKind[Queue]):
         return queue.size
 
     def _get(self, session: Session, sequence: int, operation: Get) -> Result:
-        rejection = self.check_request(operation.name, operation.options, operation.count)
+        rejection = admission.check_request(self, operation.name, operation.options, operation.count)
         if rejection is not None:
             return rejection
         queue = self.open_and_mark_used(operation.name, operation.options)
@@ -244,7 +223,7 @@ class Queues(ObjectKind[Queue]):
     def _claim(self, session: Session, sequence: int, operation: ClaimItem) -> Result:
         if not self.context.can_hold(session):
             return TOO_MANY_HOLDS
-        rejection = self.check_request(operation.name, operation.options, 1)
+        rejection = admission.check_request(self, operation.name, operation.options, 1)
         if rejection is not None:
             return rejection
         queue = self.open_and_mark_used(operation.name, operation.options)
@@ -405,45 +384,7 @@ class Queues(ObjectKind[Queue]):
             is_held = session.holds.get(change.fence) == (self, change.name) and change not in earlier
             return None if is_held else NOT_HOLDER
         assert isinstance(change, Put)
-        queue = self.table.get(change.name)
-        if self.context.version >= CUMULATIVE_PUT_CHECK_SINCE:
-            return self._precheck_puts(queue, [part for part in (*earlier, change) if isinstance(part, Put)])
-        rejection = self.check_request(change.name, change.options, len(change.values))
-        if rejection is not None or queue is None:
-            return rejection
-        dedup_result = self._dedup_result(queue, change)
-        if dedup_result is not None:
-            return None if dedup_result[0] == OK else dedup_result
-        return None if not queue.putters and queue.has_room(len(change.values)) else _FULL
-
-    def _precheck_puts(self, queue: Queue | None, puts: Sequence[Put]) -> Result | None:
-        """Return what would refuse the last of these puts after the others, which nothing refuses."""
-        if queue is None:
-            if self.is_full:
-                return TOO_MANY_OBJECTS
-            queue = Queue(puts[0].name, 0, 0)
-        options, keys = queue.options, set[bytes]()
-        ready = delayed = dedup_keys = 0
-        for put in puts:
-            rejection = self._check_options(options, put.options, len(put.values))
-            if rejection is not None:
-                return rejection
-            options = options if put.options is None else options.with_defaults(put.options)
-            dedup_result = _DUPLICATE if put.key in keys else self._dedup_result(queue, put)
-            if dedup_result is not None:
-                if dedup_result[0] != OK:
-                    return dedup_result
-                continue
-            if isinstance(put, PutLabelled) and put.once_for_ms:
-                dedup_keys += 1
-                if not queue.has_room_for_keys(dedup_keys):
-                    return _TOO_MANY_KEYS
-            if queue.putters or not queue.has_room(len(put.values), options, ready, delayed):
-                return _FULL
-            ready += 0 if put.delay_ms else len(put.values)
-            delayed += len(put.values) if put.delay_ms else 0
-            keys |= set() if put.key is None else {put.key}
-        return None
+        return admission.precheck_puts(self, [part for part in (*earlier, change) if isinstance(part, Put)])
 
     def _unfinished(self, operation: Unfinished) -> Result:
         queue = self.table.get(operation.name)
@@ -456,24 +397,6 @@ class Queues(ObjectKind[Queue]):
         return OK, [None, []] if queue is None else list_page(queue, operation, self.context.ago_ms)
 
     # Options.
-
-    def check_request(self, name: bytes, declared: Options | None, count: int) -> Result | None:
-        """Return why an operation on so many items is refused before it makes or changes anything."""
-        queue = self.table.get(name)
-        if queue is None and self.is_full:
-            return TOO_MANY_OBJECTS
-        return self._check_options(NO_OPTIONS if queue is None else queue.options, declared, count)
-
-    def _check_options(self, options: Options, declared: Options | None, count: int) -> Result | None:
-        """Return why a queue with these options refuses an operation that names others."""
-        if declared is not None:
-            difference = None if declared.yields else options.first_conflict(declared)
-            if difference is not None:
-                return int(Code.CONFLICT), difference
-            options = options.with_defaults(declared)
-            if self.context.version >= DEAD_LETTER_CHECK_SINCE and options.lacks_deliveries_max(declared):
-                return _NO_DELIVERIES_MAX
-        return EXCEEDS_MAXSIZE if 0 < (options.maxsize or 0) < count else None
 
     def open(self, name: bytes, declared: Options | None = None) -> Queue:
         """Return the queue, ready to be changed; make it if there is none, and set the options that it lacks.
@@ -593,7 +516,7 @@ class Queues(ObjectKind[Queue]):
         """End a wait that cannot be served any more, because the queue got a smaller maxsize meanwhile."""
         if not 0 < queue.maxsize < count:
             return False
-        self.context.complete_wait(waiters, waiter, *EXCEEDS_MAXSIZE)
+        self.context.complete_wait(waiters, waiter, *admission.EXCEEDS_MAXSIZE)
         return True
 
     def can_serve_getter(self, queue: Queue) -> bool:
@@ -636,7 +559,7 @@ class Queues(ObjectKind[Queue]):
         count = len(operation.values)
         if self._reject_oversized_wait(queue, queue.putters, waiter, count):
             return True
-        dedup_result = self._dedup_result(queue, operation)
+        dedup_result = admission.check_key(queue, operation)
         if dedup_result is not None:
             self.context.complete_wait(queue.putters, waiter, *dedup_result)
             return True

@@ -47,7 +47,9 @@ class LegacyRunner:
         self, schedule: Handle, times: Every | Cron, queue: Queue[Any], definition: Definition
     ) -> None:
         self._schedule, self._client = schedule, schedule._client
-        self._times, self._queue, self._definition = times, queue, definition
+        self._times = times
+        self._queue = queue
+        self._definition = definition
         self._items_max = 1  # grows while there are more, so that a long outage is made up for soon
 
     def __repr__(self) -> str:

@@ -72,7 +72,9 @@ class Backlog:
     def __init__(
         self, client: Client, timeout_s: float | None, call_soon: Callable[[Callable[[], None]], object]
     ) -> None:
-        self._client, self._timeout_s, self._call_soon = client, timeout_s, call_soon
+        self._client = client
+        self._timeout_s = timeout_s
+        self._call_soon = call_soon
         self._generation = forking.generation
         self._child_backlogs: dict[int, Backlog] = {}  # by generation
         self._writes: deque[Write] = deque()

@@ -89,7 +89,9 @@ class Store(ObjectKind[Any]):
             indexes.append(ordered)
         entries: list[Any] = []
         entries_max = min(operation.count_max, _ENTRIES_MAX)
-        seen, scanned, size_bytes = None, 0, 0
+        seen = None
+        scanned = 0
+        size_bytes = 0
         after = operation.after or b""
         for name, index in names_in_order(indexes, operation.namespace, operation.prefix.encode(), after):
             if name != seen and scanned >= PAGE_NAMES_MAX:

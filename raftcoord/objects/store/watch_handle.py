@@ -57,7 +57,9 @@ class Watch:
     def __init__(self, client: Client, prefix: str, *, deleted: bool = True) -> None:
         if not checked_prefix(prefix):
             raise ValueError("watch needs a prefix, such as 'workers/'")
-        self._client, self._prefix, self._deleted = client, prefix, deleted
+        self._client = client
+        self._prefix = prefix
+        self._deleted = deleted
         self._namespace = None if client.namespace is None else pack_name(client.namespace)
         self._last_number: int | None = None  # None: a list must be read first
         self._revisions: dict[Name, int] = {}  # variables that are set, with their revisions
@@ -135,7 +137,9 @@ class Watch:
         self._check(code, payload)
         missing = [name for name in self._revisions if name not in listed]
         self._tombstones |= dict.fromkeys(missing, names.last_number)
-        self._revisions, self._last_number, self.is_complete = listed, names.number, True
+        self._revisions = listed
+        self._last_number = names.number
+        self.is_complete = True
         changes += [Change(name, UNSET, 0) for name in missing]
         return changes + self._apply_changes(code, payload)
 

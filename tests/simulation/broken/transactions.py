@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from broken.registry import patched, variant
+from raftcoord.objects.queue import admission
 from raftcoord.objects.queue.queue import Queue
 from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.objects.queue.state import Queues
@@ -36,8 +37,8 @@ def reads_of_different_moments() -> Iterator[None]:
 @variant
 def changes_foreseen_alone() -> Iterator[None]:
     """A transaction checks each of its puts as if the others were not made before."""
-    precheck = Queues._precheck_puts
-    with patched(Queues, _precheck_puts=lambda self, queue, puts: precheck(self, queue, puts[-1:])):
+    precheck = admission.precheck_puts
+    with patched(admission, precheck_puts=lambda kind, puts: precheck(kind, puts[-1:])):
         yield
 
 

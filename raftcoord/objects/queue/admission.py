@@ -1,0 +1,113 @@
+"""Admission checks: whether a queue rejects a request for its options, its keys or its capacity.
+
+`state.py` runs them before it applies an operation, and before a transaction applies its first change.
+
+Invariants:
+  1. No check changes any state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftcoord.machine.object_kind import TOO_MANY_OBJECTS, ObjectKind
+from raftcoord.machine.outcome import OK, Result
+from raftcoord.objects.queue.operations import NO_OPTIONS, Options, Put, PutLabelled
+from raftcoord.objects.queue.queue import Queue
+from raftcoord.protocol.errors import Code
+from raftcoord.protocol.versions import CUMULATIVE_PUT_CHECK_SINCE, DEAD_LETTER_CHECK_SINCE
+
+FULL: Final[Result] = (int(Code.FULL), None)
+EXCEEDS_MAXSIZE: Final[Result] = (int(Code.TOO_LARGE), "more items than the queue's maxsize")
+_NO_DELIVERIES_MAX: Final[Result] = (int(Code.CONFLICT), ["deliveries_max", 0])
+_DUPLICATE: Final[Result] = (OK, 0)
+_TOO_MANY_KEYS: Final[Result] = (int(Code.LIMIT), "too many keys that this queue takes once")
+
+
+def check_request(
+    kind: ObjectKind[Queue], name: bytes, declared: Options | None, count: int
+) -> Result | None:
+    """Return the error for an operation on `count` items that declares these options, or None to proceed."""
+    queue = kind.table.get(name)
+    if queue is None and kind.is_full:
+        return TOO_MANY_OBJECTS
+    return _check_options(
+        NO_OPTIONS if queue is None else queue.options, declared, count, kind.context.version
+    )
+
+
+def _check_options(options: Options, declared: Options | None, count: int, version: int) -> Result | None:
+    """Return the error if `declared` conflicts with `options` or `count` exceeds `maxsize`, else None."""
+    if declared is not None:
+        difference = None if declared.yields else options.first_conflict(declared)
+        if difference is not None:
+            return int(Code.CONFLICT), difference
+        options = options.with_defaults(declared)
+        if version >= DEAD_LETTER_CHECK_SINCE and options.lacks_deliveries_max(declared):
+            return _NO_DELIVERIES_MAX
+    return EXCEEDS_MAXSIZE if 0 < (options.maxsize or 0) < count else None
+
+
+def check_key(queue: Queue, operation: Put) -> Result | None:
+    """Check the deduplication key of a put.
+
+    Returns:
+        OK with 0 for a duplicate, LIMIT if the queue cannot reserve another key, or None to proceed.
+    """
+    key = operation.key
+    if key in queue.keys:
+        return _DUPLICATE
+    if key is None or not isinstance(operation, PutLabelled) or not operation.once_for_ms:
+        return None
+    if queue.dedup is None:
+        return None
+    return _DUPLICATE if key in queue.dedup else _TOO_MANY_KEYS if queue.dedup.is_full else None
+
+
+def precheck_puts(kind: ObjectKind[Queue], puts: Sequence[Put]) -> Result | None:
+    """Return the error that the last of a transaction's puts to one queue would get, or None.
+
+    The earlier puts have passed this check. Their items, keys and options count as if already applied.
+    """
+    if kind.context.version < CUMULATIVE_PUT_CHECK_SINCE:
+        return _precheck_put_alone(kind, puts[-1])
+    queue = kind.table.get(puts[0].name)
+    if queue is None:
+        if kind.is_full:
+            return TOO_MANY_OBJECTS
+        queue = Queue(puts[0].name, 0, 0)
+    options, keys = queue.options, set[bytes]()
+    ready = delayed = dedup_keys = 0
+    for put in puts:
+        rejection = _check_options(options, put.options, len(put.values), kind.context.version)
+        if rejection is not None:
+            return rejection
+        options = options if put.options is None else options.with_defaults(put.options)
+        dedup_result = _DUPLICATE if put.key in keys else check_key(queue, put)
+        if dedup_result is not None:
+            if dedup_result[0] != OK:
+                return dedup_result
+            continue
+        if isinstance(put, PutLabelled) and put.once_for_ms:
+            dedup_keys += 1
+            if not queue.has_room_for_keys(dedup_keys):
+                return _TOO_MANY_KEYS
+        if queue.putters or not queue.has_room(len(put.values), options, ready, delayed):
+            return FULL
+        ready += 0 if put.delay_ms else len(put.values)
+        delayed += len(put.values) if put.delay_ms else 0
+        keys |= set() if put.key is None else {put.key}
+    return None
+
+
+def _precheck_put_alone(kind: ObjectKind[Queue], put: Put) -> Result | None:
+    """Apply the rule of cluster version 2, which measures capacity by the queue's current options."""
+    queue = kind.table.get(put.name)
+    rejection = check_request(kind, put.name, put.options, len(put.values))
+    if rejection is not None or queue is None:
+        return rejection
+    dedup_result = check_key(queue, put)
+    if dedup_result is not None:
+        return None if dedup_result[0] == OK else dedup_result
+    return None if not queue.putters and queue.has_room(len(put.values)) else FULL
