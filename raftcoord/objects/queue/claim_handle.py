@@ -1,7 +1,7 @@
-"""An item of a queue that a client works on, for asyncio.
+"""The asyncio `Claim`, a queue item reserved for one consumer, and the worker loop that yields claims.
 
 Invariants:
-  1. A claim takes one item at most, and ends once: by `ack`, by `nack`, or with its session.
+  1. A claim takes at most one item, and ends exactly once: by `ack`, by `nack` or with its session.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ logger = get_logger(__name__)
 
 
 class Source(NamedTuple):
-    """What a claim needs of the handle of a queue."""
+    """The parts of a queue handle that a claim needs."""
 
     name: Name
     key: bytes
@@ -61,7 +61,7 @@ class Source(NamedTuple):
 async def request_claims(
     handle: Handle, sources: Sequence[Source], count: int, timeout: Timeout
 ) -> list[Claimed]:
-    """Claim items of these queues; each must be given to a `Claim` before anything else is awaited."""
+    """Send a `ClaimMany`. The caller must hand each result to a `Claim` before it awaits anything else."""
     options = [as_timed_options(source.options.__enter__()) for source in sources]
     operation = ClaimMany([source.key for source in sources], count, options if any(options) else [])
     result = await handle._call(operation, timeout)
@@ -71,14 +71,14 @@ async def request_claims(
 
 
 def describe_queues(sources: Sequence[Source]) -> str:
-    """Return what messages call these queues."""
+    """Describe the queues for error messages."""
     if len(sources) == 1:
         return f"queue {sources[0].name!r:.200}"
     return f"the group of queue {sources[0].name!r:.200} and {len(sources) - 1} more"
 
 
 def check_options_conflict(sources: Sequence[Source], code: int, payload: Any) -> None:
-    """Learn from an answer that is not OK. Raises InconsistentOptions if the options are the reason."""
+    """Pass an error response to the queues' declared options. Raises InconsistentOptions on a conflict."""
     if code == Code.CONFLICT and len(sources) > 1:
         sources = [sources[payload[2]]]
     for source in sources:
@@ -92,9 +92,10 @@ async def claim_many(
     timeout: Timeout,
     on_lost: Callable[[], object] | None,
 ) -> list[Claim[Any]]:
-    """Return claims that have begun; see `Queue.claim_many`."""
+    """Implement `Queue.claim_many`: return claims that already hold their items."""
     if on_lost is not None:
-        check_function(on_lost, "on_lost")  # later, the items would be held by nobody
+        # Check first: failing after the request would leave the items claimed with no handle.
+        check_function(on_lost, "on_lost")
     claims: list[Claim[Any]] = []
     for claimed in await request_claims(handle, sources, checked_count(count, CLAIMED_MAX, "count"), timeout):
         claim: Claim[Any] = Claim(handle.client, (sources[claimed[0]],), timeout, on_lost)
@@ -105,16 +106,16 @@ async def claim_many(
 
 @public("raftcoord.aio")
 class Claim(LeaseHandle, Generic[T]):
-    """The first item of a queue, held until it is acknowledged or put back; see `Queue.claim`.
+    """A queue item reserved for this client until it is acknowledged or requeued; see `Queue.claim`.
 
-    Its `name` is that of the queue which the item is from.
+    `name` is the name of the queue that the item came from.
     """
 
     KIND: ClassVar[str] = "queue"
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = dict.fromkeys(
         (ClaimItem, ClaimLabelled, ClaimMany), "stayed empty"
     )
-    ERRORS: ClassVar[Errors] = {Code.NOT_HOLDER: (QueueClosed, "was closed, and its claims are void")}
+    ERRORS: ClassVar[Errors] = {Code.NOT_HOLDER: (QueueClosed, "was closed, which voided its claims")}
 
     def __init__(
         self,
@@ -123,21 +124,21 @@ class Claim(LeaseHandle, Generic[T]):
         timeout: Timeout,
         on_lost: Callable[[], object] | None,
     ) -> None:
-        # Not the constructor of the base: the queue has checked and packed its name already.
+        # Skip the base constructor: the queue has already validated and packed the name.
         self._client = client
         self._timeout = timeout
         self._on_lost = on_lost
         self._bind_sources(sources)
-        self._loop: ClaimLoop[T] | None = None  # which waits for the acknowledgement, if its block does not
+        self._loop: ClaimLoop[T] | None = None  # set if the loop, not the block, awaits the acknowledgement
         self._item: tuple[bytes, int, bytes | None] | None = None
         self._hold: Hold | None = None
         self._is_acquiring = False
-        self.last_error_code: int | None = None  # the last code other than OK; in an outage there is none
+        self.last_error_code: int | None = None  # stays None if no replica responds
 
     def _bind_sources(self, sources: Sequence[Source]) -> None:
         self._sources = sources
         self._name, self._key, _, self._unpack = sources[0]
-        self._holdings = Holdings(f"a claim of {self._what}", self._on_lost)  # not the queue is lost
+        self._holdings = Holdings(f"a claim of {self._what}", self._on_lost)  # errors name the claim
 
     @property
     def _what(self) -> str:
@@ -148,11 +149,11 @@ class Claim(LeaseHandle, Generic[T]):
         return f"<aio.Claim {self._name!r} {state}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        raise TypeError("a claim belongs to the client that made it, and cannot be pickled")
+        raise TypeError("a claim cannot be pickled: it belongs to the client that acquired it")
 
     @property
     def fence(self) -> int:
-        """The number of the claim: larger than that of every earlier grant of anything in the store.
+        """The claim's fencing token, which is larger than every token that the store issued earlier.
 
         Raises:
             NotHolder: the claim has no item yet, or has ended.
@@ -162,40 +163,40 @@ class Claim(LeaseHandle, Generic[T]):
 
     @property
     def value(self) -> T:
-        """The item."""
+        """The item's value."""
         value: T = self._unpack(self._content()[0])
         return value
 
     @property
     def deliveries(self) -> int:
-        """How often the item has been delivered, this time included."""
+        """How many times the item has been delivered, including this delivery."""
         return self._content()[1]
 
     @property
     def headers(self) -> dict[str, str]:
-        """The `headers` with which the item was put; an empty dict if there were none."""
+        """The `headers` passed to `put`; an empty dict if there were none."""
         packed = self._content()[2]
         headers: dict[str, str] = {} if packed is None else unpack_value(packed)
         return headers
 
     async def ack(self, timeout: Timeout = None) -> None:
-        """Acknowledge the item: it is done, and removed for good.
+        """Acknowledge the item, which removes it permanently.
 
         Raises:
-            NotHolder: the claim has ended before.
-            LockLost: the client's session ended, and the item returned to the queue.
-            QueueClosed: the queue was closed, and its items were removed.
-            OutcomeUnknown: the call timed out; the client repeats it in the background.
+            NotHolder: the claim has already ended.
+            LockLost: the client's session ended, and the item was requeued.
+            QueueClosed: the queue was closed, which removed its items.
+            OutcomeUnknown: the call timed out; the client keeps retrying it in the background.
         """
         await self._end(lambda fence: Ack(self._key, fence), timeout)
 
     async def nack(self, delay: Timeout = None, timeout: Timeout = None) -> None:
-        """Put the item back: it returns to the head of the queue after a delay. Raises: as `ack`.
+        """Requeue the item at the head of the queue after a delay. Raises the same errors as `ack`.
 
-        Items that have returned stand there in the order in which they first came.
+        Requeued items keep their original order.
 
         Args:
-            delay: None takes the `retry_delay` of the queue, doubled with each delivery; 0 is at once.
+            delay: None uses the queue's `retry_delay`, doubled with each delivery; 0 requeues immediately.
         """
         delay_ms = None if delay is None else parse_delay_ms(delay, what="delay")
         await self._end(lambda fence: Nack(self._key, fence, delay_ms), timeout)
@@ -214,18 +215,18 @@ class Claim(LeaseHandle, Generic[T]):
         await self._exit(self._hold, error)
 
     def guard(self) -> Guard[Claim[T]]:
-        """Like the claim itself, for a block that must stop as soon as the claim is lost.
+        """Return a context manager that works like the claim, but stops its block if the claim is lost.
 
-        When the claim is lost, the task inside the block is cancelled, and the block raises `LockLost`.
+        The task inside the block is then cancelled, and the block raises `LockLost`.
         """
         return Guard(self, self._enter)
 
     async def _enter(self) -> Hold:
         await self._acquire_item()
-        return self._holdings.current(self._hold)  # raises if the claim has ended: nobody holds the item
+        return self._holdings.current(self._hold)  # raises if the claim has already ended
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
-        if hold in tuple(self._holdings):  # else `ack` or `nack` was called inside the block
+        if hold in tuple(self._holdings):  # otherwise the block has called `ack` or `nack`
             await super()._exit(hold, error)
 
     def _content(self) -> tuple[bytes, int, bytes | None]:
@@ -237,7 +238,7 @@ class Claim(LeaseHandle, Generic[T]):
         if self._item is not None:
             return
         if self._is_acquiring:
-            raise RuntimeError("another task awaits this claim already: make a claim for each task")
+            raise RuntimeError("another task is already awaiting this claim; create one claim per task")
         self._is_acquiring = True
         try:
             self._set_item(*await self._take())
@@ -261,7 +262,7 @@ class Claim(LeaseHandle, Generic[T]):
             if version is None or version >= ITEM_HEADERS_SINCE:
                 try:
                     return await self._call(ClaimLabelled(self._key, options), deadline.left_s())
-                except UnsupportedVersion:  # then no item has headers
+                except UnsupportedVersion:  # such a cluster has no items with headers
                     self.last_error_code = None
             return await self._call(ClaimItem(self._key, options), deadline.left_s())
 
@@ -288,7 +289,7 @@ class Claim(LeaseHandle, Generic[T]):
 
 
 class ClaimLoop(Generic[T]):
-    """Makes the claims of `Queue.claims`, one after the other."""
+    """The worker loop behind `Queue.claims`, including pipelined acknowledgements."""
 
     def __init__(
         self,
@@ -305,17 +306,17 @@ class ClaimLoop(Generic[T]):
         self._on_lost = on_lost
         self._ack_with_next = ack_with_next
         self._last: Claim[T] | None = None
-        self._acks: set[asyncio.Task[None]] = set()  # under way
-        self._failure: RaftcoordError | None = None  # of the first one that failed
+        self._acks: set[asyncio.Task[None]] = set()  # in flight
+        self._failure: RaftcoordError | None = None  # the first failed acknowledgement
 
     def __repr__(self) -> str:
         return f"<ClaimLoop of {self._handle!r} acks={len(self._acks)}>"
 
     async def next(self) -> Claim[T] | None:
-        """Return a claim that has begun, or None if the loop ends."""
+        """Return the next claim, which already holds its item, or None if the loop has ended."""
         claim = None
         if self._acks and self._failure is None:
-            # It does not wait: if an acknowledgement fails, the caller would not learn of it meanwhile.
+            # Do not block yet: waiting for an item would hide a failed acknowledgement from the caller.
             with contextlib.suppress(CallTimeout, SessionLost):
                 claim = await self._claim(0)
             if claim is None and self._acks:
@@ -332,30 +333,30 @@ class ClaimLoop(Generic[T]):
 
     async def _wait(self) -> Claim[T] | None:
         if self._last is not None and self._last.last_error_code == Code.NOT_HOLDER:
-            return None  # the queue was closed while its client worked; another wait would be for a new queue
+            return None  # the queue was closed during the last claim; waiting again would recreate it
         deadline = self._handle._deadline(self._timeout)
         while True:
             claim = self._claim(deadline.left_s())
             try:
                 return await claim
             except (CallTimeout, QueueClosed):
-                if claim.last_error_code is None:  # then nobody knows whether there are items
+                if claim.last_error_code is None:  # no response, so the queue may not be empty
                     raise
                 return None
-            except SessionLost:  # while it waited: there was no item to lose
+            except SessionLost:  # no item was held, so retry in a new session
                 if self._handle.client.closed:
                     raise
 
     async def start_ack(self, claim: Claim[T]) -> None:
-        """Send the acknowledgement of a claim, and do not wait for the answer."""
+        """Send a claim's acknowledgement without waiting for the response."""
         task = self._handle.client.core.background.start(self._ack(claim))
         self._acks.add(task)
         task.add_done_callback(self._acks.discard)
-        await asyncio.sleep(0)  # the call begins: a client that is closed next waits for it
+        await asyncio.sleep(0)  # let the call start, so that closing the client waits for it
 
     async def _ack(self, claim: Claim[T]) -> None:
         try:
             await claim.ack()
-        except RaftcoordError as error:  # logged as well: the caller may have left the loop
+        except RaftcoordError as error:  # also log it, since the caller may have left the loop
             logger.warning("release_failed object=%s error=%r", claim._what, error)
             self._failure = self._failure or error

@@ -1,4 +1,4 @@
-"""Several queues from which one call claims, for asyncio."""
+"""The asyncio `QueueGroup`, which claims from several queues with one call."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from raftcoord.protocol.values import Name
 
 @public("raftcoord.aio")
 class QueueGroup(Handle, Generic[T]):
-    """Claims from several queues with one call, which waits in the line of each.
+    """A set of queues that a worker claims from with a single blocking call.
 
-    The item with the highest priority goes first. Of equal ones, that of the queue that is named first does.
-    `Claim.name` says which queue an item is from. The group itself is nothing in the store.
+    The item with the highest priority is delivered first. Ties go to the queue listed first. `Claim.name`
+    identifies the queue that an item came from. The group exists only in the client.
 
-    It needs `raftcoord upgrade` first; else its calls raise `UnsupportedVersion`.
+    Calls raise `UnsupportedVersion` before cluster version 3; run `raftcoord upgrade`.
 
     Args:
-        queues: 1 to 256 queues, or their names. The options and the type of a `Queue` count here, too.
-        client: the client to use, which is also that of the queues; None takes the current one.
+        queues: 1 to 256 queues or queue names. The options and `type` of a `Queue` apply here too.
+        client: the client to use, which the queues must share; None uses the current client.
     """
 
     KIND: ClassVar[str] = "queue"
@@ -41,25 +41,31 @@ class QueueGroup(Handle, Generic[T]):
 
     def __init__(self, queues: Iterable[Queue[T] | Name], client: Client | None = None) -> None:
         if isinstance(queues, str | bytes) or not isinstance(queues, Iterable):
-            raise TypeError(f"give several queues, such as a list, not a single {type(queues).__qualname__}")
+            raise TypeError(
+                f"queues must be a list or other iterable, not a single {type(queues).__qualname__}"
+            )
         self._queue_arguments = list(queues)
         if not 1 <= len(self._queue_arguments) <= GROUP_QUEUES_MAX:
-            raise ValueError(f"a group has 1 to {GROUP_QUEUES_MAX} queues, not {len(self._queue_arguments)}")
+            raise ValueError(
+                f"a group must have 1 to {GROUP_QUEUES_MAX} queues, not {len(self._queue_arguments)}"
+            )
         given: list[Any] = [
             getattr(entry, "_aio", entry) for entry in self._queue_arguments
-        ]  # that of threads has one
+        ]  # unwrap synchronous queues
         if None in given:
-            raise TypeError("a group takes queues or their names, and None is neither")
+            raise TypeError("a group takes queues or queue names, not None")
         super().__init__(given[0].name if isinstance(given[0], Queue) else given[0], client)
         handles = [
             entry if isinstance(entry, Queue) else Queue(entry, client=self._client) for entry in given
         ]
         for queue in handles:
             if queue.client is not self._client:
-                raise ValueError(f"{queue._what} belongs to another client than the group: give both client=")
+                raise ValueError(
+                    f"{queue._what} uses a different client than the group; pass the same client= to both"
+                )
         self._sources = tuple(queue._sources[0] for queue in handles)
         if len({source.key for source in self._sources}) < len(handles):
-            raise ValueError("a group has each queue once")
+            raise ValueError("a group cannot contain the same queue twice")
 
     def __repr__(self) -> str:
         return f"<aio.QueueGroup {self.names!r:.200} {self._client!r}>"
@@ -77,17 +83,17 @@ class QueueGroup(Handle, Generic[T]):
 
     @property
     def names(self) -> list[Name]:
-        """The names of the queues, in their order."""
+        """The queue names, in the order given."""
         return [source.name for source in self._sources]
 
     def claim(self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None) -> Claim[T]:
-        """Reserve the first item of all queues; see `Queue.claim`. QueueClosed if one of them is closed."""
+        """Like `Queue.claim`, across all the queues. Raises `QueueClosed` if any of them is closed."""
         return Claim(self._client, self._sources, timeout, on_lost)
 
     async def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
     ) -> list[Claim[T]]:
-        """Wait for an item, and claim up to `count` of all queues, in their order; see `Queue.claim_many`."""
+        """Like `Queue.claim_many`: wait for an item, then claim up to `count` across all the queues."""
         return await claim_many(self, self._sources, count, timeout, on_lost)
 
     async def claims(
@@ -97,7 +103,7 @@ class QueueGroup(Handle, Generic[T]):
         on_lost: Callable[[], object] | None = None,
         ack_with_next: bool = False,
     ) -> AsyncIterator[Claim[T]]:
-        """Iterate over claims of all queues; see `Queue.claims`. It ends when one of them is closed."""
+        """Like `Queue.claims`, across all the queues. The loop ends when any of them is closed."""
         loop = ClaimLoop[T](self, self._sources, timeout, on_lost, ack_with_next=ack_with_next)
         while (claim := await loop.next()) is not None:
             yield claim

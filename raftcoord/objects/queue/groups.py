@@ -1,11 +1,15 @@
-"""Claims from several queues with one wait, and whose turn it is. The other rules are in `state.py`.
+"""Multi-queue claims (`ClaimMany`), and the order in which their waiters are served.
+
+The rules for single queues are in `state.py`.
 
 Invariants:
-  1. Such a wait stands in the line of each of its queues, and leaves all of them at once. It takes only from
-     those where it is the first. Snapshots have it in its first queue, and its numbers in the others.
-  2. If a command changes several queues, the older of two waits in a line is served first. So the younger one
-     chooses among all that is left. Putters follow when no getter can be served, by the name of the queue.
-  3. `places` has a bound, because one command may end all these waits.
+  1. A multi-queue wait is in the wait queue of each of its queues, and leaves all of them at once. It takes
+     items only from queues where it is the first waiter. A snapshot stores it in its first queue, and a
+     reference (session, sequence) in the others.
+  2. If a command changes several queues, the older of two waits that share a wait queue is served first, and
+     the younger chooses among everything that is left. Putters are served, in order of queue name, when no
+     getter can be.
+  3. `slots_used` is bounded, because a single command may complete all of these waits.
 """
 
 from __future__ import annotations
@@ -28,19 +32,19 @@ from raftcoord.objects.queue.queue import Queue
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX
 
-PLACES_MAX: Final = 12_000  # of all waits for several queues together; see `resolve_addresses`
-_WAITER_REF_BYTES: Final = 3 * SLOT_BYTES  # in another line than the first: [session, sequence] in a list
+PLACES_MAX: Final = 12_000  # total `slot_cost` of all multi-queue waits
+_WAITER_REF_BYTES: Final = 3 * SLOT_BYTES  # a [session, sequence] reference in a queue other than the first
 _TOO_MANY_GROUP_WAITS: Final[Result] = (int(Code.LIMIT), "too many calls wait for several queues")
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
 
 
 def slot_cost(operation: Any) -> int:
-    """Return what a wait counts for: its queues and four more, as it costs to end it; 0 with one queue."""
+    """Return the cost of completing a wait: its number of queues plus four, or 0 for a single queue."""
     return len(operation.names) + 4 if len(operation.names) > 1 else 0
 
 
 class QueueOperations(Protocol):
-    """What is done with one queue; see `Queues`."""
+    """The single-queue operations that `Groups` needs; implemented by `Queues`."""
 
     def open_and_mark_used(self, name: bytes, declared: Options | None) -> Queue: ...
     def can_claim(self, queue: Queue) -> bool: ...
@@ -52,11 +56,11 @@ class QueueOperations(Protocol):
 
 
 class Groups:
-    """Applies `ClaimMany`, and serves all waits for queues while one of them is for several.
+    """Applies `ClaimMany`, and serves the waiters of all queues while any multi-queue wait exists.
 
     Attributes:
-        places: see `PLACES_MAX`.
-        changed: amid a command: the queues that are still to be settled.
+        slots_used: the total `slot_cost` of the current waits; at most `PLACES_MAX`.
+        changed: the queues that the current command has changed and `serve` has yet to process.
     """
 
     def __init__(self, kind: ObjectKind[Queue], queues: QueueOperations) -> None:
@@ -70,7 +74,7 @@ class Groups:
         self._to_restore: list[tuple[Waiters, tuple[int, int]]] = []
 
     def __repr__(self) -> str:
-        return f"<Groups places={self.slots_used}>"
+        return f"<Groups slots_used={self.slots_used}>"
 
     def claim(self, session: Session, sequence: int, operation: ClaimMany) -> Result:
         existing = list(map(self._table.get, operation.names))
@@ -119,9 +123,9 @@ class Groups:
     def grant_claim(
         self, ready: list[tuple[int, Queue]], session: Session, sequence: int, count: int
     ) -> list[Any]:
-        """Claim the first items of these queues, each with its place among the names; return the answer."""
+        """Claim up to `count` items from `ready`, pairs of (index in `names`, queue). Return the payload."""
         if count > 1 and not self._context.can_hold(session, CLAIMED_MAX):
-            count = 1  # for which the session had room when it asked
+            count = 1  # only one hold was checked when the request arrived
         heads = [(-queue.items.priority, index, queue) for index, queue in ready]
         heapq.heapify(heads)
         claimed_items: list[Any] = []
@@ -139,7 +143,7 @@ class Groups:
                 heapq.heappush(heads, (-queue.items.priority, index, queue))
         return claimed_items
 
-    # Waiting.
+    # Wait registration.
 
     def _register(self, session: Session, sequence: int, operation: ClaimMany) -> Result:
         first, *others = map(self._table.__getitem__, operation.names)
@@ -152,7 +156,7 @@ class Groups:
         return WAITING
 
     def dequeue(self, waiter: Waiter) -> Waiters:
-        """Remove a wait from the lines of its other queues; return that of its first one."""
+        """Remove a waiter from all its queues but the first, and return the first queue's getters."""
         assert isinstance(waiter.operation, ClaimMany)
         first, *others = map(self._table.__getitem__, waiter.operation.names)
         key = waiter.session, waiter.sequence
@@ -165,7 +169,7 @@ class Groups:
         self._mark_changed(first)
         return first.getters
 
-    # Serving.
+    # Serving waiters.
 
     def _mark_changed(self, queue: Queue) -> None:
         if queue not in self.changed:
@@ -175,14 +179,14 @@ class Groups:
             self._to_serve.append(queue)
 
     def mark_changed(self, names: Iterable[bytes]) -> None:
-        """These queues have changed, and are served next: together, if a wait may be for several of them."""
+        """Record changed queues so that `serve` handles them together, if a multi-queue wait may exist."""
         if self.slots_used or self.changed:
             for queue in map(self._table.get, names):
                 if queue is not None:
                     self._mark_changed(queue)
 
     def serve(self) -> None:
-        """Serve the waits of all queues that have changed, and settle these."""
+        """Serve the waiters of all changed queues, then drop each queue or mark it idle as needed."""
         queues, stack = self._queues, self._to_serve
         with_putters: list[bytes] = []
         while stack or with_putters:
@@ -199,7 +203,7 @@ class Groups:
             queues.drop_or_mark_idle(queue)
 
     def _serve_first(self, queue: Queue) -> None:
-        """Serve the first getter of a queue, unless older ones in its other queues must be served before."""
+        """Serve a queue's first getter, unless older waiters in its other queues go first (invariant 2)."""
         waiter = queue.first_getter
         operation = waiter.operation
         if not isinstance(operation, ClaimMany) or len(operation.names) == 1:
@@ -222,17 +226,17 @@ class Groups:
     # Snapshots.
 
     def restore_getters(self, queue: Queue, encoded: list[Any]) -> None:
-        """Register the getters of a queue anew, in order; `restored` must follow."""
+        """Restore a queue's getters in order. `on_restored` must follow once all queues are decoded."""
         for stored in encoded:
             if len(stored) > 2:
                 self._kind.restore_waiters(queue.getters, queue.name, [stored])
-            else:  # its first queue may come later
+            else:  # a reference: the wait's first queue may not be decoded yet
                 session, sequence = stored
                 queue.getters[session, sequence] = stored
                 self._to_restore.append((queue.getters, (session, sequence)))
 
     def on_restored(self) -> None:
-        """All queues are there: put the waits into the lines of their other queues."""
+        """Replace the references left by `restore_getters` with their waiters, and recount the slots."""
         for getters, (session, sequence) in self._to_restore:
             getters[session, sequence] = self._context.sessions[session].waits[sequence]
         waits = {getters[key] for getters, key in self._to_restore}

@@ -1,4 +1,4 @@
-"""A queue shared by all clients, for asyncio."""
+"""The asyncio `Queue`: a distributed work queue."""
 
 from __future__ import annotations
 
@@ -57,38 +57,44 @@ from raftcoord.protocol.values import VALUE_BYTES_MAX, Name, pack_value
 
 logger = get_logger(__name__)
 
-_JOIN_PAUSE_S: Final = 0.05  # doubled with each look
+_JOIN_PAUSE_S: Final = 0.05  # doubles after each poll
 _JOIN_PAUSE_S_MAX: Final = 1.0
 
 
-_ENVELOPE_BYTES: Final = 64 * 1024  # sequence, acked, name and the lengths of the items
+_ENVELOPE_BYTES: Final = 64 * 1024  # reserved in a frame for the sequence, `acked`, the name and other fields
 _ITEM_HEADER_BYTES: Final = 5
 
 
 @public("raftcoord.aio")
 class Queue(TypedHandle[T]):
-    """A first-in-first-out queue. Each item goes to one `get`, and waiting calls are served in their order.
+    """A distributed FIFO work queue. Each item goes to one consumer, and blocked calls are served in order.
 
-    If a client crashes before it confirms an item, the item returns to the head of the queue.
+    `claim` gives at-least-once delivery, so handlers must be idempotent. `get` removes an item without an
+    acknowledgement; the item is requeued at the head only if the client crashes before confirming that it
+    arrived.
 
-    The options belong to the queue, and not to this object. None takes what the queue has. The first program
-    that gives an option sets it, also for a queue that exists. If another program gives another value, its
-    first `put`, `get` or `claim` raises `InconsistentOptions`. `configure` changes options for all programs.
+    Options are stored with the queue in the cluster, and None accepts the queue's current value. The first
+    client to pass an option sets it, even if the queue already exists. A client that passes a different value
+    gets `InconsistentOptions` from its first `put`, `get` or `claim`. Use `configure` to change an option for
+    all clients.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        maxsize: how many items fit; 0 for no bound, as in a new queue. Items with which a `get` of several
-            waits for more do not count.
-        client: the client to use; None takes the current one.
-        retry_delay: how long an item waits after its first failed delivery, doubled with each further one, up
-            to 5 minutes; 1 s in a new queue. With 0 it returns at once: one worker then gets all in order.
-        deliveries_max: how often `claim` delivers one item at most; 0 for no bound, as in a new queue.
-        dead_letter: name of the queue for items that were delivered `deliveries_max` times and never
-            acknowledged. Without one they are dropped. The queue needs a `deliveries_max` for it, from this
-            program or from one before it; else the first call raises `InconsistentOptions`.
-        unused_ttl: the queue is removed with its items if for so long nobody waited for an item, held a
-            claim, or called `get`, `claim` or `configure`; 0 for never, as in a new queue. A `put` is no
-            use, but if it makes the queue, that time begins.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        maxsize: capacity in items; 0, the default for a new queue, is unbounded. Items do not count while a
+            `get(batch=n)` is waiting for the rest of their batch.
+        client: the client to use; None uses the current client.
+        retry_delay: the delay before a failed item is redelivered; 1 s for a new queue. It doubles with each
+            failure, up to 5 minutes. With 0, a single worker processes items strictly in order.
+        deliveries_max: how many times `claim` may deliver an item; 0, the default for a new queue, is
+            unlimited.
+        dead_letter: the name of the dead-letter queue, which receives items that were delivered
+            `deliveries_max` times without an acknowledgement. Without one, such items are dropped. Requires
+            `deliveries_max`, passed here or already set; otherwise the first call raises
+            `InconsistentOptions`.
+        unused_ttl: delete the queue and its items after it has been idle this long; 0, the default for a new
+            queue, means never. A queue is idle while no client waits for an item, holds a claim, or calls
+            `get`, `claim` or `configure`. `put` does not reset the timer, which starts when the queue is
+            created.
         type: the type of the items, such as `str` or a dataclass; see `Variable`.
     """
 
@@ -114,8 +120,8 @@ class Queue(TypedHandle[T]):
         options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
         if dead_letter is not None and deliveries_max == 0:
             raise ValueError(
-                "dead_letter gets the items that were delivered deliveries_max times: give both, such as "
-                "deliveries_max=5"
+                "dead_letter would receive nothing with deliveries_max=0 (unlimited); pass a limit "
+                "such as deliveries_max=5"
             )
         self._arguments: dict[str, Any] = {
             "maxsize": maxsize,
@@ -134,7 +140,7 @@ class Queue(TypedHandle[T]):
 
     @property
     def maxsize(self) -> int | None:
-        """The `maxsize` that this program gave; None takes what the queue has."""
+        """The `maxsize` passed to this handle; None if it accepts the queue's current value."""
         maxsize: int | None = self._arguments["maxsize"]
         return maxsize
 
@@ -152,16 +158,16 @@ class Queue(TypedHandle[T]):
         unused_ttl: Timeout = None,
         timeout: Timeout = None,
     ) -> None:
-        """Change options of the queue for all programs; None leaves an option as it is.
+        """Change the queue's options for all clients. None leaves an option unchanged.
 
-        Clients that have used the queue before go on, whatever they gave. Items that are in the queue or
-        claimed stay. The delay of an item that waits already does not change.
+        Clients that already use the queue keep working, even if they passed the old value. Waiting and
+        claimed items are kept, and delayed items keep their due times.
 
         Args:
-            timeout: bound on the call; None takes the client's own.
+            timeout: time limit for the call; None uses the client's timeout.
 
         Raises:
-            CallTimeout: the call timed out, and had no effect.
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         options = parse_options(maxsize, retry_delay, deliveries_max, dead_letter, unused_ttl)
@@ -188,30 +194,31 @@ class Queue(TypedHandle[T]):
         headers: Mapping[str, str] | None = None,
         ttl: Timeout = None,
     ) -> bool:
-        """Append an item; wait while the queue is full. Return True, or False if an item with the key waits.
+        """Append an item, waiting while the queue is full. Return True, or False if `key` is a duplicate.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
-            delay: the item joins the end of the line after this time. It counts for `maxsize` at once. If the
-                call had to wait for room, the time begins then.
-            key: puts the item only if no item with this key waits in the queue. An item that is claimed, or
-                that somebody got, does not count, until it returns. Items that return are never dropped.
-            priority: 0 to 9. Items with a higher one are taken first, those with the same one in their order.
-            once_for: the key also counts while somebody works on the item, and for so long after it is done,
-                such as "24h". If the item becomes a dead letter or is dropped, you may put it again at once.
-            headers: a few texts for who claims the item, such as the context of OpenTelemetry; see
-                `Claim.headers`.
-            ttl: the item is dropped if it still waits so long after it joined the line. It does not expire
-                while it is claimed, but is dropped if it would return after that time.
+            timeout: how long to wait for capacity; None waits indefinitely, 0 does not wait.
+            delay: the item joins the tail this long after the queue accepts it. It counts toward `maxsize`
+                immediately.
+            key: deduplication key: skip the put if an item with this key is waiting. An item taken by `get`
+                or `claim` does not count until it is requeued. Requeued items are never dropped as
+                duplicates.
+            priority: 0 to 9. Higher priorities are delivered first; each priority is FIFO.
+            once_for: deduplication window, such as "24h": `key` stays reserved while the item is processed,
+                and for this long afterwards. It is released early if the item is dead-lettered or dropped.
+            headers: string metadata for `Claim.headers`, such as an OpenTelemetry trace context.
+            ttl: drop the item if it is still waiting this long after it became available. A claimed item does
+                not expire, but is dropped if it would be requeued after its TTL.
 
         Raises:
-            TypeError: a value of this type cannot be stored.
-            ValueTooLarge: it is over 1 MiB, or the headers are over 16 KiB.
-            LimitReached: the queue has 1,000,000 keys with `once_for` already.
-            UnsupportedVersion: `priority`, `once_for`, `headers` and `ttl` need `raftcoord upgrade` first.
-            CallTimeout: the queue stayed full; the item is not in it.
-            OutcomeUnknown: the call timed out after it was sent; the item may be in the queue.
-            QueueClosed: the queue was closed while the call waited.
+            TypeError: the value's type cannot be serialized.
+            ValueTooLarge: the value exceeds 1 MiB, or the headers exceed 16 KiB.
+            LimitReached: the queue already has 1,000,000 `once_for` keys.
+            UnsupportedVersion: the cluster version is too old for `priority`, `once_for`, `headers` or `ttl`;
+                run `raftcoord upgrade`.
+            CallTimeout: the queue stayed full; the item was not enqueued.
+            OutcomeUnknown: the call timed out after it was sent; the item may have been enqueued.
+            QueueClosed: the queue was closed while the call was waiting.
         """
         with self._declared_options as options:
             operation = put_operation(
@@ -237,11 +244,11 @@ class Queue(TypedHandle[T]):
         headers: Mapping[str, str] | None = None,
         ttl: Timeout = None,
     ) -> None:
-        """Append several items, all or none, next to each other. Otherwise like `put`.
+        """Append several items atomically and contiguously. Otherwise the same as `put`.
 
         Raises:
-            TypeError: `values` is a single str or bytes, or a value cannot be stored.
-            ValueTooLarge: more than 10 000 items, more than fit into the queue, or 8 MiB together.
+            TypeError: `values` is a single str or bytes, or a value cannot be serialized.
+            ValueTooLarge: the batch exceeds 10,000 items, 8 MiB or the queue's `maxsize`.
         """
         blobs = pack_items(values, self._pack)
         with self._declared_options as options:
@@ -258,19 +265,22 @@ class Queue(TypedHandle[T]):
     @overload
     async def get(self, timeout: Timeout = None, *, batch: int) -> list[T]: ...
     async def get(self, timeout: Timeout = None, batch: bool | int = False) -> Any:
-        """Remove the first item and return it; wait until there is one. Delayed items count when due.
+        """Remove and return the first item, waiting until one is available.
+
+        The item is lost if the caller crashes while processing it; use `claim` for at-least-once delivery. A
+        delayed item becomes available when it is due.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
-            batch: False for one item. A number n: wait until there are n items, and return them as a list.
-                True: return a list of all present items, without waiting for more; the timeout bounds the
-                call, and None takes the client's own. More than 10 000 items or about 3 MiB come in several
-                parts. If the call times out, it returns the parts that it has. In asyncio, a cancellation
-                loses them.
+            timeout: None waits indefinitely, 0 does not wait.
+            batch: False returns one item. A number n waits for n items and returns them as a list. True
+                returns a list of all available items without waiting; `timeout` then limits the call, and
+                None uses the client's timeout. More than 10,000 items or about 3 MiB take several requests.
+                If a later request fails or times out, the items fetched so far are returned; in asyncio,
+                cancellation loses them.
 
         Raises:
-            CallTimeout: there were too few items; none is removed.
-            QueueClosed: the queue was closed while the call waited.
+            CallTimeout: too few items were available; none was removed.
+            QueueClosed: the queue was closed while the call was waiting.
         """
         count = item_count(batch)
         if count == ALL:
@@ -280,15 +290,17 @@ class Queue(TypedHandle[T]):
                 blobs = await self._call(get_operation(self._key, count, options), timeout)
             except CallTimeout as error:
                 if batch is False and type(timeout) is int and timeout > 1:
-                    error.add_note(f"{timeout} is the timeout: get(batch={timeout}) takes {timeout} items.")
+                    error.add_note(
+                        f"The timeout was {timeout}. For {timeout} items, call get(batch={timeout})."
+                    )
                 raise
         return unpack_item(self._unpack, blobs[0]) if batch is False else unpack_all(self._unpack, blobs)
 
     async def get_nowait(self) -> T:
-        """Remove the first item and return it, without waiting.
+        """Remove and return the first item without waiting.
 
         Raises:
-            queue.Empty: there is none.
+            queue.Empty: no item is available.
         """
         with self._declared_options as options:
             operation = get_operation(self._key, 1, options, wait=False)
@@ -300,26 +312,26 @@ class Queue(TypedHandle[T]):
         return unpack_item(self._unpack, payload[0])
 
     async def join(self, timeout: Timeout = None) -> None:
-        """Wait until every item is done: none waits in the queue, and each claim was acknowledged.
+        """Wait until the queue is empty and every claim has been acknowledged.
 
-        It looks about once a second. So it may miss a moment in which the queue was empty.
+        Polls about once a second, so it can miss a queue that is only briefly empty.
 
         Args:
-            timeout: None waits for ever.
+            timeout: None waits indefinitely.
 
         Raises:
-            CallTimeout: some items were not done in time.
+            CallTimeout: items were still unfinished when the timeout expired.
         """
         deadline, pause_s = self._deadline(timeout), _JOIN_PAUSE_S
         while await self._call(Unfinished(self._key), deadline.left_s()):
             left_s = deadline.left_s()
             if left_s == 0:
-                raise self._timeout_error("has items that are not done", timeout)
+                raise self._timeout_error("did not finish all its items", timeout)
             await asyncio.sleep(pause_s if left_s is None else min(pause_s, left_s))
             pause_s = min(2 * pause_s, _JOIN_PAUSE_S_MAX)
 
     async def _drain(self, timeout: Timeout) -> list[T]:
-        """Remove all present items, in as many calls as that needs."""
+        """Remove and return all available items, using as many requests as necessary."""
         deadline = self._deadline(timeout)
         items: list[bytes] = []
         while True:
@@ -331,45 +343,46 @@ class Queue(TypedHandle[T]):
                 if not items:
                     raise
                 logger.warning("drain_incomplete queue=%r items=%d error=%r", self._name, len(items), error)
-                break  # they have left the queue, and an exception would lose them
+                break  # the fetched items have left the queue, so raising would lose them
             items += blobs
             if not may_have_more(blobs):
                 break
         return unpack_all(self._unpack, items)
 
     def claim(self, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None) -> Claim[T]:
-        """Reserve the first item while you work on it: `async with queue.claim() as claim: …`.
+        """Reserve the first item while you process it: `async with queue.claim() as claim: …`.
 
-        If the block ends normally, the item is acknowledged. If it raises, the item returns to the head of
-        the queue after the `retry_delay`; meanwhile later items are delivered. If the client's session ends,
-        the item returns at once. An item may therefore be delivered more than once: see `Claim.deliveries`,
-        and `deliveries_max`. Without a block, `ack` or `nack` ends the claim; in asyncio,
-        `await queue.claim()` begins it.
+        If the block ends normally, the item is acknowledged. If it raises, the item is requeued at the head
+        after `retry_delay`, and later items are delivered meanwhile. If the client's session ends, the item
+        is requeued immediately. Delivery is therefore at-least-once: make the handler idempotent, and see
+        `Claim.deliveries` and `deliveries_max`.
+
+        Without a block, end the claim with `ack` or `nack`. In asyncio, `await queue.claim()` acquires it.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
-            on_lost: called, without arguments, when the claim is lost; it must not block.
+            timeout: None waits indefinitely, 0 does not wait.
+            on_lost: called without arguments if the claim is lost; it must not block.
 
-        Raises, when the claim begins:
+        Raises, when the claim is acquired:
             CallTimeout: the queue stayed empty.
-            QueueClosed: the queue was closed while the call waited.
+            QueueClosed: the queue was closed while the call was waiting.
         """
         return Claim(self._client, self._sources, timeout, on_lost)
 
     async def claim_many(
         self, count: int, timeout: Timeout = None, *, on_lost: Callable[[], object] | None = None
     ) -> list[Claim[T]]:
-        """Wait for an item, and claim up to `count` of those that are there then. Each claim ends by itself.
+        """Wait for an item, then claim up to `count` available items. Acknowledge each claim separately.
 
         Args:
-            count: 1 to 1000. There may be fewer if they have over 4 MiB together.
-            timeout: None waits for ever, 0 does not wait.
-            on_lost: called, without arguments, for each lost claim; it must not block.
+            count: 1 to 1,000. The batch also ends once it exceeds 4 MiB.
+            timeout: None waits indefinitely, 0 does not wait.
+            on_lost: called without arguments for each claim that is lost; it must not block.
 
         Raises:
             CallTimeout: the queue stayed empty.
-            QueueClosed: the queue was closed while the call waited.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            QueueClosed: the queue was closed while the call was waiting.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         return await claim_many(self, self._sources, count, timeout, on_lost)
 
@@ -380,39 +393,40 @@ class Queue(TypedHandle[T]):
         on_lost: Callable[[], object] | None = None,
         ack_with_next: bool = False,
     ) -> AsyncIterator[Claim[T]]:
-        """Iterate over claims, one item after the other: the loop of a worker.
+        """Claim items one at a time, as a worker loop.
 
-        Work on each item inside `async with claim:`. If that block raises, the item returns to the queue;
-        catch the exception, or it ends the loop. The block also raises `LockLost` if the client's session
-        ended meanwhile. The loop can continue after that. It ends when the queue is closed, unless that
-        happens while the client has no session.
+        Process each item inside `async with claim:`. If the block raises, the item is requeued, and the
+        exception ends the loop unless you catch it. The block also raises `LockLost` if the client's session
+        has ended; the loop can continue afterwards. The loop ends when the queue is closed, unless the client
+        has no session at that moment.
 
         Args:
-            timeout: the loop ends if no item comes for so long. None waits for ever; 0 takes what is there.
-            on_lost: called, without arguments, when a claim is lost; it must not block.
-            ack_with_next: the end of a block sends its acknowledgement, and does not wait for the answer:
-                that and the next claim share one round trip. If it fails, the loop raises the error in place
-                of a later claim, or at its end. After a `break` it is only logged.
+            timeout: end the loop if no item arrives for this long. None waits indefinitely; 0 takes only the
+                available items.
+            on_lost: called without arguments if a claim is lost; it must not block.
+            ack_with_next: pipeline each acknowledgement with the next claim, so that both share one round
+                trip. If an acknowledgement fails, the loop raises the error on a later iteration or when it
+                ends. After a `break`, the error is only logged.
 
         Raises:
-            CallTimeout: no replica answered within the timeout.
+            CallTimeout: no replica responded within the timeout.
         """
         loop = ClaimLoop[T](self, self._sources, timeout, on_lost, ack_with_next=ack_with_next)
         while (claim := await loop.next()) is not None:
             yield claim
 
     async def clear(self, timeout: Timeout = None) -> int:
-        """Remove the items that wait, delayed ones included, and return how many there were.
+        """Remove all waiting and delayed items, and return how many were removed.
 
-        Claimed items, options and waiting calls stay. More than 5000 items are removed in several parts, and
-        other calls may come in between.
+        Claimed items, options and blocked calls are kept. More than 5,000 items take several requests, which
+        other calls can interleave with.
 
         Args:
-            timeout: bound on each part; None takes the client's own.
+            timeout: time limit for each request; None uses the client's timeout.
 
         Raises:
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         count, part = 0, CLEARED_MAX
         while part == CLEARED_MAX:
@@ -421,23 +435,23 @@ class Queue(TypedHandle[T]):
         return count
 
     async def qsize(self, timeout: Timeout = None) -> int:
-        """Return how many items wait in the queue, delayed ones included. Claimed items do not count."""
+        """Return the number of waiting and delayed items. Claimed items are not counted."""
         return await self._call(Size(self._key), timeout)
 
     async def items(self, timeout: Timeout = None, *, delayed: bool = False) -> AsyncIterator[QueueItem[T]]:
-        """Iterate over the items that wait, in the order in which they will be taken, and take none.
+        """Iterate over the waiting items in delivery order, without consuming them.
 
-        The delayed ones come last, in the order in which they are due. Claimed items are not among them, as
-        for `qsize`. An item that stays where it is comes once. One that is put, taken or returned meanwhile,
-        or becomes due, may be missing.
+        Delayed items come last, ordered by due time. As with `qsize`, claimed items are left out. The listing
+        is not a snapshot: an item that stays in place appears exactly once, but an item that is put, taken,
+        requeued or becomes due meanwhile may be missing.
 
         Args:
-            timeout: how long to wait for each page of items; None takes the client's own timeout.
-            delayed: only the delayed ones, at no cost for the others.
+            timeout: time limit for each page; None uses the client's timeout.
+            delayed: list only the delayed items, without scanning the others.
 
         Raises:
-            CallTimeout: no replica answered in time.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            CallTimeout: no replica responded in time.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         page = await self._page(None, timeout, delayed=delayed)
         for item in page.items:
@@ -450,7 +464,7 @@ class Queue(TypedHandle[T]):
     async def _page(
         self, place: Place | None, timeout: Timeout, items_max: int = PAGE_ITEMS_MAX, *, delayed: bool = False
     ) -> ItemPage[T]:
-        """Return the items that follow a place."""
+        """Fetch the page after the cursor `place`, or the first page if it is None."""
         try:
             result = await self._call(Items(self._key, items_max, place, bool(delayed)), timeout)
         except UnsupportedVersion:
@@ -458,10 +472,10 @@ class Queue(TypedHandle[T]):
         return decode_page(result, self._unpack_now)
 
     async def dead_letters(self, timeout: Timeout = None) -> Queue[T] | None:
-        """Return the queue with the items that this one could not deliver; None if they are dropped.
+        """Return this queue's dead-letter queue, or None if it has none.
 
         Raises:
-            CallTimeout: no replica answered in time.
+            CallTimeout: no replica responded in time.
             UnsupportedVersion: the replicas run an older release.
         """
         from raftcoord.objects.store.names_handle import to_object_info
@@ -472,46 +486,46 @@ class Queue(TypedHandle[T]):
             name = to_object_info(entry, self._client.namespace).dead_letters
             found = Queue[T](name, client=self._client, type=self._type)
             if found._key != entry.dead_letters:
-                raise ValueError(f"{found._what} is in another namespace than this client")
+                raise ValueError(f"{found._what} is outside this client's namespace")
             return found
-        name = self._arguments["dead_letter"]  # which the next call gives to the queue
+        name = self._arguments["dead_letter"]  # not stored yet: the next call will set it
         return None if name is None else Queue(name, client=self._client, type=self._type)
 
     async def close(self, timeout: Timeout = None) -> None:
-        """Remove the queue with its items. Calls that wait on it raise `QueueClosed`.
+        """Delete the queue, its items and its options. Blocked calls raise `QueueClosed`.
 
-        A later operation on the same name starts a new, empty queue.
+        A later operation on the same name creates a new, empty queue.
         """
         await self._call(Close(self._key), timeout)
 
 
 def may_have_more(blobs: list[bytes]) -> bool:
-    """Whether there may be more items than a `get` of all has returned."""
-    # With fewer bytes, one more item of the largest size would have fitted.
+    """Whether a drain that returned `blobs` may have stopped at a response limit."""
+    # Below this size, even an item of the maximum size would still have fitted.
     return len(blobs) >= BATCH_ITEMS_MAX or sum(map(len, blobs)) >= RESULT_BYTES_MAX - VALUE_BYTES_MAX
 
 
 def item_count(batch: bool | int) -> int:
-    """Return how many items a `get` asks for, or `ALL`. Raises TypeError or ValueError."""
+    """Return the count for a `get` with this `batch`, or `ALL`. Raises TypeError or ValueError."""
     if type(batch) is bool:
         return ALL if batch else 1
     if type(batch) is not int:
-        raise TypeError(f"batch is a bool or an int, not {type(batch).__qualname__}")
+        raise TypeError(f"batch must be a bool or an int, not {type(batch).__qualname__}")
     if not 1 <= batch <= BATCH_ITEMS_MAX:
         raise ValueError(f"batch must be between 1 and {BATCH_ITEMS_MAX}, not {batch}")
     return batch
 
 
 def pack_items(values: Iterable[Any], pack: Callable[[Any], bytes] = pack_value) -> list[bytes]:
-    """Return the items of one put as blobs. Raises TypeError, or ValueTooLarge before anything is sent."""
+    """Serialize the items of one put. Raises TypeError or ValueTooLarge before anything is sent."""
     blobs: list[bytes] = []
     bytes_left = FRAME_BYTES_MAX - _ENVELOPE_BYTES
     for value in each_of(values):
         blob = pack(value)
         bytes_left -= len(blob) + _ITEM_HEADER_BYTES
         if len(blobs) == BATCH_ITEMS_MAX:
-            raise ValueTooLarge(f"one put takes at most {BATCH_ITEMS_MAX} items; use several")
+            raise ValueTooLarge(f"a put is limited to {BATCH_ITEMS_MAX} items; split the batch")
         if bytes_left < 0:
-            raise ValueTooLarge(f"one put takes at most {FRAME_BYTES_MAX} bytes; use several")
+            raise ValueTooLarge(f"a put is limited to {FRAME_BYTES_MAX} bytes; split the batch")
         blobs.append(blob)
     return blobs

@@ -1,4 +1,4 @@
-"""Items of queues, and where they are outside of the line: delayed, on loan to a session, or claimed."""
+"""Queue items, and the records that hold them while they are delayed, on loan or claimed."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from raftcoord.machine.sizes import SLOT_BYTES
 from raftcoord.machine.sizes import size_of as size_of_field
 from raftcoord.machine.wait_queue import Kind
 
-_LEGACY_POSITION_BASE: Final = -(2**61)  # as a position
+_LEGACY_POSITION_BASE: Final = -(2**61)  # sorts before every real position
 _LOAN_BYTES: Final = SLOT_BYTES + size_of_field([0, "queues", [b"", 0, 0, []]])
 
 
 class TrackedItem(NamedTuple):
-    """An item with a key, or one that came back from a claim."""
+    """An item with a deduplication key or a delivery count."""
 
     value: bytes
     deliveries: int
@@ -24,7 +24,7 @@ class TrackedItem(NamedTuple):
 
 
 class LabelledItem(NamedTuple):
-    """An item with what only clusters of version 2 have; the first fields are those of `TrackedItem`."""
+    """An item with a priority, headers or `once_for` (cluster version 2). Starts like `TrackedItem`."""
 
     value: bytes
     deliveries: int
@@ -34,14 +34,14 @@ class LabelledItem(NamedTuple):
     once_for_ms: int
 
 
-BareItem: TypeAlias = "bytes | TrackedItem | LabelledItem"  # nearly all of them are plain values
+BareItem: TypeAlias = "bytes | TrackedItem | LabelledItem"  # nearly always plain bytes
 
 
 class PositionedItem(NamedTuple):
-    """An item with its place in the line (see `ready_items.py`); only clusters of version 3 have these.
+    """An item that carries its own sort key (cluster version 3); see `ready_items.py`.
 
     Attributes:
-        expires_ms: when it is dropped if it waits; 0 for never.
+        expires_ms: when the item is dropped if it is still waiting; 0 for never.
     """
 
     position: int
@@ -54,16 +54,17 @@ Item: TypeAlias = "BareItem | PositionedItem"
 
 
 def without_position(item: Item) -> BareItem:
-    """Return an item without its place."""
+    """Unwrap a `PositionedItem`; return any other item unchanged."""
     return item.item if isinstance(item, PositionedItem) else item
 
 
 def with_positions(items: Sequence[Item], number: int, position: int | None) -> list[PositionedItem]:
-    """Return items that were away, each with its place.
+    """Attach to each item the position at which it is requeued.
 
     Args:
-        number: of their loan, claim or delay. If that began before version 3, it puts them before all others.
-        position: of the first one, if they stood next to each other in a plain line.
+        number: the number of the items' loan, claim or delay. It orders items taken before cluster version 3,
+            which have no position and sort before all others.
+        position: the first item's position if the items were consecutive in a plain queue, else None.
     """
     if position is not None:
         return [
@@ -78,7 +79,7 @@ def with_positions(items: Sequence[Item], number: int, position: int | None) -> 
 
 
 def priority_of(item: Item) -> int:
-    """Return the priority of an item; 0 for most."""
+    """Return an item's priority, which is 0 by default."""
     item = item.item if isinstance(item, PositionedItem) else item
     return item.priority if isinstance(item, LabelledItem) else 0
 
@@ -91,14 +92,14 @@ def item_of(
     headers: bytes | None = None,
     once_for_ms: int = 0,
 ) -> BareItem:
-    """Return an item in its shortest form."""
+    """Build an item in the most compact form that holds these fields."""
     if priority or headers is not None or once_for_ms:
         return LabelledItem(value, deliveries, key, priority, headers, once_for_ms)
     return TrackedItem(value, deliveries, key) if deliveries or key is not None else value
 
 
 def value_of(item: Item) -> bytes:
-    """Return what was put."""
+    """Return an item's packed value."""
     return (
         item
         if isinstance(item, bytes)
@@ -109,12 +110,12 @@ def value_of(item: Item) -> bytes:
 
 
 def size_of(item: Item) -> int:
-    """Return its size in bytes."""
+    """Return the size of an item's packed value in bytes."""
     return len(item) if isinstance(item, bytes) else len(value_of(item))
 
 
 def stored_bytes(items: Iterable[Item]) -> int:
-    """Return what items take of the store."""
+    """Return the bytes that the items count toward the store's quota."""
     size_bytes = 0
     for item in items:
         size_bytes += SLOT_BYTES + (len(item) if isinstance(item, bytes) else _parts_bytes(item))
@@ -130,12 +131,12 @@ def _parts_bytes(item: TrackedItem | LabelledItem | PositionedItem) -> int:
 
 
 def encode_items(items: Iterable[Item]) -> list[Any]:
-    """Return items as they are packed: in one step for a whole queue, so no list is made for each of them."""
+    """Return the snapshot encoding. A whole queue is copied in one step, so nothing is built per item."""
     return list(items)
 
 
 def decode_items(encoded: Iterable[Any]) -> list[Item]:
-    """Return the items of these plain values."""
+    """Rebuild items from their snapshot encoding."""
     return [item if isinstance(item, bytes) else _decode_item(item) for item in encoded]
 
 
@@ -154,11 +155,12 @@ def _decode_parts(parts: Iterable[Any]) -> TrackedItem | LabelledItem:
 
 
 class DelayedItem(NamedTuple):
-    """An item that waits for its time. Its first two fields order it among others, and no two have the same.
+    """An item that is held back until `due_ms`. The pair (`due_ms`, `number`) is its unique sort key.
 
     Attributes:
-        number: counts as that of a loan or claim.
-        returns: it came from a claim and returns to the head. Otherwise it joins the end of the line.
+        number: drawn from the queue's counter for loans, claims and delays.
+        is_redelivery: whether the item comes from a claim and is requeued at the head. Otherwise it joins the
+            tail.
     """
 
     due_ms: int
@@ -168,20 +170,22 @@ class DelayedItem(NamedTuple):
 
     @property
     def stored_bytes(self) -> int:
-        """What it takes of the store."""
+        """The bytes that the entry counts toward the store's quota."""
         return 4 * SLOT_BYTES + stored_bytes((self.item,))
 
 
 def decode_delayed(encoded: Iterable[Any]) -> list[DelayedItem]:
-    """Return the delayed items of these plain values."""
+    """Rebuild delayed items from their snapshot encoding."""
     return [DelayedItem(*fields, *decode_items((item,))) for *fields, item in encoded]
 
 
 class Loan:
-    """Items that a session was sent and has not confirmed.
+    """An unconfirmed delivery: items that a get sent to a session, which has not confirmed their arrival.
 
-    `birth` names the queue's incarnation, `number` counts the loans, claims and delays of that queue.
-    `position` is as for `with_positions`.
+    Attributes:
+        incarnation: identifies the queue, so that items never return to a recreated queue of the same name.
+        number: drawn from the queue's counter for loans, claims and delays.
+        position: as for `with_positions`.
     """
 
     __slots__ = ("incarnation", "items", "kind", "number", "position", "queue", "size_bytes")
@@ -205,21 +209,23 @@ class Loan:
         )
 
     def __repr__(self) -> str:
-        return f"<Loan {self.number} of {self.queue!r} birth={self.incarnation} items={len(self.items)}>"
+        return (
+            f"<Loan {self.number} of {self.queue!r} incarnation={self.incarnation} items={len(self.items)}>"
+        )
 
     def fields(self) -> list[Any]:
-        """Return the loan as plain values."""
+        """Return the snapshot encoding."""
         fields = [self.queue, self.incarnation, self.number, encode_items(self.items)]
         return fields if self.position is None else [*fields, self.position]
 
 
 class Claim(Struct, eq=False):
-    """An item with a session that works on it.
+    """An item reserved for a session until it is acknowledged or requeued.
 
     Attributes:
-        number: counts the loans, claims and delays of the queue.
-        content: the item; its deliveries count this one, too.
-        place: position, number and expiry of the item; None before version 3 of the cluster.
+        number: drawn from the queue's counter for loans, claims and delays.
+        content: the item. Its delivery count includes this delivery.
+        place: the item's position, number and expiry; None before cluster version 3.
     """
 
     session: int
@@ -230,7 +236,7 @@ class Claim(Struct, eq=False):
 
     @classmethod
     def from_item(cls, session: int, sequence: int, number: int, item: Item, position: int | None) -> Claim:
-        """Return the claim that begins with the next delivery of an item; `position` as for `with_positions`."""
+        """Create the claim for an item's next delivery. `position` is as for `with_positions`."""
         place = None if position is None else (position, 0, 0)
         if isinstance(item, PositionedItem):
             place, item = (item.position, item.number, item.expires_ms), item.item
@@ -240,7 +246,7 @@ class Claim(Struct, eq=False):
 
     @property
     def deliveries(self) -> int:
-        """How often the item was delivered, this time included."""
+        """The item's delivery count, including this delivery."""
         return self.content.deliveries
 
     @property
@@ -248,7 +254,7 @@ class Claim(Struct, eq=False):
         return self.content.headers if isinstance(self.content, LabelledItem) else None
 
     def item(self, deliveries: int) -> Item:
-        """Return the item with its number of deliveries."""
+        """Return the item for requeueing, with the given delivery count."""
         value, _, *others = self.content
         item = item_of(value, deliveries, *others)
         return (
@@ -256,17 +262,17 @@ class Claim(Struct, eq=False):
         )
 
     def dead_letter(self) -> Item:
-        """Return the item as it goes to the dead letters: without its key."""
+        """Return the item for the dead-letter queue: without its key, delivery count and expiry."""
         priority = self.content.priority if isinstance(self.content, LabelledItem) else 0
         return item_of(self.content.value, priority=priority, headers=self.headers)
 
     @property
     def stored_bytes(self) -> int:
-        """What the claim takes of the store: its fence and its fields."""
+        """The bytes that the claim and its fencing token count toward the store's quota."""
         return (5 if self.place is None else 9) * SLOT_BYTES + _parts_bytes(self.content)
 
     def fields(self) -> list[Any]:
-        """Return the claim as plain values."""
+        """Return the snapshot encoding."""
         return [
             self.session,
             self.sequence,
@@ -277,7 +283,7 @@ class Claim(Struct, eq=False):
 
     @classmethod
     def decode(cls, fields: list[Any]) -> Claim:
-        """Return the claim with these fields."""
+        """Rebuild a claim from its snapshot encoding."""
         session, sequence, number, *content = fields
         place = tuple(content.pop()) if isinstance(content[-1], list | tuple) else None
         return cls(session, sequence, number, _decode_parts(content), place)

@@ -1,4 +1,4 @@
-"""Items of a queue as a list shows them, for both flavours."""
+"""The results of `Queue.items`, shared by the synchronous and asyncio APIs."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from raftcoord.objects.queue.operations import ListedItem, Place
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, unpack_value
 
-LISTING_UNSUPPORTED: Final = "cannot be listed: the cluster needs version 3: run `raftcoord upgrade`"
+LISTING_UNSUPPORTED: Final = "cannot be listed: listing requires cluster version 3; run `raftcoord upgrade`"
 
 
 @public("raftcoord")
 class QueueItem(Generic[T]):
-    """An item that waits in a queue; see `Queue.items`.
+    """A waiting item, as listed by `Queue.items`.
 
     Attributes:
         priority: 0 to 9.
-        headers: the `headers` with which it was put; an empty dict if there were none.
-        key: the `key` with which it was put, or None.
-        deliveries: how often a `claim` has delivered it so far.
-        due_in_s: in how many seconds a delayed item joins the line; None if it is there.
-        expires_in_s: in how many seconds it is dropped if it still waits; None without a `ttl`.
+        headers: the `headers` passed to `put`; an empty dict if there were none.
+        key: the deduplication `key` passed to `put`, or None.
+        deliveries: how many times `claim` has delivered the item so far.
+        due_in_s: seconds until a delayed item becomes available; None if it already is.
+        expires_in_s: seconds until the item is dropped if it is still waiting; None without a `ttl`.
     """
 
     __slots__ = ("_blob", "_unpack", "deliveries", "due_in_s", "expires_in_s", "headers", "key", "priority")
@@ -45,24 +45,24 @@ class QueueItem(Generic[T]):
 
     @property
     def value(self) -> T:
-        """What was put. Raises WrongType if it does not have the type of the queue."""
+        """The item's value. Raises `WrongType` if it does not match the queue's `type`."""
         return self._unpack(self._blob)
 
     @property
     def plain(self) -> Any:
-        """The value as programs see it that name no type; packed, if it came from a newer release."""
+        """The value without conversion to the queue's `type`. A value from a newer release stays packed."""
         return plain_or_packed(self._blob)
 
 
 class ItemPage(NamedTuple, Generic[T]):
-    """Some items of a queue, and where the next ones follow; None if these are the last."""
+    """One page of items, and the cursor for the next page; None on the last page."""
 
     items: list[QueueItem[T]]
     cursor: Place | None
 
 
 def decode_page(result: Any, unpack: Callable[[bytes], T]) -> ItemPage[T]:
-    """Return the page in an answer to `Items`."""
+    """Decode a response to `Items`."""
     cursor, listed = result
     items = [QueueItem(ListedItem(*fields), unpack) for fields in listed]
     return ItemPage(items, None if cursor is None else Place(*cursor))

@@ -1,9 +1,9 @@
-"""Pages of the items that wait in a queue, in the order in which they will be taken.
+"""Paginated listing of a queue's waiting items, in delivery order.
 
 Invariants:
-  1. A page takes a few milliseconds, however many items there are: other clients wait so long.
-  2. Pages that each begin after the place of the one before have every item once that stood in line all the
-     time, whatever comes and goes. So have they every item that was delayed all the time.
+  1. A page takes a few milliseconds regardless of the queue's length, because it blocks all other clients.
+  2. A client that follows the cursors sees exactly once every item that stayed ready, or stayed delayed,
+     throughout the listing, whatever else is added or removed.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from raftcoord.objects.queue.items import Item, LabelledItem, PositionedItem, Tr
 from raftcoord.objects.queue.operations import PRIORITY_MAX, Items, ListedItem, Place
 from raftcoord.objects.queue.queue import Queue
 
-PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the item that passes this
-_DELAYED: Final = -1  # as a priority
+PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the item that exceeds this
+_DELAYED: Final = -1  # the cursor's priority for delayed items
 
-_PageEntry: TypeAlias = "tuple[Place, Item, int | None]"  # where it is, the item, when it is due
+_PageEntry: TypeAlias = "tuple[Place, Item, int | None]"  # cursor, item, due time
 
 
 def list_page(
     queue: Queue, operation: Items, ago_ms: Callable[[int], int | None]
 ) -> tuple[Place | None, list[ListedItem]]:
-    """Return the answer to `Items`.
+    """Return the response to `Items`: the cursor for the next page, or None, and the items.
 
     Args:
-        ago_ms: tells how long ago a time was.
+        ago_ms: returns how long ago a cluster time was; negative for a future time.
     """
     after = operation.after
     if after is not None and after.birth != queue.incarnation:
-        return None, []  # what was listed before is gone
+        return None, []  # the queue was deleted and recreated since the previous page
 
     def in_ms(time_ms: int | None) -> int | None:
         return None if time_ms is None else max(0, -(ago_ms(time_ms) or 0))
@@ -49,7 +49,7 @@ def list_page(
 
 
 def _iter_entries(queue: Queue, operation: Items) -> Iterator[_PageEntry]:
-    """Yield more items than the page may have, if there are so many."""
+    """Yield the entries after the cursor, at least one more than a page holds if that many exist."""
     after = operation.after
     priority = PRIORITY_MAX if after is None else after.priority
     if not operation.delayed:

@@ -1,35 +1,37 @@
-"""The operations of a queue, and its options.
+"""Queue operations and options.
 
-The options belong to the queue: all programs that use it have the same. An operation names all, some or none
-of them. What nobody has named yet is set by the first operation that names it; after that, only `Configure`
-changes it. CONFLICT with [name of the option, its value] if an operation names another value. A queue without
-options is removed when nothing is left in it; one with an option stays until `Close`.
+Options are stored with the queue and apply to all clients. An operation may declare any subset of them. The
+first operation that declares an option sets it; after that, only `Configure` changes it. An operation that
+declares a different value fails with CONFLICT and [option name, current value]. A queue without options is
+deleted when it is empty and unused; a queue with an option stays until `Close`.
 
-What `Get` returns is on loan until `acked` confirms the answer. What `Claim` returns stays with the session
-until `Ack`. If the session ends before that, the items return to the head of the queue, in their old order.
-Since version 3 of the cluster, all that have returned stand there in the order in which they first came.
+Items returned by `Get` are on loan (delivered but unconfirmed) until `acked` confirms the response. An item
+returned by `Claim` belongs to the session until `Ack`. If the session ends first, its items are requeued at
+the head in their original order. Since cluster version 3, all requeued items are ordered by when they were
+first enqueued.
 
-In clusters of version 2, CONFLICT with ["deliveries_max", 0] if an operation names dead letters, and neither
-it nor the queue says which delivery is the last.
+Since cluster version 2, declaring a dead-letter queue fails with CONFLICT and ["deliveries_max", 0] unless
+the operation or the queue has a `deliveries_max`.
 
-After its last delivery, an item joins the end of the dead letters, where its deliveries count from 0 again.
-Without dead letters it is dropped. If the store has no room for their queue, the item returns to its own.
+After its last delivery, an item moves to the tail of the dead-letter queue, where its delivery count restarts
+at 0. Without a dead-letter queue it is dropped. If the dead-letter queue cannot be created because of the
+limit on objects, the item is requeued instead.
 
-Items that return, and dead letters, may exceed `maxsize`. Delayed items count for it from the beginning.
-`Get` and `Claim` wait in one line. While the first `Get` waits for more items than there are, these do not
-count, so that the next `Put` has room to complete it.
+Requeued items and dead letters may exceed `maxsize`. Delayed items count toward it immediately. `Get` and
+`Claim` share one wait queue. While the first `Get` waits for more items than are ready, the ready items do
+not count toward `maxsize`, so that the next `Put` can complete the batch.
 
-Items with a higher priority are taken first; within one priority the order is that of the log. An item that
-returns goes to the head of its priority. An item keeps its priority and headers wherever it goes.
+Items are delivered by descending priority, and in log order within a priority. A requeued item goes to the
+head of its priority. An item keeps its priority and headers when it is requeued or dead-lettered.
 
-A key with `once_for_ms` belongs to the queue from the put on, until so long after its item was acknowledged,
-or its answer confirmed. If the item becomes a dead letter or is dropped, the queue forgets the key at once.
+A deduplication key with `once_for_ms` is reserved from the put until that long after its item is acknowledged
+or its loan is confirmed. If the item is dead-lettered or dropped, the key is released immediately.
 
-An item with `ttl_ms` is dropped so long after it first joined the line, unless somebody has it then. If it
-would return later than that, it is dropped at once. A dead letter does not expire.
+An item with `ttl_ms` is dropped that long after it first became ready, unless it is claimed or on loan at
+that time. An item that would be requeued after its expiry is dropped immediately. Dead letters do not expire.
 
-A queue with `unused_ttl_ms` is closed if for so long no getter waited, no item was claimed, and no get, claim
-or `Configure` named it. That time first begins when the option is set.
+A queue with `unused_ttl_ms` is closed after being idle that long: no getter waiting, no claim held, and no
+get, claim or `Configure` on it. The idle timer first starts when the option is set.
 """
 
 from __future__ import annotations
@@ -55,18 +57,18 @@ from raftcoord.protocol.operation import (
 )
 from raftcoord.protocol.sessions import Return
 
-ALL: Final = -1  # as the count of a get
+ALL: Final = -1  # `Get.count` that drains the queue
 MAXSIZE_MAX: Final = 2**31
 DELIVERIES_MAX: Final = 2**31
-RETRY_DELAY_MS: Final = 1000  # if nobody has named another
-RETRY_DELAY_MS_MAX: Final = 300_000  # to this it grows
+RETRY_DELAY_MS: Final = 1000  # default delay before the first redelivery
+RETRY_DELAY_MS_MAX: Final = 300_000  # cap on the exponential backoff
 PRIORITY_MAX: Final = 9
 HEADERS_BYTES_MAX: Final = 16 * 1024
 PAGE_ITEMS_MAX: Final = 1000
 GROUP_QUEUES_MAX: Final = 256
-CLAIMED_MAX: Final = 1000  # items of one answer
-CLEARED_MAX: Final = 5000  # items of one operation
-_BACKOFF_DOUBLINGS: Final = 40  # so many take any delay over that
+CLAIMED_MAX: Final = 1000  # items per `ClaimMany` response
+CLEARED_MAX: Final = 5000  # items per `Clear`
+_BACKOFF_DOUBLINGS: Final = 40  # enough for any nonzero delay to reach the cap
 
 Maxsize: TypeAlias = Annotated[int, Meta(ge=0, le=MAXSIZE_MAX)]
 Headers: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=HEADERS_BYTES_MAX)]
@@ -74,14 +76,15 @@ Deliveries: TypeAlias = Annotated[int, Meta(ge=0, le=DELIVERIES_MAX)]
 
 
 class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """The options that a queue has, or those that an operation names. None: not set, or not named.
+    """A queue's options, or the options that an operation declares. None means unset or undeclared.
 
     Attributes:
-        maxsize: how many items fit; 0 for no bound.
-        retry_delay_ms: how long an item waits if its first delivery fails; doubled with each further one.
-        deliveries_max: how often claims deliver an item; 0 for no bound.
-        dead_letters: the queue for items that were delivered so often; without one they are dropped.
-        yields: of an operation: if the queue has another value, that stays. Otherwise it is refused.
+        maxsize: capacity in items; 0 for unbounded.
+        retry_delay_ms: delay before the first redelivery; doubles with each further failure.
+        deliveries_max: maximum number of deliveries of an item by claims; 0 for unlimited.
+        dead_letters: the queue that receives items after their last delivery; None drops them.
+        yields: in an operation, treat the values as defaults: a different value in the queue is kept instead
+            of causing a CONFLICT.
     """
 
     maxsize: Maxsize | None = None
@@ -91,14 +94,14 @@ class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     yields: bool = False
 
     def first_conflict(self, declared: Options) -> list[Any] | None:
-        """Return the first option that is named with another value than this one: its name and this value."""
+        """Return [name, current value] of the first option that `declared` contradicts, or None."""
         for name, current, value in zip(OPTION_NAMES, self.values, declared.values, strict=True):
             if value is not None and current is not None and value != current:
                 return [name, current]
         return None
 
     def with_defaults(self, declared: Options) -> Options:
-        """Return these options; those that are not set are the named ones."""
+        """Return these options, with unset values filled in from `declared`."""
         return options_from_values(
             *(
                 value if current is None else current
@@ -107,34 +110,34 @@ class Options(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
         )
 
     def lacks_deliveries_max(self, declared: Options) -> bool:
-        """Whether dead letters are named for a queue with these options, in which no delivery is the last."""
+        """Whether `declared` requires a dead-letter queue although these options never end redelivery."""
         return declared.dead_letters is not None and not declared.yields and not self.deliveries_max
 
     @property
     def values(self) -> tuple[Any, ...]:
-        """The value of each option, in the order of `OPTION_NAMES`."""
+        """The option values, in the order of `OPTION_NAMES`."""
         return self.maxsize, self.retry_delay_ms, self.deliveries_max, self.dead_letters, None
 
     @property
     def stored(self) -> list[Any]:
-        """The options as plain values; an empty list if none is set, as for most queues."""
+        """The snapshot encoding; an empty list if no option is set, as in most queues."""
         return [] if self == NO_OPTIONS else list(self.values[:-1])
 
     def retry_delay_after(self, deliveries: int) -> int:
-        """Return how long an item waits after so many deliveries, in milliseconds."""
+        """Return the backoff in milliseconds after `deliveries` failed deliveries."""
         first_ms = RETRY_DELAY_MS if self.retry_delay_ms is None else self.retry_delay_ms
         return min(first_ms << min(deliveries - 1, _BACKOFF_DOUBLINGS), max(first_ms, RETRY_DELAY_MS_MAX))
 
     def is_last_delivery(self, deliveries: int) -> bool:
-        """Whether an item that was delivered so often must not be delivered again."""
+        """Whether an item with this delivery count has exhausted `deliveries_max`."""
         return 0 < (self.deliveries_max or 0) <= deliveries
 
 
 class TimedOptions(Options, frozen=True):
-    """The options of operations since version 3 of the cluster.
+    """Options as encoded since cluster version 3.
 
     Attributes:
-        unused_ttl_ms: the queue is closed if nobody uses it for so long; 0 for never.
+        unused_ttl_ms: idle time after which the queue is closed; 0 for never.
     """
 
     unused_ttl_ms: Duration | None = None
@@ -153,23 +156,23 @@ NO_OPTIONS: Final = Options()
 
 
 def options_from_values(*values: Any) -> Options:
-    """Return the options with these values, in the order of `OPTION_NAMES`, in the oldest form that has them."""
+    """Build options from values in `OPTION_NAMES` order, using the oldest encoding that can hold them."""
     if len(values) < len(OPTION_NAMES) or values[-1] is None:
         return Options(*values[: len(OPTION_NAMES) - 1])
     return TimedOptions(**dict(zip(OPTION_NAMES, values, strict=True)))
 
 
 def as_timed_options(options: Options | None) -> TimedOptions | None:
-    """Return options in the form of version 3."""
+    """Convert options to the encoding of cluster version 3."""
     if options is None or isinstance(options, TimedOptions):
         return options
     return TimedOptions(**dict(zip(OPTION_NAMES, options.values, strict=True)), yields=options.yields)
 
 
 class Put(WaitOperation[int], tag=32):
-    """Append items, all or none. Answers with the new size, before anybody is served. FULL.
+    """Append items atomically. Returns the new size, before any waiter is served. FULL if they do not fit.
 
-    If an item with this key waits in the queue, it puts nothing, and answers with 0.
+    If an item with the same `key` is waiting in the queue, appends nothing and returns 0.
     """
 
     label: ClassVar[str] = "queue_put"
@@ -178,35 +181,35 @@ class Put(WaitOperation[int], tag=32):
     name: Name
     values: Blobs
     options: Options | None = None
-    delay_ms: Duration = 0  # until the items join the end of the line
+    delay_ms: Duration = 0  # time until the items join the tail of the queue
     key: Key | None = None
 
     def __post_init__(self) -> None:
         if self.key is not None and len(self.values) > 1:
-            raise ValueError("a key is for a single item")
+            raise ValueError("a put with a deduplication key must have exactly one item")
 
 
 class PutLabelled(Put, tag=41):
-    """Append items as `queue_put` does, with a priority, headers, and a key that is taken for some time.
+    """Like `queue_put`, with a priority, headers and a deduplication window.
 
-    With `once_for_ms` it also answers with 0 while an earlier item has taken the key. LIMIT if the queue has
-    too many such keys.
+    With `once_for_ms`, also returns 0 while an earlier item has reserved the key. LIMIT if the queue has too
+    many reserved keys.
     """
 
     label: ClassVar[str] = "queue_put_labelled"
     since: ClassVar[int] = 2
     priority: Annotated[int, Meta(ge=0, le=PRIORITY_MAX)] = 0
     once_for_ms: Duration = 0
-    headers: Headers | None = None  # a packed value, which `queue_claim_labelled` returns
+    headers: Headers | None = None  # a packed value, returned by `queue_claim_labelled`
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.once_for_ms and self.key is None:
-            raise ValueError("once_for needs a key")
+            raise ValueError("once_for requires a key")
 
 
 class PutTimed(PutLabelled, tag=44):
-    """Append items as `queue_put_labelled` does. They may expire, and so may the queue."""
+    """Like `queue_put_labelled`, with an item TTL and the queue option `unused_ttl_ms`."""
 
     label: ClassVar[str] = "queue_put_timed"
     since: ClassVar[int] = 3
@@ -215,10 +218,10 @@ class PutTimed(PutLabelled, tag=44):
 
 
 class Get(WaitOperation[list[bytes]], tag=33):
-    """Remove `count` items from the head. EMPTY if there are too few.
+    """Remove and return `count` items from the head. EMPTY if there are too few.
 
-    TOO_LARGE if they do not fit into a frame. A count of -1 takes all that there are, up to 10,000 items and
-    4 MiB.
+    TOO_LARGE if they do not fit into a frame. A count of -1 takes all ready items, up to 10,000 items and 4
+    MiB.
     """
 
     label: ClassVar[str] = "queue_get"
@@ -232,14 +235,14 @@ class Get(WaitOperation[list[bytes]], tag=33):
 
     def __post_init__(self) -> None:
         if self.count == 0:
-            raise ValueError("count is above 0, or -1 for all")
+            raise ValueError("count must be positive, or -1 for all items")
 
     def undo(self, sequence: int, result: list[bytes]) -> Operation[Any]:
         return Return(sequence)
 
 
 class GetTimed(Get, tag=45):
-    """Remove items as `queue_get` does, from a queue that may expire."""
+    """Like `queue_get`, with the queue option `unused_ttl_ms`."""
 
     label: ClassVar[str] = "queue_get_timed"
     since: ClassVar[int] = 3
@@ -247,7 +250,7 @@ class GetTimed(Get, tag=45):
 
 
 class Clear(WriteOperation[int], tag=46):
-    """Drop up to `count_max` items that wait, and then delayed ones. Answers with their number."""
+    """Drop up to `count_max` items, ready items before delayed items. Returns the number dropped."""
 
     label: ClassVar[str] = "queue_clear"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -257,7 +260,7 @@ class Clear(WriteOperation[int], tag=46):
 
 
 class Size(ReadOperation[int], tag=34):
-    """Return how many items wait in the queue, those that wait for their time included."""
+    """Return the number of ready and delayed items."""
 
     label: ClassVar[str] = "queue_size"
     needs: ClassVar[Needs] = Needs.READ
@@ -265,9 +268,9 @@ class Size(ReadOperation[int], tag=34):
 
 
 class Close(WriteOperation[bool], tag=35):
-    """Remove the queue with its items; waits end with CLOSED. Answers whether it existed.
+    """Delete the queue and its items. Waits end with CLOSED. Returns whether the queue existed.
 
-    Claims of its items are void. Items on loan stay with their clients.
+    Claims on its items become void. Items on loan stay with their clients.
     """
 
     label: ClassVar[str] = "queue_close"
@@ -276,7 +279,7 @@ class Close(WriteOperation[bool], tag=35):
 
 
 class Claim(WaitOperation[tuple[int, bytes, int]], tag=36):
-    """Reserve the first item for this session. Answers with [fence, value, deliveries]. EMPTY."""
+    """Reserve the first item for this session. Returns [fence, value, deliveries]. EMPTY if there is none."""
 
     label: ClassVar[str] = "queue_claim"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -286,13 +289,13 @@ class Claim(WaitOperation[tuple[int, bytes, int]], tag=36):
     options: Options | None = None
 
     def undo(self, sequence: int, result: tuple[int, bytes, int]) -> Operation[Any]:
-        return Return(sequence)  # a Nack would count as a delivery
+        return Return(sequence)  # unlike a Nack, this does not count as a delivery
 
 
 class ClaimLabelled(Claim, tag=42):
-    """Reserve the first item as `queue_claim` does. Answers with [fence, value, deliveries, headers].
+    """Like `queue_claim`, but returns [fence, value, deliveries, headers].
 
-    Headers are those of `queue_put_labelled`, or None.
+    The headers are the value passed to `queue_put_labelled`, or None.
     """
 
     label: ClassVar[str] = "queue_claim_labelled"
@@ -303,13 +306,14 @@ Claimed: TypeAlias = tuple[int, int, bytes, int, bytes | None]
 
 
 class ClaimMany(WaitOperation[list[Claimed]], tag=47):
-    """Reserve up to `count` items of these queues as soon as there is one. EMPTY. CLOSED if one of them is.
+    """Reserve up to `count` items from these queues as soon as one is ready. EMPTY if there is none.
 
-    Answers with [place among the names, fence, value, deliveries, headers] for each. The highest priority
-    comes first, and of equal ones the queue that is named first. The answer ends with the item that makes it
-    over 4 MiB. It waits in the line of each queue, and takes only from those where it is the first.
+    CLOSED if any of the queues is closed. Returns [index in `names`, fence, value, deliveries, headers] for
+    each item. Higher priorities come first, and ties go to the queue named first. The response ends with the
+    item that takes it over 4 MiB. The call joins the wait queue of every queue, and takes items only from
+    queues where it is the first waiter.
 
-    `options` are by the place among the names, and may be fewer. A CONFLICT has that place as its third part.
+    `options` is indexed like `names` and may be shorter. A CONFLICT carries that index as its third element.
     """
 
     label: ClassVar[str] = "queue_claim_many"
@@ -323,14 +327,14 @@ class ClaimMany(WaitOperation[list[Claimed]], tag=47):
 
     def __post_init__(self) -> None:
         if len(set(self.names)) < len(self.names):
-            raise ValueError("a queue is named twice")
+            raise ValueError("a queue is named more than once")
 
     def undo(self, sequence: int, result: list[Claimed]) -> Operation[Any]:
         return Return(sequence)
 
 
 class Ack(WriteOperation[None], tag=37):
-    """Remove the item of a claim for good. NOT_HOLDER."""
+    """Acknowledge a claim and delete its item. NOT_HOLDER if the session does not hold the claim."""
 
     label: ClassVar[str] = "queue_ack"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
@@ -340,18 +344,18 @@ class Ack(WriteOperation[None], tag=37):
 
 
 class Nack(WriteOperation[None], tag=38):
-    """Put the item of a claim back at the head of the queue, after a delay. NOT_HOLDER."""
+    """Requeue a claimed item at the head after a delay. NOT_HOLDER as for `queue_ack`."""
 
     label: ClassVar[str] = "queue_nack"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
     gives_back: ClassVar[bool] = True
     name: Name
     fence: Counter
-    delay_ms: Duration | None = None  # None: the retry delay of the queue
+    delay_ms: Duration | None = None  # None uses the queue's retry delay
 
 
 class Configure(WriteOperation[None], tag=39):
-    """Change the options that are named, whatever the queue has.
+    """Overwrite the declared options, regardless of their current values.
 
     Waits for more items than the new `maxsize` allows end with TOO_LARGE.
     """
@@ -364,7 +368,7 @@ class Configure(WriteOperation[None], tag=39):
 
 
 class ConfigureTimed(Configure, tag=240):
-    """Change options as `queue_configure` does, also `unused_ttl_ms`."""
+    """Like `queue_configure`, with the option `unused_ttl_ms`."""
 
     label: ClassVar[str] = "queue_configure_timed"
     since: ClassVar[int] = 3
@@ -372,7 +376,7 @@ class ConfigureTimed(Configure, tag=240):
 
 
 class Unfinished(ReadOperation[int], tag=40):
-    """Return how many items wait in the queue or are worked on. Those of one answer on loan count as one."""
+    """Return the number of ready, delayed and claimed items, plus one for each unconfirmed loan."""
 
     label: ClassVar[str] = "queue_unfinished"
     needs: ClassVar[Needs] = Needs.READ
@@ -381,13 +385,13 @@ class Unfinished(ReadOperation[int], tag=40):
 
 
 class Place(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """Where a list of items goes on.
+    """A pagination cursor: the last item of a page of `Items`.
 
     Attributes:
-        birth: the number of the queue's incarnation.
-        priority: of the line in which it goes on; -1 for the delayed items.
-        position: of the last item in that line; for delayed items, when the last one is due.
-        number: of the last item, among those with the same position.
+        birth: the queue's incarnation number.
+        priority: the item's priority; -1 for a delayed item.
+        position: the item's position within its priority; for a delayed item, its due time.
+        number: breaks ties between items with the same position.
     """
 
     birth: Counter
@@ -397,24 +401,24 @@ class Place(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 class ListedItem(NamedTuple):
-    """What is told of an item, as an array."""
+    """One item in an `Items` response, encoded as an array."""
 
     value: bytes
     priority: int
     headers: bytes | None
     key: bytes | None
     deliveries: int
-    due_in_ms: int | None  # of a delayed one
+    due_in_ms: int | None  # None unless the item is delayed
     expires_in_ms: int | None = None
 
 
 class Items(ReadOperation["tuple[Place | None, list[ListedItem]]"], tag=43):
-    """Return items that wait, in the order in which they will be taken: [place, items]. Removes none.
+    """List waiting items in delivery order without removing them. Returns [cursor, items].
 
-    The delayed ones follow in the order in which they are due. Claimed items are not among them.
+    Delayed items come last, ordered by due time. Claimed items are not listed.
 
-    An item has the fields of `ListedItem`. A place of None: no further items follow; otherwise the next page
-    begins `after` it. A page has at most `count_max` items, and ends with the one that makes it over 1 MiB.
+    Each item has the fields of `ListedItem`. Pass the cursor as `after` to get the next page; it is None on
+    the last page. A page has at most `count_max` items, and ends with the item that takes it over 1 MiB.
     """
 
     label: ClassVar[str] = "queue_items"
@@ -423,4 +427,4 @@ class Items(ReadOperation["tuple[Place | None, list[ListedItem]]"], tag=43):
     name: Name
     count_max: Annotated[int, Meta(ge=1, le=PAGE_ITEMS_MAX)]
     after: Place | None = None
-    delayed: bool = False  # only those
+    delayed: bool = False  # list only delayed items

@@ -1,9 +1,10 @@
-"""What a program may say of a queue, and of the items that it puts: as users write it, and as it is sent.
+"""Queue and item options on the client: validates arguments and builds the operations that carry them.
 
 Invariants:
-  1. A client insists on options until the queue has accepted them once, from whichever handle. So a program
-     that disagrees gets an error at its first use, and `configure` disturbs no program that runs.
-  2. After that, its options count only where the queue has none: after `close`, the next queue gets them.
+  1. A client enforces its options until the queue has accepted them once, through any handle. A client that
+     disagrees therefore fails on first use, and `configure` does not break running clients.
+  2. Afterwards the options are only defaults for what the queue lacks, so a queue recreated after `close`
+     gets them again.
 """
 
 from __future__ import annotations
@@ -41,34 +42,38 @@ from raftcoord.protocol.values import Name, pack_name, pack_value, unpack_value
 _ARGUMENTS: Final = dict(
     zip(OPTION_NAMES, ("maxsize", "retry_delay", "deliveries_max", "dead_letter", "unused_ttl"), strict=True)
 )
-ACCEPTED_MAX: Final = 1000  # by client; it insists again on those that it has not used for longest
+ACCEPTED_MAX: Final = 1000  # per client; options evicted from this LRU cache are enforced again
 _OPTIONS_ACCEPTED_CODES: Final = frozenset({Code.EMPTY, Code.FULL, Code.CLOSED})
 
-_Accepted: TypeAlias = OrderedDict[tuple[bytes, tuple[Any, ...]], None]  # key of the queue, its options
+_Accepted: TypeAlias = OrderedDict[tuple[bytes, tuple[Any, ...]], None]  # (queue key, option values)
 _accepted_by_client: Final[WeakKeyDictionary[Client, _Accepted]] = WeakKeyDictionary()
 
 
 @public("raftcoord")
 class InconsistentOptions(Conflict, ValueError):
-    """The queue has another value of this option, or lacks the `deliveries_max` for a `dead_letter`.
+    """A queue option conflicts with the queue's value, or `dead_letter` is set without `deliveries_max`.
 
-    Cause: Another program has set the option before. It belongs to the queue, and counts for all programs.
+    Cause: Another client has already set the option. Options are stored with the queue and apply to all
+    clients.
 
-    Cure: Leave the option out, or give the same value everywhere. `Queue.configure` changes it for all.
+    Cure: Omit the option, or pass the same value everywhere. To change it for all clients, call
+    `Queue.configure`.
     """
 
 
 class DeclaredOptions:
-    """The options that a handle names in its operations: `with named as options: …`.
+    """The options that a handle declares in its operations.
+
+    Wrap each call in `with declared as options:`. A normal exit records that the queue accepted them.
 
     Args:
-        key: of the queue.
+        key: the queue's packed name.
     """
 
     def __init__(self, options: Options, client: Client, key: bytes) -> None:
         self._options = options
         self._is_empty = options == NO_OPTIONS
-        self._namespace = client.namespace  # which messages leave out
+        self._namespace = client.namespace  # stripped from names in error messages
         self._key = key
         self._accepted = _accepted_by_client.setdefault(client, OrderedDict())
 
@@ -85,16 +90,16 @@ class DeclaredOptions:
 
     @property
     def as_defaults(self) -> Options | None:
-        """The options for an operation that sets what the queue lacks, and never insists."""
+        """The options as defaults, which never cause a conflict; None if there are none."""
         return None if self._is_empty else replace(self._options, yields=True)
 
     def stop_enforcing(self) -> None:
-        """Let the queue keep another value from now on."""
+        """Treat the options as defaults from now on."""
         if not self._options.yields:
             self._options = replace(self._options, yields=True)
 
     def _accept(self) -> None:
-        """The queue has accepted these options: no handle of this client insists on them any more."""
+        """Record that the queue accepted these options, so that no handle of this client enforces them."""
         if not self._options.yields and not self._is_empty:
             accepted, options = self._accepted, (self._key, self._options.values)
             accepted[options] = None
@@ -104,7 +109,10 @@ class DeclaredOptions:
         self.stop_enforcing()
 
     def check_conflict(self, what: str, code: int, payload: Any) -> None:
-        """Learn from an answer that is not OK. Raises InconsistentOptions if the options are the reason."""
+        """Process an error response. Raises InconsistentOptions on a conflict.
+
+        EMPTY, FULL and CLOSED come after the options check, so they count as acceptance.
+        """
         if code == Code.CONFLICT:
             raise self._conflict_error(what, *payload[:2])
         if code in _OPTIONS_ACCEPTED_CODES:
@@ -113,8 +121,8 @@ class DeclaredOptions:
     def _conflict_error(self, what: str, name: str, value: Any) -> InconsistentOptions:
         if name == "deliveries_max" and self._options.deliveries_max is None:
             return InconsistentOptions(
-                f"{what}: its dead_letter would get nothing, because it has no deliveries_max. Give both, "
-                "such as deliveries_max=5"
+                f"{what}: dead_letter would receive nothing without deliveries_max; pass both, for "
+                "example deliveries_max=5"
             )
         argument = _ARGUMENTS.get(name, name)
         own, other = (
@@ -122,8 +130,8 @@ class DeclaredOptions:
             for option_value in (getattr(self._options, name, None), value)
         )
         return InconsistentOptions(
-            f"{what}: its {argument} is {other}, not {own}; another program has set it. Leave {argument} "
-            "out, give the same value, or change it for all programs with `configure`"
+            f"{what}: another client has set {argument} to {other}, not {own}; omit {argument}, pass "
+            "the same value, or change it for all clients with `configure`"
         )
 
     def _format_value(self, name: str, value: Any) -> str:
@@ -136,7 +144,7 @@ class DeclaredOptions:
         return repr(key[1] if is_in_namespace else key)
 
     def update(self, options: Options) -> None:
-        """The queue has these options now: name them instead of the old ones."""
+        """Declare the options that `configure` has just set in place of the old values."""
         self._options = options.with_defaults(self._options)
         self._is_empty = self._options == NO_OPTIONS
         self._accept()
@@ -149,7 +157,7 @@ def parse_options(
     dead_letter: Name | None,
     unused_ttl: Timeout,
 ) -> Options:
-    """Return the options of these arguments. Raises TypeError or ValueError."""
+    """Validate the arguments and convert them to `Options`. Raises TypeError or ValueError."""
     return options_from_values(
         check_maxsize(maxsize),
         None if retry_delay is None else parse_delay_ms(retry_delay, what="retry_delay"),
@@ -160,10 +168,10 @@ def parse_options(
 
 
 def with_dead_letters(options: Options, dead_letter: Name | None, client: Client, own_key: bytes) -> Options:
-    """Return the options with the key that their dead-letter queue has for this client.
+    """Return the options with the dead-letter queue's name resolved in the client's namespace.
 
     Raises:
-        ValueError: it is the queue itself.
+        ValueError: the queue would be its own dead-letter queue.
     """
     if dead_letter is None:
         return options
@@ -174,25 +182,25 @@ def with_dead_letters(options: Options, dead_letter: Name | None, client: Client
 
 
 def check_maxsize(maxsize: int | None) -> int | None:
-    """Return the bound on a queue's items. Raises TypeError or ValueError."""
-    if type(maxsize).__name__ == "Client":  # which is the second argument of other objects
-        raise TypeError("maxsize is an int: give the client as client=")
+    """Validate and return `maxsize`. Raises TypeError or ValueError."""
+    if type(maxsize).__name__ == "Client":  # other handles take the client as their second argument
+        raise TypeError("maxsize must be an int; pass the client as client=")
     return check_count(maxsize, MAXSIZE_MAX, "maxsize")
 
 
 def check_count(count: int | None, count_max: int, what: str) -> int | None:
-    """Return a bound of a queue. Raises TypeError or ValueError."""
+    """Validate and return an optional int from 0 to `count_max`. Raises TypeError or ValueError."""
     if count is None:
         return None
     if type(count) is not int:
-        raise TypeError(f"{what} is an int, not {type(count).__qualname__}")
+        raise TypeError(f"{what} must be an int, not {type(count).__qualname__}")
     if not 0 <= count <= count_max:
         raise ValueError(f"{what} must be between 0 and {count_max}, not {count}")
     return count
 
 
 class ItemsOptions(TypedDict, total=False):
-    """The arguments of `Queue.put_many` that are about the items."""
+    """The item options of `Queue.put_many`."""
 
     delay: Timeout
     priority: int
@@ -201,14 +209,14 @@ class ItemsOptions(TypedDict, total=False):
 
 
 class ItemOptions(ItemsOptions, total=False):
-    """The arguments of `Queue.put` that are about the item."""
+    """The item options of `Queue.put`."""
 
     key: Name | None
     once_for: Timeout
 
 
 def get_operation(queue: bytes, count: int, options: Options | None, *, wait: bool = True) -> Get:
-    """Return the operation that takes items, in the oldest form that has these options."""
+    """Build a get, using the oldest operation that can carry the options."""
     if isinstance(options, TimedOptions):
         return GetTimed(queue, count, options, wait=wait)
     return Get(queue, count, options, wait=wait)
@@ -227,11 +235,11 @@ def put_operation(
     ttl: Timeout = None,
     wait: bool = True,
 ) -> Put:
-    """Return the operation that puts items; only what is new in a version needs such a cluster.
+    """Build a put, using the oldest operation that can carry the arguments, so that old clusters accept it.
 
     Raises:
-        TypeError, ValueError: an argument is wrong.
-        ValueTooLarge: the headers are.
+        TypeError, ValueError: an argument is invalid.
+        ValueTooLarge: the headers are too large.
     """
     delay_ms = 0 if delay is None else parse_delay_ms(delay, what="delay")
     item_key = None if key is None else pack_name(key)
@@ -240,7 +248,7 @@ def put_operation(
         return Put(queue, blobs, options, delay_ms, item_key, wait=wait)
     check_count(priority, PRIORITY_MAX, "priority")
     if once_for is not None and key is None:
-        raise ValueError('once_for needs the key that is taken for so long, such as key="invoice 7"')
+        raise ValueError('once_for requires a deduplication key, such as key="invoice 7"')
     once_for_ms = 0 if once_for is None else parse_duration_ms(once_for, what="once_for")
     packed = _pack_headers(headers) if headers else None
     labels = delay_ms, item_key, priority, once_for_ms, packed
@@ -252,11 +260,11 @@ def put_operation(
 
 def _pack_headers(headers: Mapping[str, str]) -> bytes:
     if not isinstance(headers, Mapping):
-        raise TypeError(f"headers are a dict of texts, not {type(headers).__qualname__}")
+        raise TypeError(f"headers must be a dict of strings, not {type(headers).__qualname__}")
     for part in (*headers, *headers.values()):
         if not isinstance(part, str):
-            raise TypeError(f"headers are a dict of texts, and {part!r:.50} is none")
+            raise TypeError(f"header names and values must be strings, not {part!r:.50}")
     packed = pack_value(dict(headers))
     if len(packed) > HEADERS_BYTES_MAX:
-        raise ValueTooLarge(f"headers have at most {HEADERS_BYTES_MAX} bytes together, not {len(packed)}")
+        raise ValueTooLarge(f"the headers are {len(packed)} bytes; the limit is {HEADERS_BYTES_MAX}")
     return packed

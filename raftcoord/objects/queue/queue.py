@@ -1,8 +1,12 @@
-"""One queue: its items in order, its lines of waits, its claims and its keys. The rules are in `state.py`.
+"""The replicated state of one queue: items, waiters, claims and deduplication keys.
+
+The rules that change it are in `state.py`.
 
 Invariants:
-  1. `keys` counts the items with a key that wait here, delayed ones included. All ways in and out count them.
-  2. A key is in one of the two tables of `DedupKeys` at most: no second item with it is let in meanwhile.
+  1. `keys` counts the ready and delayed items with each key. Every path that adds or removes an item updates
+     it.
+  2. `DedupKeys` has a key in at most one of its two tables, because a put that would reserve it again is a
+     duplicate.
 """
 
 from __future__ import annotations
@@ -33,12 +37,13 @@ from raftcoord.objects.queue.ready_items import ReadyItems
 from raftcoord.protocol.frames import FRAME_BYTES_MAX
 from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 
-QUEUE_ITEMS_MAX: Final = 10_000_000  # also of a queue without maxsize
-GET_BYTES_MAX: Final = FRAME_BYTES_MAX - 64 * 1024  # BATCH_ITEMS_MAX items have headers of 5 bytes
+QUEUE_ITEMS_MAX: Final = 10_000_000  # also applies without a maxsize
+# The margin covers 5 header bytes for BATCH_ITEMS_MAX items.
+GET_BYTES_MAX: Final = FRAME_BYTES_MAX - 64 * 1024
 
 
 class Queue(Struct, eq=False):
-    """A named queue. `birth` is the number of its incarnation: after `close`, the next one has another."""
+    """A named queue. A queue that is recreated under the same name gets a new `incarnation` number."""
 
     name: bytes
     incarnation: int
@@ -47,18 +52,18 @@ class Queue(Struct, eq=False):
     items: ReadyItems = field(default_factory=ReadyItems)
     delayed: SortedList[DelayedItem] | tuple[()] = ()
     keys: dict[bytes, int] = {}
-    dedup: DedupKeys | None = None  # until the first key is to be taken once
+    dedup: DedupKeys | None = None  # None until the first put with `once_for`
     getters: Waiters = field(default_factory=OrderedDict)
     putters: Waiters = field(default_factory=OrderedDict)
-    claims: dict[int, Claim] = {}  # by fence, in the order in which they were taken
-    loans: int = 0  # not confirmed and not returned
-    last_number: int = 0  # loans, claims, delays and items that expire, since its birth
-    idle_since_ms: int | None = None  # None while it is used, or if it stays however long it is not
-    take_count: int = 0  # how often items were; only metrics show it, so it is no part of the state
+    claims: dict[int, Claim] = {}  # by fencing token, oldest first
+    loans: int = 0  # neither confirmed nor returned yet
+    last_number: int = 0  # counter for loans, claims, delayed items and expiring items
+    idle_since_ms: int | None = None  # None while the queue is in use, or if it has no idle TTL
+    take_count: int = 0  # for metrics only; not part of the replicated state
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the queue as plain values."""
+        """Return the snapshot encoding."""
         heads = self.items.heads
         return [
             self.name,
@@ -71,24 +76,24 @@ class Queue(Struct, eq=False):
             self._stored_getters(),
             encode_waiters(self.putters),
             [[fence, *claim.fields()] for fence, claim in self.claims.items()],
-            *(self.dedup.fields() if self.dedup else [[], []] if heads else []),  # none before version 2
+            *(self.dedup.fields() if self.dedup else [[], []] if heads else []),  # absent before version 2
             *heads,
         ]
 
     def _stored_getters(self) -> list[Any]:
-        """A wait for several queues is stored in the first one; the others have its session and sequence."""
+        """Encode the getters. A multi-queue wait is stored in its first queue; other queues refer to it."""
         pairs = zip(list_waiters(self.getters), encode_waiters(self.getters), strict=True)
         return [stored if waiter.name == self.name else stored[:2] for waiter, stored in pairs]
 
     @property
     def stored_options(self) -> list[Any]:
-        """The options as plain values; if the queue may expire, since when it is not used."""
+        """The snapshot encoding of the options, followed by `idle_since_ms` for `TimedOptions`."""
         stored = self.options.stored
         return [*stored, self.idle_since_ms] if isinstance(self.options, TimedOptions) else stored
 
     @property
     def unused_ttl_ms(self) -> int:
-        """How long it stays unused; 0 for ever."""
+        """The idle time after which the queue is closed; 0 for never."""
         return self.options.unused_ttl_ms or 0 if isinstance(self.options, TimedOptions) else 0
 
     @property
@@ -97,40 +102,41 @@ class Queue(Struct, eq=False):
 
     @property
     def size(self) -> int:
-        """How many items wait here, those that wait for their time included."""
+        """The number of ready and delayed items."""
         return self.items.length + len(self.delayed)
 
     @property
     def maxsize(self) -> int:
-        """How many items fit; 0 for no bound."""
+        """The capacity in items; 0 for unbounded."""
         return self.options.maxsize or 0
 
     def has_room(self, count: int, options: Options | None = None, ready: int = 0, delayed: int = 0) -> bool:
-        """Whether so many more items fit. Those that the first getter waits with do not count.
+        """Whether `count` more items fit. Items in the first getter's incomplete batch do not count.
 
-        Otherwise a get of 4 items that waits with 3 of 5, and a put of 3 more, would wait for each other for
-        ever, and all others behind them.
+        Otherwise, with `maxsize` 5 and 3 items ready, a get of 4 and a put of 3 would deadlock and block
+        every waiter behind them.
 
         Args:
-            options: those that the queue will have by then.
-            in_line: so many further items will be in the line by then.
-            delayed: so many further ones will wait for their time.
+            options: the options to assume; None for the current options.
+            ready: additional ready items to assume.
+            delayed: additional delayed items to assume.
         """
         ready += self.items.length
         size = len(self.delayed) + delayed + (0 if self._is_awaited_by_getter(ready) else ready)
         return size + count <= min((options or self.options).maxsize or QUEUE_ITEMS_MAX, QUEUE_ITEMS_MAX)
 
     def has_room_for_keys(self, count: int) -> bool:
-        """Whether so many more keys can be taken once."""
+        """Whether `count` more deduplication keys can be reserved."""
         return len(self.dedup or ()) + count <= ONCE_KEYS_MAX
 
     def _is_awaited_by_getter(self, ready: int) -> bool:
-        """Whether the first getter takes all items that are in the line, once there are more."""
+        """Whether the first getter is waiting for a batch of more than `ready` items."""
         for waiter in self.getters.values():
             return isinstance(waiter.operation, Get) and waiter.operation.count > ready
         return False
 
     def is_unused(self) -> bool:
+        """Whether the queue holds no state, so that it can be dropped from the table."""
         return not (
             self.getters
             or self.items.length
@@ -142,10 +148,10 @@ class Queue(Struct, eq=False):
             or self.options != NO_OPTIONS
         )
 
-    # Items that come and go.
+    # Adding and removing items.
 
     def append(self, items: Sequence[Item]) -> None:
-        """Put items at the end of the line; either all of them expire, and have one priority, or none."""
+        """Append items at the tail. Either none of them expires, or all share one expiry and priority."""
         if items and isinstance(items[0], PositionedItem):
             position, expires_ms = self.items.last_position(priority_of(items[0])), items[0].expires_ms
             numbered = enumerate(items, self.last_number + 1)
@@ -157,7 +163,7 @@ class Queue(Struct, eq=False):
         self.insert(items)
 
     def insert(self, items: Sequence[Item]) -> None:
-        """Put items at the places that they say, or else at the end of the line."""
+        """Insert positioned items at their positions, and other items at the tail."""
         values = [item for item in items if type(item) is bytes]
         if len(values) == len(items):
             self.items.extend_plain(values)
@@ -166,7 +172,7 @@ class Queue(Struct, eq=False):
             self.items.extend(items)
 
     def delay(self, item: Item, due_ms: int, *, is_redelivery: bool) -> DelayedItem:
-        """Let an item wait for its time."""
+        """Hold an item back until `due_ms`, and return its entry."""
         self.last_number += 1
         delayed = DelayedItem(due_ms, self.last_number, is_redelivery, item)
         self.add_delayed((delayed,))
@@ -180,7 +186,7 @@ class Queue(Struct, eq=False):
             self.count_keys((entry.item,), 1)
 
     def pop_due(self) -> DelayedItem:
-        """Remove the item that is due first."""
+        """Remove and return the delayed item with the earliest due time."""
         assert self.delayed
         delayed = self.delayed.first
         self.delayed.discard(delayed)
@@ -188,7 +194,7 @@ class Queue(Struct, eq=False):
         return delayed
 
     def count_keys(self, items: Iterable[Item], delta: int) -> None:
-        """Count the keys of items that come, or of those that go."""
+        """Update `keys` for items that are added (`delta` 1) or removed (`delta` -1)."""
         for item in map(without_position, items):
             if not isinstance(item, bytes) and item.key is not None:
                 count = self.keys.get(item.key, 0) + delta
@@ -199,7 +205,7 @@ class Queue(Struct, eq=False):
 
     @property
     def due_ms(self) -> int | None:
-        """When the next item is due or expires, a key is forgotten, or the queue expires; None for never."""
+        """The next time at which a delay ends or an item, a key or the queue expires; None for never."""
         times_ms = (
             self.delayed.first.due_ms if self.delayed else None,
             self.dedup.next_ms if self.dedup else None,
@@ -208,13 +214,13 @@ class Queue(Struct, eq=False):
         )
         return min([time_ms for time_ms in times_ms if time_ms is not None], default=None)
 
-    # What fits into an answer.
+    # Response size limits.
 
     def fits_in_result(self, count: int) -> bool:
         return sum(map(size_of, islice(self.items, count))) <= GET_BYTES_MAX
 
     def drain_count(self) -> int:
-        """Return how many items a drain removes: all, or as many as its bounds allow."""
+        """Return how many items a drain removes: as many as fit into one response."""
         size_bytes = 0
         for count, item in enumerate(islice(self.items, BATCH_ITEMS_MAX)):
             size_bytes += size_of(item)
@@ -223,17 +229,17 @@ class Queue(Struct, eq=False):
         return min(len(self.items), BATCH_ITEMS_MAX)
 
 
-ONCE_KEYS_MAX: Final = 1_000_000  # of one queue
+ONCE_KEYS_MAX: Final = 1_000_000  # per queue
 
 
 class DedupKeys:
-    """Keys of items that were put with `once_for`."""
+    """Deduplication keys reserved by `once_for`: pending until the item is done, then until an expiry."""
 
     __slots__ = ("_done", "_expiries", "_pending")
 
     def __init__(self, unfinished: list[bytes], expiries: list[tuple[int, bytes]]) -> None:
         self._pending = dict.fromkeys(unfinished)
-        self._expiries = expiries  # a heap
+        self._expiries = expiries  # min-heap of (expiry time, key)
         self._done = {key for _, key in expiries}
 
     def __len__(self) -> int:
@@ -244,39 +250,39 @@ class DedupKeys:
 
     @property
     def is_full(self) -> bool:
-        """Whether no further key can be taken."""
+        """Whether the limit on reserved keys is reached."""
         return len(self) >= ONCE_KEYS_MAX
 
     @property
     def next_ms(self) -> int | None:
-        """When the next key is forgotten; None if all items are still to be done."""
+        """When the next key expires; None if all keys are pending."""
         return self._expiries[0][0] if self._expiries else None
 
-    # Each of these returns how many bytes of the store the keys take more.
+    # Each of these methods returns the change in stored bytes.
 
     def add(self, key: bytes) -> int:
-        """An item with this key was put."""
+        """Reserve the key of a newly enqueued item."""
         self._pending[key] = None
         return SLOT_BYTES + len(key)
 
     def finish(self, key: bytes, until_ms: int) -> int:
-        """Its item is done: forget the key at this time."""
+        """Mark the key's item as done, and keep the key reserved until `until_ms`."""
         del self._pending[key]
         self._done.add(key)
         heapq.heappush(self._expiries, (until_ms, key))
         return 2 * SLOT_BYTES
 
     def discard(self, key: bytes) -> int:
-        """Its item was not done, and does not return."""
+        """Release the key of an item that was dropped or dead-lettered."""
         del self._pending[key]
         return -SLOT_BYTES - len(key)
 
     def expire_next(self) -> int:
-        """Forget the key whose time has come first."""
+        """Release the key with the earliest expiry."""
         _, key = heapq.heappop(self._expiries)
         self._done.remove(key)
         return -3 * SLOT_BYTES - len(key)
 
     def fields(self) -> list[Any]:
-        """Return the keys as plain values. All replicas have the heap in the same order."""
+        """Return the snapshot encoding. The heap has the same layout on every replica."""
         return [list(self._pending), list(self._expiries)]

@@ -1,12 +1,13 @@
-"""The items of a queue that can be taken now, in their order. The rules are in `state.py`.
+"""The ready items of a queue, in delivery order. The rules that change them are in `state.py`.
 
-Each priority has a lane. Most items stand in its `deque`, where their positions follow from that of the head.
-An item that may leave from the middle, or has returned there, says its place itself (`PositionedItem`).
+Each priority has a lane. Most items are in the lane's deque, where their positions follow from the position
+of the head. An item that can expire in the middle of a lane, or was requeued there, carries its own position
+(`PositionedItem`) and is kept in a sorted index.
 
 Invariants:
-  1. The items of a lane are in the order of (position, number); in the `deque` the number is 0.
-  2. Since version 3 of the cluster, an item keeps its place for as long as it exists, also while it is away.
-  3. No step for an item takes longer if the line is longer.
+  1. A lane is ordered by (position, number). Items in the deque have number 0.
+  2. Since cluster version 3, an item keeps its position for life, even while it is claimed or on loan.
+  3. The cost of adding or removing an item does not grow with the length of the queue.
 """
 
 from __future__ import annotations
@@ -26,27 +27,27 @@ SortKey: TypeAlias = tuple[int, int]  # position, number
 
 
 class _Lane(Struct, eq=False):
-    """The items of one priority."""
+    """The ready items with one priority."""
 
     priority: int
     plain: deque[BareItem] = field(default_factory=deque)
     positioned: dict[SortKey, PositionedItem] = {}
-    sort_keys: SortedList[SortKey] | tuple[()] = ()  # of those
+    sort_keys: SortedList[SortKey] | tuple[()] = ()  # the keys of `positioned`
 
 
 class ReadyItems:
-    """Items by priority, and within one in the order in which they came.
+    """A priority queue that is FIFO within each priority.
 
     Attributes:
-        length: how many there are.
-        heads: by priority: the position of the head of the `deque`; none before version 3 of the cluster.
+        length: the number of items.
+        heads: the position of the head of each deque, indexed by priority. Empty before cluster version 3.
     """
 
     __slots__ = ("_expiries", "_lanes", "heads", "length")
 
     def __init__(self) -> None:
-        self._lanes = [_Lane(0)]  # the highest first; only that of priority 0 may be empty
-        self._expiries: SortedList[tuple[int, int, SortKey]] | tuple[()] = ()  # time, priority
+        self._lanes = [_Lane(0)]  # highest priority first; only lane 0 may be empty
+        self._expiries: SortedList[tuple[int, int, SortKey]] | tuple[()] = ()  # (expiry, priority, sort key)
         self.length = 0
         self.heads: list[int] = []
 
@@ -76,7 +77,7 @@ class ReadyItems:
         return heapq.merge(numbered, ((sort_key, lane.positioned[sort_key]) for sort_key in sort_keys))
 
     def stored(self) -> list[Item]:
-        """Return the items for a snapshot: `extend` makes the same line of them."""
+        """Return the items for a snapshot, in an order from which `extend` rebuilds the same lanes."""
         items: list[Item] = []
         for lane in self._lanes:
             items += lane.plain
@@ -85,16 +86,16 @@ class ReadyItems:
 
     @property
     def is_plain(self) -> bool:
-        """Whether no item has a priority, or says its place."""
+        """Whether no item has a priority or an explicit position."""
         return len(self._lanes) == 1 and not self._lanes[0].positioned
 
     @property
     def priority(self) -> int:
-        """That of the first item."""
+        """The priority of the first item."""
         return self._lanes[0].priority
 
     def head(self, priority: int) -> int:
-        """Return the position of the head of a `deque`."""
+        """Return the position of the head of a priority's deque."""
         return self.heads[priority] if priority < len(self.heads) else 0
 
     def _move_head(self, priority: int, by: int) -> None:
@@ -104,7 +105,7 @@ class ReadyItems:
         heads[priority] += by
 
     def _lane(self, priority: int) -> _Lane:
-        """Return the lane of a priority, for an item that is there or comes."""
+        """Return the lane for a priority, creating it if necessary. The caller must not leave it empty."""
         for index, lane in enumerate(self._lanes):
             if lane.priority < priority:
                 self._lanes.insert(index, _Lane(priority))
@@ -112,15 +113,15 @@ class ReadyItems:
                 break
         return self._lanes[index]
 
-    # Items that come.
+    # Adding items.
 
     def extend_plain(self, values: Sequence[bytes]) -> None:
-        """Put plain values at the end."""
+        """Append bare values at the tail of priority 0."""
         self._lanes[-1].plain.extend(values)
         self.length += len(values)
 
     def extend(self, items: Iterable[Item]) -> None:
-        """Put each item at the place that it says, or else at the end of its priority."""
+        """Insert positioned items at their positions, and other items at the tail of their priority."""
         for item in items:
             lane = self._lane(priority_of(item))
             self.length += 1
@@ -136,29 +137,31 @@ class ReadyItems:
                 self._expiries.add((item.expires_ms, lane.priority, sort_key))
 
     def last_position(self, priority: int) -> int:
-        """Return the position for an item at the end of a priority; it needs a number above all others."""
+        """Return the position for a positioned item at the tail. Its number must exceed all others."""
         length = next((len(lane.plain) for lane in self._lanes if lane.priority == priority), 0)
         return self.head(priority) + length - 1
 
     def push_front(self, items: Sequence[BareItem]) -> None:
-        """Put items at the heads of their priorities, where they return before version 3."""
+        """Prepend items to their lanes, which is how items are requeued before cluster version 3."""
         for item in reversed(items):
             self._lane(priority_of(item)).plain.appendleft(item)
         self.length += len(items)
 
     def undo_take(self, items: Sequence[BareItem]) -> None:
-        """Put back the items without a priority that stood just before the head."""
+        """Put back items of priority 0 whose positions directly precede the head."""
         self._lanes[-1].plain.extendleft(reversed(items))
         self.length += len(items)
         self._move_head(0, -len(items))
 
-    # Items that go.
+    # Removing items.
 
     def take(self, count: int, *, has_positions: bool) -> tuple[list[Item], list[Item], int | None]:
-        """Remove the first items; return them as they stood here, and as they are while they are away.
+        """Remove the first `count` items.
 
-        With `has_places` they say their places then, unless the line is plain: then the third result is
-        the position of the first.
+        Returns:
+            The items as they were stored, the items as a loan or claim keeps them, and a position or None.
+            With `has_positions`, the second list has explicit positions, unless the queue is plain: then both
+            lists are the same object, and the third element is the first item's position.
         """
         lane = self._lanes[0]
         if lane.priority or lane.positioned:
@@ -189,11 +192,11 @@ class ReadyItems:
 
     @property
     def expires_ms(self) -> int | None:
-        """When the next item expires; None for never."""
+        """When the next item expires; None if no item has a TTL."""
         return self._expiries.first[0] if self._expiries else None
 
     def take_expired(self) -> PositionedItem:
-        """Remove the item that expires first."""
+        """Remove and return the item with the earliest expiry."""
         assert self._expiries
         _, priority, sort_key = self._expiries.first
         return self._remove(self._lane(priority), sort_key)
@@ -212,12 +215,15 @@ class ReadyItems:
         if lane.priority and not (lane.plain or lane.positioned):
             self._lanes.remove(lane)
 
-    # Pages.
+    # Pagination.
 
     def items_after(
         self, priority: int, sort_key: SortKey | None, count: int
     ) -> Iterator[tuple[int, SortKey, Item]]:
-        """Yield so many items or more with their priorities and spots, from behind a spot of a priority."""
+        """Yield (priority, sort key, item) for the items after `sort_key` in the lane of `priority`.
+
+        Lower priorities follow. Only the first `count` results are guaranteed to have no gaps.
+        """
         for lane in self._lanes:
             if lane.priority > priority:
                 continue
@@ -235,9 +241,9 @@ class ReadyItems:
 
 
 def _slice_deque(items: deque[BareItem], start: int, count: int) -> list[BareItem]:
-    """Return items from the middle of a line.
+    """Return up to `count` items from index `start`.
 
-    To turn the line takes a tenth of the time that it takes to step over the items.
+    Rotating the deque is about ten times faster than iterating past the skipped items.
     """
     items.rotate(-start)
     try:

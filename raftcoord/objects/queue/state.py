@@ -1,14 +1,18 @@
-"""Queues: items in order, getters and putters in line, and items that may come back: loans and claims.
+"""The queue state machine: items, blocked getters and putters, and the loans and claims that can requeue.
+
+`operations.py` describes the semantics, `admission.py` rejects requests, and `groups.py` handles multi-queue
+claims.
 
 Invariants:
-  1. Getters are served in line, and so are putters; if the first cannot be served, the others wait.
-  2. An item is in the line, or waits for its time, or is on loan to one session, or claimed by one, or
-     confirmed, acknowledged or dropped: never two of these, never none.
-  3. A queue is in the table while it has items, waiters, loans, claims or an option that was set.
-  4. The items of one answer fit into a frame; otherwise they would be on loan and could not be delivered.
-  5. The deadline of a queue is `Queue.due_ms`; `settle` follows whatever may end or begin its use.
-  6. A getter that waits for items and a putter that waits for room never wait for each other: at most for
-     delayed items (see `Queue.has_room`).
+  1. Getters are served in FIFO order, and so are putters. If the first cannot be served, the others wait.
+  2. An item is in exactly one state: ready, delayed, on loan to one session, claimed by one session, or gone
+     (confirmed, acknowledged or dropped).
+  3. A queue is in the table while it has items, waiters, loans, claims, reserved keys or an option.
+  4. The items of one response fit into a frame. Otherwise they would be on loan but undeliverable.
+  5. A queue's deadline is `Queue.due_ms`. `drop_or_mark_idle` follows every change that can start or end its
+     use.
+  6. A getter waiting for items and a putter waiting for capacity never wait for each other, only for delayed
+     items (see `Queue.has_room`).
 """
 
 from __future__ import annotations
@@ -77,12 +81,12 @@ _TOO_LARGE: Result = (int(Code.TOO_LARGE), "these items do not fit into one answ
 _TOO_MANY_CLAIMS: Result = (int(Code.LIMIT), "too many claims on this queue")
 
 _Requeued: TypeAlias = (
-    "tuple[int, Queue, list[Item], int | None]"  # number, items and position as for `put_back`
+    "tuple[int, Queue, list[Item], int | None]"  # number, queue, items and position, as for `requeue`
 )
 
 
 class Queues(ObjectKind[Queue]):
-    """All queues."""
+    """The object kind that stores all queues and applies their operations."""
 
     tag = "queues"
 
@@ -118,9 +122,9 @@ class Queues(ObjectKind[Queue]):
         return DONE
 
     def expire(self, name: bytes) -> None:
-        """Forget one key, move one item into the line, drop one, or close the queue.
+        """Handle the earliest deadline: release a key, end a delay, drop an item or close the idle queue.
 
-        More may be due: so the machine bounds how many there are in one batch.
+        Each call does one step even if more is due, so that the machine can bound the work per batch.
         """
         queue = self.table[name]
         self.context.touch(queue)
@@ -146,7 +150,7 @@ class Queues(ObjectKind[Queue]):
         self.serve(name)
 
     def put(self, session: Session, sequence: int, operation: Put, items: Sequence[Item] = ()) -> Result:
-        """Apply a put. If it does not wait, `items` may stand for its values, each with its own labels."""
+        """Apply a put. A put that does not wait may pass prebuilt `items` in place of its values."""
         name, count = operation.name, len(operation.values)
         rejection = admission.check_request(self, name, operation.options, count)
         if rejection is not None:
@@ -165,7 +169,7 @@ class Queues(ObjectKind[Queue]):
         return result
 
     def _accept(self, queue: Queue, operation: Put, items: Sequence[Item] = ()) -> int:
-        """Take in the items of a put for which there is room; return the new size."""
+        """Enqueue the items of a put that has passed all checks, and return the new size."""
         if items:
             pass
         elif isinstance(operation, PutLabelled):
@@ -212,6 +216,7 @@ class Queues(ObjectKind[Queue]):
         return self.register_wait(queue.getters, queue.name, session, sequence, operation)
 
     def _lend(self, queue: Queue, session: Session, sequence: int, count: int) -> list[bytes]:
+        """Take `count` items, record them as a loan to the session, and return their values."""
         items, position = self.take(queue, count)
         queue.loans += 1
         queue.last_number += 1
@@ -247,11 +252,11 @@ class Queues(ObjectKind[Queue]):
 
     @staticmethod
     def can_claim(queue: Queue) -> bool:
-        """Whether an item can be claimed now."""
+        """Whether an item is ready and the queue is below its limit on claims."""
         return queue.items.length > 0 and len(queue.claims) < HOLDERS_MAX
 
     def grant_claim(self, queue: Queue, session: Session, sequence: int) -> tuple[int, Claim]:
-        """Claim the first item for a session; return the fence and the claim."""
+        """Claim the first item for a session. Return the fencing token and the claim."""
         queue.last_number += 1
         (item,), position = self.take(queue, 1)
         claim = Claim.from_item(session.id, sequence, queue.last_number, item, position)
@@ -283,6 +288,7 @@ class Queues(ObjectKind[Queue]):
         return DONE
 
     def _retry(self, queue: Queue, claim: Claim, delay_ms: int | None) -> None:
+        """Requeue a nacked item after `delay_ms`, or after the queue's backoff if that is None."""
         item = claim.item(claim.deliveries)
         if delay_ms is None:
             delay_ms = queue.options.retry_delay_after(claim.deliveries)
@@ -299,7 +305,7 @@ class Queues(ObjectKind[Queue]):
             self.delay(queue, (item,), delay_ms, is_redelivery=True)
 
     def _end_claim(self, session: Session, name: bytes, fence: int) -> Claim | None:
-        """Remove a claim from its queue and return it; None if the session does not have it."""
+        """Remove and return a claim, or return None if the session does not hold it."""
         if session.holds.get(fence) != (self, name):
             return None
         del session.holds[fence]
@@ -312,10 +318,12 @@ class Queues(ObjectKind[Queue]):
         return claim
 
     def _dead_letter(self, queue: Queue, claim: Claim) -> bytes | None:
-        """If this was the last delivery, move the item to the dead letters, without its key.
+        """Move a claimed item to the dead-letter queue if this was its last delivery.
 
-        Returns the name of their queue, or b"" if there is none, and the item is dropped. None if the item is
-        delivered again. That is also so if their queue cannot be made: the item would be lost.
+        Returns:
+            The dead-letter queue's name, b"" if there is none and the item was dropped, or None if the caller
+            must requeue the item. The result is also None if the dead-letter queue cannot be created, since
+            the item would otherwise be lost.
         """
         if not queue.options.is_last_delivery(claim.deliveries):
             return None
@@ -396,12 +404,12 @@ class Queues(ObjectKind[Queue]):
         queue = self.table.get(operation.name)
         return OK, [None, []] if queue is None else list_page(queue, operation, self.context.ago_ms)
 
-    # Options.
+    # Creation and options.
 
     def open(self, name: bytes, declared: Options | None = None) -> Queue:
-        """Return the queue, ready to be changed; make it if there is none, and set the options that it lacks.
+        """Return the queue, ready for modification. Create it if necessary, and set the options it lacks.
 
-        A full store sets none: an operation that only takes items must leave nothing behind.
+        No options are set while the store is over quota: consuming items must not leave new state behind.
         """
         queue = self.table.get(name)
         if queue is None:
@@ -414,7 +422,7 @@ class Queues(ObjectKind[Queue]):
         return queue
 
     def open_and_mark_used(self, name: bytes, declared: Options | None = None) -> Queue:
-        """Return the queue as `open` does; the time for which it is unused begins anew."""
+        """Like `open`, and also reset the idle timer."""
         queue = self.open(name, declared)
         if queue.idle_since_ms is not None:
             queue.idle_since_ms = None
@@ -436,7 +444,7 @@ class Queues(ObjectKind[Queue]):
             self.set_deadline(queue)
 
     def requeue(self, queue: Queue, items: Sequence[Item], number: int, position: int | None = None) -> None:
-        """Let items return to the head; `number` and `position` are as for `with_positions`."""
+        """Put items back at the head. `number` and `position` are as for `with_positions`."""
         is_last_take = position is not None and position + len(items) == queue.items.head(0)
         if is_last_take or self.context.version < STABLE_ITEM_ORDER_SINCE:
             queue.count_keys(items, 1)
@@ -452,13 +460,13 @@ class Queues(ObjectKind[Queue]):
     def _drop_expired(
         self, queue: Queue, items: Sequence[Item], number: int, position: int | None, delay_ms: int
     ) -> list[PositionedItem]:
-        """Return those items with their places that have not expired when they return; drop the others."""
+        """Drop the items that expire within `delay_ms`, and return the rest with their positions."""
         positioned, due_ms = with_positions(items, number, position), self.context.now_ms + delay_ms
         self.discard_dedup_keys(queue, (item for item in positioned if 0 < item.expires_ms <= due_ms))
         return [item for item in positioned if not 0 < item.expires_ms <= due_ms]
 
     def take(self, queue: Queue, count: int) -> tuple[list[Item], int | None]:
-        """Remove the first items; return them and their position, as for `with_positions`."""
+        """Remove the first `count` items. Return them and their position, as for `with_positions`."""
         queued, items, position = queue.items.take(
             count, has_positions=self.context.version >= STABLE_ITEM_ORDER_SINCE
         )
@@ -466,7 +474,7 @@ class Queues(ObjectKind[Queue]):
         if queue.keys:
             queue.count_keys(queued, -1)
         self.context.grow(queue, -stored_bytes(queued))
-        if queued is not items:  # one of them may have been the next to expire
+        if queued is not items:  # one of the items may have been the next to expire
             self.set_deadline(queue)
         return items, position
 
@@ -479,21 +487,21 @@ class Queues(ObjectKind[Queue]):
     def set_deadline(self, queue: Queue) -> None:
         due_ms = queue.due_ms
         if due_ms is not None:
-            # The number orders objects that are due at the same time: queues first, and these by their names.
+            # Tie-breaker 0 puts queues before other objects with the same deadline, ordered by name.
             self.context.deadlines.set(self, queue.name, due_ms, 0)
         else:
             self.context.deadlines.clear(self, queue.name)
 
-    # Keys that are taken once.
+    # Deduplication windows (`once_for`).
 
     def add_dedup_key(self, queue: Queue, key: bytes) -> None:
-        """An item was put whose key is taken until some time after it is done."""
+        """Reserve the key of a newly enqueued item."""
         if queue.dedup is None:
             queue.dedup = DedupKeys([], [])
         self.context.grow(queue, queue.dedup.add(key))
 
     def finish_dedup_keys(self, queue: Queue, items: Iterable[Item]) -> None:
-        """These items are done."""
+        """Start the deduplication window of items that were acknowledged or confirmed."""
         for item in map(without_position, items):
             if isinstance(item, LabelledItem) and item.once_for_ms:
                 assert item.key is not None
@@ -503,24 +511,24 @@ class Queues(ObjectKind[Queue]):
         self.set_deadline(queue)
 
     def discard_dedup_keys(self, queue: Queue, items: Iterable[Item]) -> None:
-        """These items were not done, and do not return."""
+        """Release the keys of items that were dropped or dead-lettered."""
         if queue.dedup is not None:
             for item in map(without_position, items):
                 if isinstance(item, LabelledItem) and item.once_for_ms:
                     assert item.key is not None
                     self.context.grow(queue, queue.dedup.discard(item.key))
 
-    # Serving.
+    # Serving waiters.
 
     def _reject_oversized_wait(self, queue: Queue, waiters: Waiters, waiter: Waiter, count: int) -> bool:
-        """End a wait that cannot be served any more, because the queue got a smaller maxsize meanwhile."""
+        """Fail a wait whose `count` exceeds a since-reduced `maxsize`. Return whether it was failed."""
         if not 0 < queue.maxsize < count:
             return False
         self.context.complete_wait(waiters, waiter, *admission.EXCEEDS_MAXSIZE)
         return True
 
     def can_serve_getter(self, queue: Queue) -> bool:
-        """Whether the wait of the first getter ends now."""
+        """Whether the first getter's wait can complete now, with items or with an error."""
         if not queue.getters:
             return False
         operation = queue.first_getter.operation
@@ -529,7 +537,7 @@ class Queues(ObjectKind[Queue]):
         return self.can_claim(queue)
 
     def serve_getter(self, queue: Queue) -> None:
-        """End that wait, which is for this queue alone."""
+        """Complete the first getter's wait, which must be for this queue only."""
         waiter = queue.first_getter
         operation = waiter.operation
         session = self.context.sessions[waiter.session]
@@ -550,7 +558,7 @@ class Queues(ObjectKind[Queue]):
         self.context.complete_wait(queue.getters, waiter, OK, payload)
 
     def serve_putter(self, queue: Queue) -> bool:
-        """End the wait of the first putter, if it can end now; return whether it did."""
+        """Complete the first putter's wait if possible, and return whether it completed."""
         if not queue.putters:
             return False
         waiter = next(iter(queue.putters.values()))
@@ -569,7 +577,7 @@ class Queues(ObjectKind[Queue]):
         return True
 
     def _serve_and_drop(self, queue: Queue) -> None:
-        """Serve the waits, and drop the queue if nothing is left of it."""
+        """Serve the waiters, then drop the queue if it is unused. A transaction defers this until its end."""
         groups = self._groups
         if groups.slots_used or groups.changed:
             groups.mark_changed((queue.name,))
@@ -586,7 +594,7 @@ class Queues(ObjectKind[Queue]):
             self.drop_or_mark_idle(queue)
 
     def drop_or_mark_idle(self, queue: Queue) -> None:
-        """Drop a queue of which nothing is left, or note that it is not used from now on."""
+        """Drop a queue that holds no state, or start its idle timer if it is no longer in use."""
         if queue.is_unused():
             if self.table.get(queue.name) is queue:
                 self.drop(queue.name)
@@ -616,9 +624,10 @@ class Queues(ObjectKind[Queue]):
         del waiters[waiter.session, waiter.sequence]
         self._groups.mark_changed((waiter.name,))
 
-    # What comes back.
+    # Loans, undone calls and ended sessions.
 
     def _queue_of_loan(self, loan: Loan) -> Queue | None:
+        """Return the queue that made the loan, or None if it has been closed since."""
         queue = self.table.get(loan.queue)
         return queue if queue is not None and queue.incarnation == loan.incarnation else None
 
@@ -649,6 +658,7 @@ class Queues(ObjectKind[Queue]):
         return len(loan.items)
 
     def _undo_claims(self, session: Session, sequence: int) -> int:
+        """Requeue the items that call `sequence` claimed, without counting a delivery. Return how many."""
         payload = session.results.get(sequence, DONE)[1]
         if type(payload) is not list or not payload:
             return 0
@@ -673,7 +683,7 @@ class Queues(ObjectKind[Queue]):
                 self.context.touch(queue)
                 queue.loans -= 1
                 requeued.append((loan.number, queue, loan.items, loan.position))
-        # The newest claim first, so that the item that was claimed first ends up at the head.
+        # Requeue the newest first, so that the item that was taken first ends up at the head.
         requeued.sort(key=lambda taken: taken[0], reverse=True)
         for number, queue, items, position in requeued:
             self.requeue(queue, items, number, position)
@@ -682,7 +692,7 @@ class Queues(ObjectKind[Queue]):
         return names
 
     def _end_claims(self, holds: Sequence[tuple[int, bytes]]) -> tuple[list[bytes], list[_Requeued]]:
-        """Bury the dead letters; return the queues that this changed, and the items that return to theirs."""
+        """End claims and dead-letter exhausted items. Return the queues this changed and what to requeue."""
         changed: list[bytes] = []
         requeued: list[_Requeued] = []
         for fence, name in holds:

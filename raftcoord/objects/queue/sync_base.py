@@ -1,4 +1,4 @@
-"""The parts of a synchronous queue that are written by hand; `sync.py` has signatures and docstrings."""
+"""Hand-written parts of the synchronous queue classes. `sync.py` has their signatures and docstrings."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _Q = TypeVar("_Q", bound="SyncQueue")
 
 
 class SyncClaiming(SyncHandle):
-    """Waits for each claim of a loop when the caller's thread asks for it."""
+    """Batch claims and claim loops. A loop claims each item only when the caller's thread asks for it."""
 
     _aio: QueueGroup[Any] | Queue[Any]
 
@@ -48,11 +48,11 @@ class SyncClaiming(SyncHandle):
 
 
 class SyncQueueGroup(SyncClaiming):
-    """Has nothing but claims."""
+    """Base of the synchronous `QueueGroup`, which only claims."""
 
 
 class SyncQueue(SyncTypedHandle, SyncClaiming):
-    """Converts values in the caller's thread."""
+    """Base of the synchronous `Queue`. Converts values in the caller's thread."""
 
     _aio: Queue[Any]
 

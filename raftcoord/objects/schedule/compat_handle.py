@@ -1,12 +1,13 @@
-"""How programs run a schedule in a cluster of version 2: each looks what is due, and one of them puts it.
+"""Client-side scheduling for cluster version 2: every runner polls, and one of them enqueues each run.
 
-This file can go once no cluster has that version.
+This module can be deleted once no cluster has that version.
 
 Invariants:
-  1. The time of the last item is in a variable. One transaction moves it and puts the item: so each due time
-     has one item, however many programs run the schedule, and whatever crashes.
-  2. That time only grows, unless it is ahead of the time of day: then a wrong clock has told it.
-  3. Who puts an item has about the same time of day as the leader. So one wrong clock puts nothing early.
+  1. A variable holds the time of the last run. One transaction advances it and enqueues the item, so each run
+     has one item regardless of crashes and the number of runners.
+  2. That time only increases, unless it is ahead of the wall clock: then a faulty clock wrote it.
+  3. A runner enqueues only if its wall clock roughly agrees with the leader's, so one faulty clock cannot
+     trigger a run early.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ from raftcoord.protocol.values import pack_value, unpack_value
 
 logger = get_logger(__name__)
 
-_POLL_INTERVAL_S: Final = 30.0  # clocks may be set meanwhile
-_PAUSE_S: Final = 1.0  # while the queue is full
+_POLL_INTERVAL_S: Final = 30.0  # the wall clock may be adjusted during a longer sleep
+_PAUSE_S: Final = 1.0  # retry interval while the queue is full
 _CLOCK_SKEW_TOLERANCE_MS: Final = 60_000
 
 
 class LegacyRunner:
-    """Puts the items of one schedule."""
+    """Enqueues the items of one schedule from the client."""
 
     def __init__(
         self, schedule: Handle, times: Every | Cron, queue: Queue[Any], definition: Definition
@@ -50,22 +51,24 @@ class LegacyRunner:
         self._times = times
         self._queue = queue
         self._definition = definition
-        self._items_max = 1  # grows while there are more, so that a long outage is made up for soon
+        self._items_max = 1  # batch size; doubles on success to catch up quickly after an outage
 
     def __repr__(self) -> str:
         return f"<LegacyRunner of {self._schedule!r}>"
 
     async def put_due(self) -> float:
-        """Put what is due; return how many seconds to wait before the next look."""
+        """Enqueue the runs that are due, and return the seconds to sleep before the next poll."""
         now_ms = round(time.time() * 1000)
         code, payload = await self._client.request(Get(self._schedule._key, wait=False), None)
         if code and code != Code.UNSET:
             self._schedule._raise_for_code(code, payload)
         if code:
-            return await self._advance(None, now_ms, [])  # the first program begins to count now
+            return await self._advance(None, now_ms, [])  # the first runner starts the schedule now
         last_ms, revision = unpack_value(payload[0]), payload[1]
         if type(last_ms) is not int:
-            text = f"{self._schedule._what} uses a variable that has another value"
+            text = (
+                f"{self._schedule._what} needs the variable of the same name, which holds an unrelated value"
+            )
             self._schedule._raise_for_code(Code.WRONG_TYPE, text)
         if last_ms > now_ms + _CLOCK_SKEW_TOLERANCE_MS:
             logger.warning("schedule_begins_anew name=%r ahead_ms=%d", self._schedule.name, last_ms - now_ms)
@@ -75,7 +78,8 @@ class LegacyRunner:
             return min((due_ms - now_ms) / 1000, _POLL_INTERVAL_S)
         if self._definition.missed == ALL:
             times_ms = [due_ms]
-            items_max = self._items_max if self._definition.item is None else 1  # each has its own headers
+            # A custom item needs its own headers for each run.
+            items_max = self._items_max if self._definition.item is None else 1
             while len(times_ms) < items_max and (due_ms := self._times.next_ms(due_ms)) <= now_ms:
                 times_ms.append(due_ms)
             return await self._advance(revision, times_ms[-1], times_ms)
@@ -84,7 +88,7 @@ class LegacyRunner:
         return await self._advance(revision, due_ms, [due_ms] if is_put else [])
 
     async def _has_clock_skew(self) -> bool:
-        """Whether the time of day here differs too much from that of the leader."""
+        """Whether the local wall clock is too far from the leader's."""
         skew_ms = round(time.time() * 1000) - await self._schedule._call(TimeOfDay(), None)
         if abs(skew_ms) < _CLOCK_SKEW_TOLERANCE_MS:
             return False
@@ -92,11 +96,11 @@ class LegacyRunner:
         return True
 
     def _put_operation(self, times_ms: list[int]) -> Put:
-        """Return what puts the items of these times. Raises UnsupportedVersion."""
+        """Build the put for the runs at `times_ms`. Raises UnsupportedVersion."""
         definition, options = self._definition, self._queue._declared_options.as_defaults
         if isinstance(options, TimedOptions):
             raise UnsupportedVersion(
-                f"{self._queue._what}: unused_ttl needs version 3 of the cluster: run `raftcoord upgrade`"
+                f"{self._queue._what}: unused_ttl requires cluster version 3; run `raftcoord upgrade`"
             )
         values = [item_of(definition, due_ms) for due_ms in times_ms]
         headers = headers_of(definition, times_ms[0])
@@ -105,7 +109,10 @@ class LegacyRunner:
         )
 
     async def _advance(self, revision: int | None, last_ms: int, times_ms: list[int]) -> float:
-        """Set the time of the last item, and put those that are due, unless another program was faster."""
+        """Atomically store `last_ms` and enqueue the runs, unless another runner got there first.
+
+        Returns the seconds to sleep before the next poll.
+        """
         if await self._has_clock_skew():
             return _POLL_INTERVAL_S
         key = self._schedule._key
@@ -113,7 +120,7 @@ class LegacyRunner:
         if times_ms:
             changes.append(self._put_operation(times_ms))
         code, payload = await self._client.request(Commit([Is(key, revision)], changes), None)
-        if len(times_ms) > 1 and code in (Code.FULL, Code.TOO_LARGE):  # one alone may fit
+        if len(times_ms) > 1 and code in (Code.FULL, Code.TOO_LARGE):  # a single item may still fit
             self._items_max = 1
             return 0.0
         if code == Code.FULL:

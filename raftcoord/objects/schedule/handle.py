@@ -1,4 +1,4 @@
-"""Puts an item into a queue whenever something is due, for asyncio. The leader of the cluster does it."""
+"""The asyncio `Schedule`: a distributed cron job whose runs the cluster's leader enqueues."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _NO_PLAN: Final = (
     None,
     "last",
     0,
-)  # cron, tz, every, missed and priority, if only the name is given
+)  # the defaults of cron, tz, every, missed and priority
 _OBSTACLES: Final = {
     Code.OK: None,
     Code.STORE_FULL: "the store is full",
@@ -55,17 +55,17 @@ _OBSTACLES: Final = {
 
 @public("raftcoord")
 class ScheduleStatus(NamedTuple):
-    """What a schedule does, and what has become of it.
+    """The state of a schedule, as returned by `Schedule.status`.
 
     Attributes:
-        into: the queue.
-        times: when it is due, such as "every 5m" or "0 6 * * mon-fri Europe/Zurich".
-        is_kept: whether it goes on by itself, after `start`.
-        running: how many programs `run` it.
-        last: the last due time that is done; None if there was none yet.
-        next: when it is due; None if nobody keeps or runs it.
-        missed: how many due times have got no item.
-        obstacle: what prevents its items now, in words; None if nothing does.
+        into: the name of the target queue.
+        times: when it runs, such as "every 5m" or "0 6 * * mon-fri Europe/Zurich".
+        is_kept: whether `start` has made it persistent, so that it runs without any client.
+        running: the number of active `run` calls.
+        last: the time of the last run that was handled; None if there has been none.
+        next: the time of the next run; None if the schedule is neither started nor being run.
+        missed: the number of runs for which no item was enqueued.
+        obstacle: a description of what currently blocks its items, or None.
     """
 
     into: Name
@@ -79,7 +79,7 @@ class ScheduleStatus(NamedTuple):
 
 
 class _Plan(NamedTuple):
-    """What a program wants of a schedule, beyond its name."""
+    """The parsed arguments of a schedule, other than its name."""
 
     times: due_times.Every | due_times.Cron
     zone: tzinfo
@@ -89,27 +89,29 @@ class _Plan(NamedTuple):
 
 @public("raftcoord.aio")
 class Schedule(Handle):
-    """Puts an item into a queue at each due time, once for all programs that name the schedule.
+    """A distributed cron job: puts one item into a queue per scheduled run, however many clients declare it.
 
-    After `start`, the cluster does so by itself, until `stop`. Otherwise it does while programs `run` the
-    schedule; if they differ, as the newest of them says. If the time is changed, it counts from then on.
+    After `start`, the cluster runs the schedule until `stop`, even with no client connected. Otherwise it is
+    active while at least one client calls `run`; if their definitions differ, the newest applies. A change to
+    the timing takes effect from that moment, with no catch-up.
 
-    `Schedule("report")`, without other arguments, is enough for `status` and `stop`.
+    `Schedule("report")`, with no other arguments, is enough for `status` and `stop`.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        into: the queue, or its name.
-        cron: when it is due, such as "0 6 * * mon-fri": minute, hour, day, month, weekday. Also "@daily" and
-            its like, "L" for the last day of the month, and "fri#2" for its second Friday.
-        tz: the time zone of `cron`, such as "Europe/Zurich". A time that its clocks skip in spring comes an
-            hour later. One that they repeat in autumn is due once; with each hour, or with minutes such as
-            `*/5`, it is due in both.
-        every: instead of `cron`: how often, such as "5m", counted from 1970 in UTC: "1d" is due at midnight.
-        missed: which of the times that passed without an item get one later: the "last" one, "all" or "none".
-        item: what to put. None puts `{"schedule": name, "due": time}`. Otherwise `Claim.headers` has
-            these two as texts, the time in ISO 8601 and UTC.
-        priority: of the items, 0 to 9.
-        client: the client to use; None takes the current one.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        into: the target queue, or its name.
+        cron: a cron expression (minute, hour, day, month, weekday), such as "0 6 * * mon-fri". Also accepts
+            aliases such as "@daily", "L" for the last day of the month, and "fri#2" for the second Friday.
+        tz: the time zone for `cron`, such as "Europe/Zurich". A time skipped by daylight saving runs an hour
+            later. A repeated time runs once, unless the expression matches every hour or has minutes such as
+            `*/5`; then it runs both times.
+        every: a fixed interval instead of `cron`, such as "5m". Intervals are aligned to the Unix epoch, so
+            "1d" fires at midnight UTC.
+        missed: which missed runs to enqueue afterwards: "last", "all" or "none".
+        item: the value to enqueue. None enqueues `{"schedule": name, "due": time}`. With a custom item,
+            `Claim.headers` has those two fields as strings, the time in ISO 8601 and UTC.
+        priority: the priority of the items, 0 to 9.
+        client: the client to use; None uses the current client.
     """
 
     KIND: ClassVar[str] = "schedule"
@@ -128,7 +130,9 @@ class Schedule(Handle):
         client: Client | None = None,
     ) -> None:
         if not isinstance(tz, str | ZoneInfo):
-            raise TypeError(f"tz is a name such as 'Europe/Zurich', not {type(tz).__qualname__}")
+            raise TypeError(
+                f"tz must be a time zone name such as 'Europe/Zurich', not {type(tz).__qualname__}"
+            )
         tz = str(tz)
         self._plan: _Plan | None = None
         self._arguments: dict[str, Any] = {}
@@ -139,21 +143,21 @@ class Schedule(Handle):
         if (cron is None) == (every is None):
             raise TypeError('a schedule needs either cron="0 6 * * *" or every="5m"')
         if cron is None and tz != "UTC":
-            raise TypeError('only cron= has a time zone: for each night at two, write cron="0 2 * * *"')
+            raise TypeError('tz applies only to cron=; for a nightly run at 2:00, pass cron="0 2 * * *"')
         if missed not in MISSED:
-            raise ValueError(f"missed is 'last', 'all' or 'none', not {missed!r:.50}")
+            raise ValueError(f"missed must be 'last', 'all' or 'none', not {missed!r:.50}")
         if into is None:
-            raise TypeError("a schedule needs the queue for its items: into=Queue(…)")
+            raise TypeError("a schedule needs a target queue; pass into=Queue(…)")
         if cron is None:
             text = f"{EVERY}{parse_duration_ms(every, what='every')}"
         else:
-            due_times.Cron(cron, tz)  # its error quotes what was typed
+            due_times.Cron(cron, tz)  # validate before normalizing, so that an error quotes the original
             text = f"cron {tz} {' '.join(cron.split())}"
         if len(text) > TIMES_LENGTH_MAX:
             raise ValueError(f"{cron!r:.80} is too long for a cron expression")
         times, zone = due_times.parse_schedule(text), due_times.load_zone(tz)
         super().__init__(name, client)
-        queue = getattr(into, "_aio", into)  # that of threads has one for asyncio
+        queue = getattr(into, "_aio", into)  # unwrap a synchronous queue
         queue = queue if isinstance(queue, Queue) else Queue(into, client=self._client)
         self._arguments = {"cron": cron, "tz": tz, "every": every, "missed": missed, "item": item}
         self._arguments["priority"] = check_count(priority, PRIORITY_MAX, "priority")
@@ -171,13 +175,19 @@ class Schedule(Handle):
         self._plan = _Plan(times, zone, queue, definition)
 
     def _pack_item(self, queue: Queue[Any], item: Any) -> bytes | None:
-        """Return the item as the queue takes it; None if the leader makes it. Raises TypeError."""
+        """Serialize a custom item, or return None for the default item, which the cluster builds.
+
+        Raises:
+            TypeError: the item does not match the queue's `type`.
+        """
         if item is not None:
             return queue._pack(item)
         try:
             queue._pack({"schedule": self._name, "due": datetime.now(UTC)})
         except TypeError as error:
-            raise TypeError(f"{self._what} needs item=…, because its queue takes no dict: {error}") from None
+            raise TypeError(
+                f"{self._what} needs item=…, because its queue's type rejects the default dict: {error}"
+            ) from None
         return None
 
     def _options(self) -> dict[str, Any]:
@@ -185,19 +195,21 @@ class Schedule(Handle):
         return {**super()._options(), **into, **self._arguments}
 
     def _require_plan(self, call: str) -> _Plan:
-        """Return what the arguments say. Raises TypeError if there is only a name."""
+        """Return the plan. Raises TypeError if the handle was created with only a name."""
         if self._plan is None:
             raise TypeError(
-                f"{self._what} has only its name here, which is enough to see or to stop it: `{call}` also "
-                "needs into=, and cron= or every="
+                f"{self._what} was created with only a name, which is enough for `status` and "
+                f"`stop`; `{call}` also needs into= and either cron= or every="
             )
         return self._plan
 
     def next_due(self, after: datetime | None = None) -> datetime:
-        """Return when the schedule is due next, in its time zone. It shows what an expression means.
+        """Return the time of the next run, in the schedule's time zone.
+
+        It is computed locally, which makes it a convenient way to check a cron expression.
 
         Args:
-            after: None takes the present time. A time without a zone is in that of the schedule.
+            after: the time to search from; None means now. A naive datetime is in the schedule's time zone.
         """
         plan = self._require_plan("next_due")
         if after is not None and after.tzinfo is None:
@@ -207,40 +219,40 @@ class Schedule(Handle):
         return datetime.fromtimestamp(due_ms / 1000, UTC).astimezone(plan.zone)
 
     async def start(self, timeout: Timeout = None) -> None:
-        """Have the cluster keep the schedule: it goes on without any program, until `stop`.
+        """Store the schedule in the cluster, which runs it until `stop`, even with no client connected.
 
-        If it is kept already, it does from now on what this says. While nobody takes its item, it puts no
-        second one, unless all missed times are to get theirs; then it stops at 10,000 items.
+        If the schedule is already started, this replaces its definition. No further item is enqueued while
+        the previous item is still waiting. With `missed="all"`, items accumulate up to a backlog of 10,000.
 
         Raises:
-            ValueError: it is due more than once in a second.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            ValueError: the interval is shorter than one second.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         definition = self._require_plan("start").definition
         if definition.is_too_frequent:
             raise ValueError(
-                f"{self._what} is due too often: what is kept is due once in a second at most. Only a "
-                "program can `run` it"
+                f"{self._what} cannot be started with an interval below 1 s; use a longer interval, "
+                "or call `run`"
             )
         await self._call(Keep(self._key, definition), timeout)
 
     async def stop(self, timeout: Timeout = None) -> bool:
-        """Do not keep the schedule any more; return whether there was one. Programs that `run` it go on."""
+        """Undo `start`, and return whether there was a schedule to remove. Active `run` calls continue."""
         return await self._call(Remove(self._key), timeout)
 
     async def status(self, timeout: Timeout = None) -> ScheduleStatus | None:
-        """Return what the schedule has done, and will do; None if there is none of this name."""
+        """Return the schedule's state, or None if no schedule has this name."""
         return decode_status(await self._call(Look(self._key), timeout), self._client.namespace)
 
     async def run(self) -> None:
-        """Have the schedule go on until the client is closed. Call it in each worker.
+        """Keep the schedule active, blocking until the client is closed. Call it in each worker.
 
-        It goes on if an item is refused, for example because the store is full. If the cluster keeps the
-        schedule, it does what `start` said.
+        It keeps running if an item is rejected, for example because the store is over quota. If the schedule
+        has also been started, the definition passed to `start` applies.
 
         Raises:
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
-            WrongType: the cluster has version 2, and the variable of this name has another use.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
+            WrongType: on cluster version 2, the variable with the schedule's name holds an unrelated value.
         """
         times, _, queue, definition = self._require_plan("run")
         refusals = BackgroundRetry(self._what, self._client.rng)
@@ -257,14 +269,14 @@ class Schedule(Handle):
                 if self._client.closed:
                     return
                 pause_s = refusals.next_delay_s(error)
-            except UnsupportedVersion:  # the first call tells the client which version the cluster has
+            except UnsupportedVersion:  # the first call reveals the cluster version; retry in legacy mode
                 if is_legacy or not self._client._is_unsupported(Run):
                     raise
             await asyncio.sleep(pause_s)
 
 
 def decode_status(result: Any, namespace: str | None) -> ScheduleStatus | None:
-    """Return what the answer to `Look` means."""
+    """Decode a response to `Look`; None if the schedule does not exist."""
     if result is None:
         return None
     definition, is_kept, last_ms, next_ms, missed, runners, obstacle = result
@@ -284,10 +296,10 @@ def decode_status(result: Any, namespace: str | None) -> ScheduleStatus | None:
 
 
 def _is_due(times: str, time_ms: int) -> bool:
-    """Whether a schedule was due at this time, and not just begun."""
+    """Whether `time_ms` is a scheduled run, rather than the moment at which the schedule started."""
     try:
         return due_times.parse_schedule(times).next_ms(time_ms - 1) == time_ms
-    except ValueError:  # this machine does not know the time zone
+    except ValueError:  # the time zone is unknown on this machine
         return True
 
 
@@ -296,13 +308,13 @@ def _to_datetime(time_ms: int) -> datetime | None:
 
 
 def _format_period(period_ms: int) -> str:
-    """Return a period as `every=` takes it, in its largest unit that is exact."""
+    """Format an interval as `every=` accepts it, in the largest unit that divides it evenly."""
     units = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1))
     return next(f"{period_ms // unit_ms}{unit}" for unit, unit_ms in units if period_ms % unit_ms == 0)
 
 
 async def put_now(name: Name, client: Client, timeout: Timeout = None) -> Name | None:
-    """Put the item of a schedule as if it were due; return the name of its queue, or None without one."""
+    """Enqueue a schedule's item now. Return the queue's name, or None if the schedule does not exist."""
     state = await Schedule(name, client=client)._call(Look(client.key_of(name)), timeout)
     if state is None:
         return None

@@ -1,12 +1,12 @@
-"""The operations of a schedule.
+"""Schedule operations.
 
-A schedule puts an item into a queue at each due time. The replicas do not read its `times`: the leader
-computes what is due, and the log decides. It goes on by itself while it is kept (`Keep`), or for as long as
-programs run it (`Run`). If it is kept, that definition counts; otherwise that of the newest program that runs
-it.
+A schedule puts an item into a queue for each scheduled run. The state machine does not evaluate `times`: the
+leader computes which runs are due and proposes them through the log. A schedule is active while it is
+persistent (`Keep`) or while any client runs it (`Run`). The persistent definition takes precedence; otherwise
+the newest `Run` applies.
 
-If its times change, it begins anew from then on. Otherwise it makes up for the times that came while nobody
-ran it, or while the queue or the store had no room, as `missed` says.
+If `times` changes, the schedule restarts from that moment. Otherwise it catches up, according to `missed`, on
+runs that fell while it was inactive or while the queue or the store was full.
 """
 
 from __future__ import annotations
@@ -33,38 +33,39 @@ from raftcoord.protocol.operation import (
 )
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_value
 
-TURNS_MAX: Final = 250  # in one operation of the leader
-ITEMS_MAX: Final = 100  # of one schedule at a time, after an outage
+TURNS_MAX: Final = 250  # schedules per `TakeTurns`
+ITEMS_MAX: Final = 100  # items per schedule and `Turn`, when catching up
 TIMES_LENGTH_MAX: Final = 300
 LAST, ALL, NONE = 0, 1, 2
 MISSED: Final = ("last", "all", "none")
 EVERY: Final = "every "
-AHEAD_MS_MAX: Final = 60_000  # a time that is further ahead was told by a wrong clock
-LATE_MS: Final = 60_000  # what is due for longer was missed
-PERSISTENT_PERIOD_MS_MIN: Final = 1000  # each time is an entry in the log, also while nobody looks
+AHEAD_MS_MAX: Final = 60_000  # a time further in the future came from a faulty clock
+LATE_MS: Final = 60_000  # a run that is overdue by more than this counts as missed
+PERSISTENT_PERIOD_MS_MIN: Final = 1000  # every run costs a log entry, even with no client connected
 
-# Of a map with two entries.
+# Fragments of the packed map {"schedule": …, "due": …}.
 _BEFORE_LABEL: Final = b"\x82" + pack_value("schedule")
 _BEFORE_TIME: Final = pack_value("due")
 _encode: Final = msgpack.Encoder().encode
 
 Times: TypeAlias = Annotated[str, Meta(min_length=1, max_length=TIMES_LENGTH_MAX)]
-Time: TypeAlias = Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)]  # milliseconds since 1970
+Time: TypeAlias = Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)]  # Unix time in milliseconds
 
 
 class Definition(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """What a schedule does.
+    """A schedule's definition: what to enqueue, where and when.
 
     Attributes:
-        into: the queue.
-        times: when it is due, as `due_times.read` takes it.
-        missed: a place in `MISSED`.
-        label: its name, as programs know it.
-        key: of its items, while it is kept. So at most one waits, unless all times get theirs.
-        item: what is put; None: the label and the due time.
-        options: of the queue, if it is made.
-        priority: of its items.
-        title: its name as text. With an `item`, that and the due time are the headers.
+        into: the target queue.
+        times: when it runs, in the format of `cron.parse_schedule`.
+        missed: an index into `MISSED`.
+        label: the schedule's name without its namespace, packed, for the default item.
+        key: the deduplication key of a persistent schedule's items, so that at most one is waiting. Unused
+            with `missed="all"`.
+        item: the value to enqueue; None enqueues the label and the due time.
+        options: defaults for the target queue's options.
+        priority: the priority of the items.
+        title: the schedule's name as a string. A custom `item` has this and the due time as headers.
     """
 
     into: Name
@@ -79,20 +80,20 @@ class Definition(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
     @property
     def is_too_frequent(self) -> bool:
-        """Whether it is due more often than a schedule may be that goes on by itself."""
+        """Whether the interval is too short for a persistent schedule."""
         period = self.times.removeprefix(EVERY)
         return period != self.times and period.isdecimal() and int(period) < PERSISTENT_PERIOD_MS_MIN
 
 
 def item_of(definition: Definition, due_ms: int) -> bytes:
-    """Return what a schedule puts at a time. The label of a client is not unpacked."""
+    """Return the packed item for a run. The label comes from a client, so it is spliced in undecoded."""
     if definition.item is not None:
         return definition.item
     return b"".join((_BEFORE_LABEL, definition.label, _BEFORE_TIME, _packed_time(due_ms)))
 
 
 def headers_of(definition: Definition, due_ms: int) -> bytes | None:
-    """Return the headers of that item; None if it says name and time itself."""
+    """Return the packed headers for a run; None for the default item, which has the same information."""
     if definition.item is None:
         return None
     return b"".join((_BEFORE_LABEL, _encode(definition.title), _BEFORE_TIME, _packed_time_text(due_ms)))
@@ -104,14 +105,14 @@ def _packed_time_text(due_ms: int) -> bytes:
 
 
 @functools.lru_cache(maxsize=1000)
-def _packed_time(due_ms: int) -> bytes:  # many are due at the same time
+def _packed_time(due_ms: int) -> bytes:  # cached because many schedules share a due time
     return pack_value(datetime.fromtimestamp(due_ms / 1000, UTC))
 
 
 class Keep(WriteOperation[bool], tag=224):
-    """Store a schedule that goes on by itself. Answers whether that changes anything.
+    """Store a persistent schedule. Returns whether anything changed.
 
-    It does what the token of this session permits at each due time.
+    Each run is authorized against this session's access token when it is due.
     """
 
     label: ClassVar[str] = "schedule_keep"
@@ -123,11 +124,11 @@ class Keep(WriteOperation[bool], tag=224):
 
     def __post_init__(self) -> None:
         if self.definition.is_too_frequent:
-            raise ValueError("a schedule that is kept is due once in a second at most")
+            raise ValueError("a persistent schedule must have an interval of at least 1 s")
 
 
 class Run(WaitOperation[None], tag=225):
-    """Run a schedule for as long as this call waits."""
+    """Keep a schedule active for as long as this call waits."""
 
     label: ClassVar[str] = "schedule_run"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -138,9 +139,9 @@ class Run(WaitOperation[None], tag=225):
 
 
 class Remove(WriteOperation[bool], tag=226):
-    """Do not keep a schedule any more. Answers whether there was one.
+    """Remove a persistent or inactive schedule. Returns whether there was one.
 
-    If programs run it, it goes on as they say. Otherwise it is forgotten.
+    If clients are running the schedule, it continues with their definition. Otherwise it is deleted.
     """
 
     label: ClassVar[str] = "schedule_remove"
@@ -150,11 +151,11 @@ class Remove(WriteOperation[bool], tag=226):
 
 
 class Look(ReadOperation["tuple[Definition, bool, int, int, int, int, int] | None"], tag=227):
-    """Return what a schedule does, and when; None if there is none.
+    """Return a schedule's status, or None if it does not exist.
 
-    The answer has its definition; whether it is kept; until when all is done, in milliseconds since 1970, or
-    0 if it begins now; when it is due next, as far as the log knows, or 0; how many due times have got no
-    item; how many calls run it; the code of what prevents its items now, or 0.
+    The fields are: the definition; whether it is persistent; the time up to which runs are handled, in Unix
+    milliseconds, or 0 if it is just starting; the next run recorded in the log, or 0; the number of runs
+    without an item; the number of `Run` calls; and the error code that currently blocks its items, or 0.
     """
 
     label: ClassVar[str] = "schedule_look"
@@ -164,9 +165,9 @@ class Look(ReadOperation["tuple[Definition, bool, int, int, int, int, int] | Non
 
 
 class Turn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """The times at which one schedule is due, and when it is due next.
+    """The leader's proposal for one schedule: the runs that are due, and the time of the next run.
 
-    It counts only if the schedule still has these `times`, and is done until `seen_ms`.
+    It applies only if the schedule's `times` is unchanged and its `last_ms` still equals `seen_ms`.
     """
 
     name: Name
@@ -179,10 +180,10 @@ class Turn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=
 
 
 class TakeTurns(LeaderOperation[list[int]], tag=228):
-    """Put what is due. Answers with a code for each turn; if that is not OK, the turn has changed nothing.
+    """Enqueue the runs that are due. Returns a code per turn; a turn that is not OK changed nothing.
 
-    `now_ms` is the time of day, and `began_ms` that at which the time of the cluster was 0: the next leader
-    compares its clock.
+    `now_ms` is the leader's wall clock, and `began_ms` is the wall-clock time at which cluster time was 0.
+    The next leader compares its own clock with that.
     """
 
     label: ClassVar[str] = "schedule_take_turns"

@@ -1,13 +1,14 @@
-"""Schedules: what they put into which queue, and until when that is done.
+"""The schedule state machine: each schedule's definition, and how far its runs have been enqueued.
 
 Invariants:
-  1. One operation moves a schedule on, and puts its items. So each due time has one item at most, however
-     often the leader changes. It moves on only if the queue has taken them.
-  2. The time of day comes from the log. The machine compares such times with each other, and with no clock.
-  3. What a schedule puts by itself is permitted at that moment to the token of its maker. What a program runs
-     ends with its session, and so with its token.
-  4. Programs of release 0.2.0 keep the last due time in the variable of the schedule's name. So that has it,
-     too, unless the variable has another use: no due time gets two items while programs of both releases run.
+  1. One operation both advances a schedule and enqueues its items, so a run has at most one item however
+     often the leader changes. A schedule advances only if the queue accepted the items.
+  2. Wall-clock times come from the log. The state machine compares them with each other, never with a clock.
+  3. Each run of a persistent schedule is authorized against its owner's access token at that moment. A `Run`
+     ends with its session, and therefore when its token is revoked.
+  4. Clients of release 0.2.0 keep the last run in the variable with the schedule's name. That marker is
+     updated too, unless the variable holds something else, so no run gets two items while both releases are
+     in use.
 """
 
 from __future__ import annotations
@@ -45,20 +46,20 @@ from raftcoord.objects.schedule.operations import (
 from raftcoord.protocol import quota
 from raftcoord.protocol.errors import Code
 
-QUEUED_MAX: Final = 10_000  # what is kept puts nothing into a longer queue: perhaps nobody reads it
+QUEUED_MAX: Final = 10_000  # backlog limit for persistent schedules, whose queue may have no consumer
 CLOCK_KEY: Final = "clock"
 MISSED_KEY: Final = "missed"
 
 
 class Schedule(Struct, eq=False):
-    """A schedule; its times are milliseconds since 1970.
+    """The replicated state of one schedule. Times are Unix milliseconds.
 
     Attributes:
-        keeper: the token of who keeps it; None if nobody does.
-        last_ms: until then, all is done; 0: it begins when the leader looks at it.
-        next_ms: when it is due; 0: the leader has to say that.
-        missed: how many due times have got no item.
-        waiters: the calls that run it.
+        owner: the access token that made the schedule persistent; None if it is not persistent.
+        last_ms: all runs up to this time are handled; 0 until the leader starts the schedule.
+        next_ms: the next run; 0 until the leader has computed it.
+        missed: the number of runs for which no item was enqueued.
+        waiters: the active `Run` calls.
     """
 
     name: bytes
@@ -72,7 +73,7 @@ class Schedule(Struct, eq=False):
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the schedule as plain values."""
+        """Return the snapshot encoding."""
         return [
             self.name,
             self.definition,
@@ -85,12 +86,12 @@ class Schedule(Struct, eq=False):
 
     @property
     def is_active(self) -> bool:
-        """Whether it puts items now."""
+        """Whether the schedule is persistent or a client is running it."""
         return self.owner is not None or bool(self.waiters)
 
 
 class Schedules(ObjectKind[Schedule]):
-    """All schedules."""
+    """The object kind that stores all schedules and applies their operations."""
 
     tag = "schedules"
 
@@ -124,7 +125,7 @@ class Schedules(ObjectKind[Schedule]):
         return result
 
     def _open(self, name: bytes, definition: Definition) -> Schedule | None:
-        """Return the schedule, ready to be changed; None if there is no room for it."""
+        """Get or create the schedule, ready for modification; None if the limit on objects is reached."""
         is_new = name not in self.table
         schedule = self.get_or_create(name, lambda name, mark: Schedule(name, definition, mark))
         if schedule is not None and is_new:
@@ -133,7 +134,7 @@ class Schedules(ObjectKind[Schedule]):
         return schedule
 
     def _define(self, schedule: Schedule, definition: Definition) -> None:
-        """Have the schedule do this from now on."""
+        """Replace the definition, and restart the schedule if its timing changed."""
         before = schedule.definition
         if definition == before:
             return
@@ -143,18 +144,18 @@ class Schedules(ObjectKind[Schedule]):
             schedule.last_ms = schedule.next_ms = 0
 
     def _notify_leader(self, schedule: Schedule) -> None:
-        """Tell the leader to look when it is due."""
+        """Have the leader's scheduler recompute this schedule's next run."""
         self.context.applied.changed_schedules.append(schedule.name)
 
     def _remove(self, session: Session, sequence: int, operation: Remove) -> Result:
         return OK, self.remove(operation.name)
 
     def persistent_names(self) -> Iterator[bytes]:
-        """Yield the names of those that go on by themselves."""
+        """Iterate over the names of the persistent schedules."""
         return (name for name, schedule in self.table.items() if schedule.owner is not None)
 
     def remove(self, name: bytes) -> bool:
-        """Do not keep a schedule any more; return whether there was one."""
+        """Apply `Remove`. Return whether the schedule was persistent or inactive."""
         schedule = self.table.get(name)
         if schedule is None:
             return False
@@ -185,16 +186,16 @@ class Schedules(ObjectKind[Schedule]):
             self.blocking_code(schedule, 1) if schedule.is_active else 0,
         ]
 
-    # What is due.
+    # Enqueueing runs.
 
     @property
     def clock_epoch_ms(self) -> int:
-        """The time of day when the time of the cluster was 0, as the last leader saw it; 0: not known."""
+        """The wall-clock time at which cluster time was 0, according to the last leader; 0 if unknown."""
         return self.context.metadata.get(CLOCK_KEY, 0)
 
     @property
     def missed(self) -> int:
-        """How many due times have got no item, also of schedules that are removed."""
+        """The total number of runs without an item, including runs of removed schedules."""
         return self.context.metadata.get(MISSED_KEY, 0)
 
     def _take_turns(self, operation: TakeTurns) -> Result:
@@ -203,8 +204,10 @@ class Schedules(ObjectKind[Schedule]):
 
     def _take_turn(self, turn: Turn, now_ms: int) -> int:
         schedule = self.table.get(turn.name)
+        # Invariant 1: a leader proposes a run and fails, and its successor proposes the same run. Once the
+        # first turn is applied, `seen_ms` no longer matches, so the second enqueues nothing.
         if schedule is None or (schedule.definition.times, schedule.last_ms) != (turn.times, turn.seen_ms):
-            return OK  # the leader looks again: what has changed was planned anew
+            return OK  # the change has already made the leader plan again
         variables = self.context.kinds["variables"]
         marker_ms = variables.schedule_marker_ms(schedule.name)
         done_ms = marker_ms if marker_ms <= now_ms + AHEAD_MS_MAX else 0
@@ -223,10 +226,10 @@ class Schedules(ObjectKind[Schedule]):
         return OK
 
     def _put(self, schedule: Schedule, times_ms: list[int]) -> tuple[int, int]:
-        """Put items; return the code of a refusal, and how many are not put because one still waits."""
+        """Enqueue the runs. Return the result code and how many were skipped because an item is waiting."""
         definition = schedule.definition
         key = definition.key if schedule.owner is not None and definition.missed != ALL else None
-        # The leader may have seen a definition with which all times get their items.
+        # The leader may have planned several runs under an earlier definition with `missed="all"`.
         put_ms = times_ms if key is None else times_ms[-1:]
         code = self.blocking_code(schedule, len(put_ms))
         if code:
@@ -241,12 +244,12 @@ class Schedules(ObjectKind[Schedule]):
         return int(code), len(times_ms) - (len(put_ms) if payload else 0)
 
     def is_permitted(self, schedule: Schedule) -> bool:
-        """Whether the token of whoever keeps a schedule permits what it does; see invariant 3."""
+        """Whether the owner's access token still permits the schedule (invariant 3)."""
         owner = schedule.owner
         return owner is None or self.context.permits(owner, Keep(schedule.name, schedule.definition))
 
     def blocking_code(self, schedule: Schedule, count: int) -> int:
-        """Return the code of what stands against so many items now; 0 if nothing does."""
+        """Return the error code that prevents enqueueing `count` items now, or 0."""
         definition = schedule.definition
         if self.context.metadata.get(quota.QUOTA_STATE_KEY):
             return int(Code.STORE_FULL)
@@ -259,7 +262,7 @@ class Schedules(ObjectKind[Schedule]):
         is_long = schedule.owner is not None and queue.size + count > QUEUED_MAX
         return int(Code.FULL) if is_long or queue.putters or not queue.has_room(count) else OK
 
-    # Waiting.
+    # Runners.
 
     def view(self, name: bytes) -> ObjectView:
         schedule = self.table[name]
@@ -267,7 +270,9 @@ class Schedules(ObjectKind[Schedule]):
         return ObjectView(schedule.size_bytes, holders=list(runners))
 
     def serve(self, name: bytes) -> None:
-        """Do what the newest program says that still runs it; called whenever one comes or goes."""
+        """Adopt the newest runner's definition unless persistent. Called whenever a runner starts or
+        stops.
+        """
         schedule = self.table.get(name)
         if schedule is None:
             return

@@ -1,12 +1,12 @@
-"""The names of a store in the order in which people read them, from tables that have them by length.
+"""Lists names in lexicographic order, from table indexes that group packed names by length.
 
-Names that are texts come first, in their order. The others (numbers, bytes, tuples) follow by their length.
-A name (namespace, text) is a text within its namespace.
+String names come first, in order. Other names (numbers, bytes, tuples) follow, ordered by packed length.
+Within its namespace, a name (namespace, string) counts as a string.
 
 Invariants:
-  1. A page takes no longer if there are more names: it looks at one place in each run of a table.
-  2. Pages that each begin after the last name of the one before have every name once that was there all the
-     time.
+  1. The cost of a page does not grow with the number of names: it takes one seek per length and table.
+  2. If each page starts after the last name of the previous page, every name that existed throughout appears
+     exactly once.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from raftcoord.machine.sorted_list import SortedList
 from raftcoord.protocol.values import NAME_BYTES_MAX
 
 _FIXED_EXTENSIONS: Final = {1: 0xD4, 2: 0xD5, 4: 0xD6, 8: 0xD7, 16: 0xD8}
-_TUPLE: Final = 1  # as in `protocol/values.py`
+_TUPLE: Final = 1  # MessagePack extension type, as in `protocol/values.py`
 _PAIR: Final = b"\x92"
 
-NameInTable: TypeAlias = "tuple[bytes, int]"  # a name, and the place of its table
+NameInTable: TypeAlias = "tuple[bytes, int]"  # a packed name and the index of its table
 
 
 class _NameLayout(NamedTuple):
-    """What packed names of one length begin with.
+    """The byte prefixes of packed names with one length.
 
     Attributes:
-        length: of the packed names.
-        scope: what all names of the namespace begin with.
-        texts: what those begin with that are texts; None if no text has this length.
+        length: the packed length.
+        scope: the prefix of all names in the namespace.
+        texts: the prefix of string names; None if no string packs to this length.
     """
 
     length: int
@@ -40,7 +40,7 @@ class _NameLayout(NamedTuple):
 
 
 def _str_header(packed_length: int) -> bytes | None:
-    """Return what precedes a text whose packed form is so long."""
+    """Return the MessagePack header of a string with this packed length; None if no string has it."""
     if packed_length <= 32:
         return bytes((0xA0 | packed_length - 1,))
     if 34 <= packed_length <= 257:
@@ -49,7 +49,7 @@ def _str_header(packed_length: int) -> bytes | None:
 
 
 def _tuple_header(length: int) -> bytes:
-    """Return what precedes the packed parts of a tuple that are so long."""
+    """Return the MessagePack extension header of a tuple whose payload has `length` bytes."""
     if length in _FIXED_EXTENSIONS:
         return bytes((_FIXED_EXTENSIONS[length], _TUPLE))
     if length < 256:
@@ -58,7 +58,7 @@ def _tuple_header(length: int) -> bytes:
 
 
 def _layouts(namespace: bytes | None) -> Iterator[_NameLayout]:
-    """Yield the shapes of all names in a namespace, the shortest first."""
+    """Yield the layout for each possible name length in a namespace, shortest first."""
     scope = b""
     for inner in range(1, NAME_BYTES_MAX + 1):
         if namespace is not None:
@@ -73,13 +73,13 @@ def _layouts(namespace: bytes | None) -> Iterator[_NameLayout]:
 def names_in_order(
     indexes: Sequence[dict[int, SortedList[bytes]]], namespace: bytes | None, prefix: bytes, after: bytes
 ) -> Iterator[NameInTable]:
-    """Yield the names in these runs; they must not change meanwhile.
+    """Yield the names in `indexes`, which must not change during the iteration.
 
     Args:
-        runs: of several tables, each by the length of the packed names.
-        namespace: packed; None for all names.
-        prefix: of the texts; if it is empty, names that are no texts follow.
-        after: the packed name behind which to begin; empty for the first.
+        indexes: for each table, its sorted names by packed length.
+        namespace: the packed namespace; None for all names.
+        prefix: the prefix of string names. If it is empty, non-string names follow the strings.
+        after: the packed name to continue after; empty to start at the beginning.
     """
     lengths = {length for index in indexes for length in index}
     layouts = [
@@ -113,7 +113,7 @@ def names_in_order(
 def _str_names(
     indexes: Sequence[dict[int, SortedList[bytes]]], layouts: list[_NameLayout], prefix: bytes, start: bytes
 ) -> Iterator[NameInTable]:
-    """Yield the names that are texts with this prefix, from `begin` on."""
+    """Yield the string names that have `prefix`, beginning at `start`."""
 
     def texts(names: SortedList[bytes], table_index: int, head: bytes) -> Iterator[tuple[bytes, int, bytes]]:
         skipped, wanted = len(head), head + prefix
@@ -139,7 +139,7 @@ def _non_str_names(
     after: bytes,
     after_layout: _NameLayout | None,
 ) -> Iterator[NameInTable]:
-    """Yield the names of the namespace that are no texts, behind `after`, which has the shape `own`."""
+    """Yield the namespace's non-string names that follow `after`, whose layout is `after_layout`."""
 
     def others(
         names: SortedList[bytes], table_index: int, layout: _NameLayout, start: bytes

@@ -1,4 +1,4 @@
-"""Names by prefix, for `Client.names` of both flavours: they ask for one page after the other."""
+"""Paginated listing of objects by prefix, behind the synchronous and asyncio `Client.names`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftcoord.protocol.errors import Code, exception_for
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, unpack_value
 
-KINDS: Final = {  # as the replicas name them, and as programs do
+KINDS: Final = {  # wire tag -> public name
     "variables": "variable",
     "queues": "queue",
     "locks": "lock",
@@ -35,22 +35,22 @@ _TAGS: Final = {kind: tag for tag, kind in KINDS.items()}
 
 @public("raftcoord")
 class ObjectInfo(NamedTuple):
-    """An object in a list of names.
+    """A description of one object, as listed by `Client.names`.
 
     Attributes:
-        kind: "variable", "queue", "lock", "event", "semaphore", "topic", "latch", "barrier", "limit" (of a
-            rate) or "schedule". One name may stand for an object of each kind.
-        size_bytes: about what it takes of the store.
-        holders: clients that hold it, work on its items, or run it; at most ten.
-        waiting: how many calls wait for it.
-        revision: of a variable; of what is held, the newest fence; else 0.
-        value: of a variable, if you asked for values; else None.
-        waiters: clients whose calls wait for it, in line; at most ten.
-        length: how many items a queue has, or messages a topic; else None.
-        dead_letters: the queue for items that this one cannot deliver.
-        changed_ago_s: how many seconds ago a variable changed, or the last holder got what it holds. None for
-            others, and for changes before `raftcoord upgrade`.
-        waiting_for_s: for how many seconds the first call has been waiting; None if none waits.
+        kind: "variable", "queue", "lock", "event", "semaphore", "topic", "latch", "barrier", "limit" (a rate
+            limit) or "schedule". Objects of different kinds can share a name.
+        size_bytes: its approximate size in the store.
+        holders: up to ten clients that hold it, have claimed its items, or run it.
+        waiting: the number of calls waiting for it.
+        revision: a variable's revision, or the newest fencing token of a held object; otherwise 0.
+        value: a variable's value if `values=True` was passed; otherwise None.
+        waiters: up to ten waiting clients, in wait queue order.
+        length: the number of items in a queue or messages in a topic; otherwise None.
+        dead_letters: the name of a queue's dead-letter queue, or None.
+        changed_ago_s: seconds since a variable changed, or since the newest holder acquired the object. None
+            for other objects, and for changes made before `raftcoord upgrade`.
+        waiting_for_s: seconds that the oldest call has been waiting; None if no call is waiting.
     """
 
     name: Name
@@ -68,29 +68,30 @@ class ObjectInfo(NamedTuple):
 
 
 def checked_prefix(prefix: str) -> str:
-    """Return a prefix as it is sent. Raises TypeError or ValueError."""
+    """Validate and return a key prefix. Raises TypeError or ValueError."""
     if not isinstance(prefix, str):
-        raise TypeError(f"a prefix is a str, not {type(prefix).__qualname__}")
+        raise TypeError(f"prefix must be a str, not {type(prefix).__qualname__}")
     if "*" in prefix and not prefix.endswith("/"):
         parent = prefix[: prefix.rfind("/", 0, prefix.index("*")) + 1]
-        found = "all names that begin so" if parent else "all names"
+        found = "all names with that prefix" if parent else "all names"
         raise ValueError(
-            f"a prefix is no pattern: instead of {prefix!r:.100} write {parent!r:.100} for {found}"
+            f"a prefix cannot contain wildcards: instead of {prefix!r:.100}, use {parent!r:.100} for {found}"
         )
     if prefix and not prefix.endswith("/"):
         raise ValueError(
-            f"a prefix ends with a slash, as in {prefix + '/'!r:.100}: else it has other names, too"
+            f"a prefix must end with a slash, as in {prefix + '/'!r:.100}, so that it matches no "
+            "unrelated names"
         )
     if prefix:
-        pack_name(prefix)  # which must not be too long
+        pack_name(prefix)  # checks the length
     return prefix
 
 
 class NameScope(NamedTuple):
-    """All names in a namespace that are texts and begin so; with "", all names.
+    """The string names in a namespace that start with `prefix`, or all its names if `prefix` is empty.
 
     Attributes:
-        namespace: None for names that are in none, and with an empty prefix for all of the store.
+        namespace: None selects names outside any namespace, or the whole store if `prefix` is empty.
     """
 
     namespace: str | None
@@ -98,22 +99,22 @@ class NameScope(NamedTuple):
 
 
 class NameListing:
-    """A list of names that is read page by page.
+    """Reads a listing of objects page by page.
 
     Args:
-        prefix: a folder in the namespace of the client; or an area, which need not end at a slash.
-        kind: as in `ObjectInfo`; None for all.
-        waited_for: only the objects for which calls wait.
-        held: only the objects that a client holds.
-        timeout: for each page.
-        from_any: whether any replica may answer, also without a leader. `age_s` says how old the list is.
-        after: the last name of an earlier list, with which to go on.
+        prefix: a key prefix in the client's namespace, or a `NameScope`, which need not end with a slash.
+        kind: as in `ObjectInfo`; None for all kinds.
+        waited_for: list only objects that have waiters.
+        held: list only objects that a client holds.
+        timeout: time limit for each page.
+        after: continue after this name, the last of an earlier listing.
+        allow_stale: use stale reads, which any replica serves even without a leader; see `age_s`.
 
     Attributes:
-        age_s: how old the page was at most that was read last, about; None if the replica could not tell.
-        number: the store gave out all larger numbers after the first page was read.
-        last_number: the same for the page that was read last.
-        after: the last name so far, if others may follow; else None.
+        age_s: an approximate upper bound on the staleness of the latest page; None if unknown.
+        number: the store's counter when the first page was read. Later changes have higher numbers.
+        last_number: the same for the latest page.
+        after: the last name read, or None when no more names follow.
     """
 
     def __init__(
@@ -131,7 +132,7 @@ class NameListing:
         allow_stale: bool = False,
     ) -> None:
         if kind is not None and kind not in _TAGS:
-            raise ValueError(f"kind is one of {', '.join(_TAGS)}, not {kind!r:.100}")
+            raise ValueError(f"kind must be one of {', '.join(_TAGS)}, not {kind!r:.100}")
         self._client, self._timeout = client, timeout
         self._namespace = client.namespace
         scope = (
@@ -158,11 +159,11 @@ class NameListing:
                 yield info
 
     async def next_page(self) -> list[ObjectInfo] | None:
-        """Return the next objects, which may be none; None if the list is over.
+        """Return the next page, which may be empty, or None after the last page.
 
         Raises:
-            CallTimeout: no replica answered in time.
-            UnsupportedVersion: the replicas are too old for it.
+            CallTimeout: no replica responded in time.
+            UnsupportedVersion: the replicas run an older release.
         """
         if self._is_exhausted:
             return None
@@ -179,7 +180,7 @@ class NameListing:
             code, payload = await self._request(deadline)
             if code:
                 reason = "the replicas run an older release" if code == Code.UNKNOWN_OPERATION else payload
-                raise exception_for(code, f"the names cannot be listed: {reason}")
+                raise exception_for(code, f"cannot list names: {reason}")
             if payload[2] is not None:
                 page: Page = payload
                 return page
@@ -192,7 +193,7 @@ class NameListing:
 
 
 def to_object_info(entry: Entry, namespace: str | None) -> ObjectInfo:
-    """Return an entry of a list as the clients of a namespace know it."""
+    """Convert a wire entry to an `ObjectInfo` whose names are relative to `namespace`."""
     dead_letters = entry.dead_letters
     return ObjectInfo(
         strip_namespace(namespace, entry.name),
@@ -211,7 +212,7 @@ def to_object_info(entry: Entry, namespace: str | None) -> ObjectInfo:
 
 
 def _strip_own_namespace(namespace: str | None, packed: bytes) -> Name:
-    """Return a name that may belong to another namespace, and is whole then."""
+    """Unpack a name, and strip the namespace only if it is `namespace`."""
     name: Any = unpack_value(packed)
     is_within = namespace is not None and type(name) is tuple and name[0] == namespace
     relative: Name = name[1] if is_within else name
@@ -219,7 +220,7 @@ def _strip_own_namespace(namespace: str | None, packed: bytes) -> Name:
 
 
 def strip_namespace(namespace: str | None, packed: bytes) -> Name:
-    """Return a name as the clients of a namespace know it."""
+    """Unpack a name that is known to be in `namespace`, and strip the namespace."""
     name: Any = unpack_value(packed)
     relative: Name = name if namespace is None else name[1]
     return relative

@@ -1,4 +1,4 @@
-"""The operations that are about several objects at once."""
+"""Operations that span several objects: listings, prefix watches and transactions."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from raftcoord.protocol.permissions import prefix_path
 from raftcoord.protocol.values import NAME_BYTES_MAX
 
 PAGE_NAMES_MAX: Final = 1000
-PARTS_MAX: Final = 64  # conditions, and changes, of one transaction
+PARTS_MAX: Final = 64  # per transaction, for conditions and for changes separately
 
-Clients: TypeAlias = list[tuple[int, str]]  # session, name of its client; of many, some are left out
+Clients: TypeAlias = list[tuple[int, str]]  # (session id, client name); long lists are truncated
 
 
 class Entry(NamedTuple):
-    """What is told of an object, as an array."""
+    """The description of one object in a response, encoded as an array."""
 
     name: bytes
     kind: str
@@ -31,40 +31,41 @@ class Entry(NamedTuple):
     revision: int
     holders: Clients
     waits: int
-    value: bytes | None  # of a variable
-    waiters: Clients  # in line
-    length: int | None  # items of a queue, messages of a topic
-    dead_letters: bytes | None  # the queue for what this one cannot deliver
-    changed_ms_ago: int | None  # when `revision` was given out
-    waits_for_ms: int | None  # for how long the first wait has lasted
+    value: bytes | None  # variables only
+    waiters: Clients  # in wait queue order
+    length: int | None  # items in a queue, or messages in a topic
+    dead_letters: bytes | None  # a queue's dead-letter queue
+    changed_ms_ago: int | None  # time since `revision` was issued
+    waits_for_ms: int | None  # age of the oldest wait
 
 
 Page: TypeAlias = tuple[int, bytes | None, list[Entry] | None]
 
 
 class List(ReadOperation[Page], tag=176):
-    """Return objects in the order of their names: [number, last name, entries].
+    """List objects by name. Returns [number, last name, entries].
 
-    The last name is None if no further ones follow; otherwise the next page begins `after` it. Every number
-    that the store gives out later is above `number`. An entry has the fields of `Entry`.
+    Pass the last name as `after` to get the next page; it is None on the last page. Every number that the
+    store issues later is above `number`. Each entry has the fields of `Entry`.
 
-    Instead of entries there may be None: the names are not in order yet, and you must ask again.
+    `entries` is None while the replica is still building its name index; retry the request.
 
-    Names that are texts come first, in their order, and others after them. A page holds no more than
-    `count_max` of them, and may hold fewer.
+    String names come first, in lexicographic order, followed by other names. A page has at most `count_max`
+    names, and may have fewer.
     """
 
     label: ClassVar[str] = "store_list"
     needs: ClassVar[Needs] = Needs.READ
     since: ClassVar[int] = 2
-    namespace: Key | None  # only the names (namespace, name); None for all
-    prefix: Annotated[str, Meta(max_length=NAME_BYTES_MAX)]  # only texts that begin so; empty for all names
-    after: Key | None  # a name; None for the first page
+    namespace: Key | None  # only names of the form (namespace, name); None for all
+    # Only strings with this prefix; empty for all names.
+    prefix: Annotated[str, Meta(max_length=NAME_BYTES_MAX)]
+    after: Key | None  # the last name of the previous page; None for the first page
     kind: Annotated[str, Meta(max_length=32)]  # such as "variables"; empty for all
     count_max: Annotated[int, Meta(ge=1, le=PAGE_NAMES_MAX)]
-    with_values: bool = False  # of variables
-    waited_for: bool = False  # only those for which calls wait
-    held: bool = False  # only those that a session holds, such as ephemeral variables
+    with_values: bool = False  # include the values of variables
+    waited_for: bool = False  # only objects that have waiters
+    held: bool = False  # only objects that a session holds, such as ephemeral variables
 
     @property
     def name_prefix(self) -> str:
@@ -72,7 +73,7 @@ class List(ReadOperation[Page], tag=176):
 
 
 class Find(ReadOperation[list[Entry]], tag=179):
-    """Return the objects of all kinds that have one of these names, with their values."""
+    """Return an entry, including its value, for every object of any kind with one of these names."""
 
     label: ClassVar[str] = "store_find"
     needs: ClassVar[Needs] = Needs.READ
@@ -81,7 +82,7 @@ class Find(ReadOperation[list[Entry]], tag=179):
 
 
 class TimeOfDay(ReadOperation[int], tag=180):
-    """Return the time of day at the leader, in milliseconds since 1970."""
+    """Return the leader's wall-clock time in Unix milliseconds."""
 
     label: ClassVar[str] = "store_time_of_day"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
@@ -89,11 +90,11 @@ class TimeOfDay(ReadOperation[int], tag=180):
 
 
 class Changes(ReadOperation["tuple[int, list[tuple[bytes, bytes | None, int]] | None]"], tag=178):
-    """Return which variables of a folder changed after a number: [number, [[name, value, number], …]].
+    """Return the variables under a prefix that changed after `seen`: [number, [[name, value, number], …]].
 
-    A value of None stands for a deletion. Of each variable there is only the last change; the next question
-    begins at `number`. None in place of the changes: this replica does not remember all, so list the names.
-    A replica that is asked as in "follow" answers when there is a change.
+    A value of None is a deletion. Only the latest change of each variable is reported; pass `number` as
+    `seen` in the next request. The list is None if the replica's history does not reach back to `seen`; list
+    the names instead. Sent in a "follow" request, this is a long poll that returns when there is a change.
     """
 
     label: ClassVar[str] = "store_changes"
@@ -109,7 +110,7 @@ class Changes(ReadOperation["tuple[int, list[tuple[bytes, bytes | None, int]] | 
 
 
 class Is(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=1):
-    """A variable is unset, at this revision, or has an equal value."""
+    """Condition: a variable is unset, has this revision, or has an equal value."""
 
     needs: ClassVar[Needs] = Needs.READ
     name: Name
@@ -117,10 +118,10 @@ class Is(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=Fa
 
 
 class ReadTogether(ReadOperation["tuple[int, bytes | None, int | None]"], tag=181):
-    """Return [number, value, revision] of a variable if all conditions hold at this moment. CONFLICT.
+    """Return a variable's [number, value, revision] if all conditions hold now; otherwise CONFLICT.
 
-    Every change that the store makes later gets a number above `number`. So the value is that of all moments
-    from its revision up to `number`. Value and revision are None if the variable is unset.
+    Every later change gets a number above `number`, so the value was current from its revision through
+    `number`. Value and revision are None if the variable is unset.
     """
 
     label: ClassVar[str] = "store_read_together"
@@ -131,7 +132,7 @@ class ReadTogether(ReadOperation["tuple[int, bytes | None, int | None]"], tag=18
 
 
 class Holds(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
-    """The session holds the lock, lease or claim with this fence."""
+    """Condition: the session holds the lock, lease or claim with this fencing token."""
 
     fence: Counter
 
@@ -152,32 +153,32 @@ Change: TypeAlias = _LegacyChange | queue.PutTimed
 
 
 class Commit(WriteOperation[list[Any]], tag=177):
-    """Make all these changes, or none. Answers with the answer of each.
+    """Apply changes atomically. Returns the result of each change.
 
-    They are made only if all conditions hold, and if none of them would be refused alone, or would wait.
-    Otherwise the answer is that of the first part that stands against it: its code, and [its place, its
-    payload]. Places count the conditions, and then the changes. An object has one change at most; a
-    `queue_ack` is one of the claim.
+    The changes are applied only if all conditions hold and no change, taken alone, would be rejected or would
+    wait. Otherwise the response has the code of the first failing part and [its index, its payload]. Indexes
+    count the conditions first, then the changes. Each object may have at most one change; a `queue_ack`
+    counts as a change of the claim, not of its queue.
 
-    Since version 3 of the cluster, calls that wait for a queue or topic are served when all changes are made.
+    Since cluster version 3, waiters on queues and topics are served only after all changes are applied.
     """
 
     label: ClassVar[str] = "store_commit"
-    needs: ClassVar[Needs] = Needs.OWN_SESSION  # each part needs what it needs alone
+    needs: ClassVar[Needs] = Needs.OWN_SESSION  # each part is authorized separately
     since: ClassVar[int] = 2
-    repeated: ClassVar[tuple[type[Any], ...]] = ()  # changes of which an object may have several
+    repeated: ClassVar[tuple[type[Any], ...]] = ()  # change types that may repeat for one object
     conditions: Annotated[list[Condition], Meta(max_length=PARTS_MAX)]
     changes: Annotated[list[_LegacyChange], Meta(max_length=PARTS_MAX)]
 
     def __post_init__(self) -> None:
         if any(change.waits for change in self.changes):
-            raise ValueError("a change would wait")
+            raise ValueError("a change in a transaction cannot wait")
         if has_duplicate_targets(self.changes, self.repeated):
-            raise ValueError("an object has several changes")
+            raise ValueError("an object has more than one change")
 
     @property
     def stores(self) -> Stores:  # type: ignore[override]
-        """What the changes leave in the store."""
+        """The most that any of the changes adds to the store."""
         return max((change.stores for change in self.changes), default=Stores.NOTHING)
 
     @property
@@ -187,9 +188,9 @@ class Commit(WriteOperation[list[Any]], tag=177):
 
 
 class CommitInOrder(Commit, tag=182):
-    """Make all these changes, or none, as `store_commit`. An object may have several, but not a variable.
+    """Like `store_commit`, but objects other than variables may have several changes.
 
-    Each has the result that it would have after those before it. A `queue_put_timed` may be among them.
+    Each change sees the effects of the changes before it. `queue_put_timed` is also allowed.
     """
 
     label: ClassVar[str] = "store_commit_in_order"
@@ -201,17 +202,17 @@ class CommitInOrder(Commit, tag=182):
 
 
 def has_duplicate_targets(changes: Sequence[Change], repeated: tuple[type[Any], ...] = ()) -> bool:
-    """Whether an object has several of these changes, besides those that it may have."""
+    """Whether two changes have the same target, ignoring changes of the types in `repeated`."""
     single = [change for change in changes if not isinstance(change, repeated)]
     return len(set(map(target_of, single))) < len(single)
 
 
 def target_of(change: Change) -> tuple[str, bytes | int]:
-    """Return what a change is about, with its kind."""
+    """Identify a change's target: its kind, and the object's name or the claim's fencing token."""
     return type(change).__module__, change.fence if isinstance(change, queue.Ack) else change.name
 
 
 def find_entry(kind: str, entries: Iterable[Sequence[Any]]) -> Entry | None:
-    """Return what an answer to `Find` says of the object of this kind; None if there is none."""
+    """Return the entry of this kind in a `Find` response, or None."""
     found = (Entry(*entry) for entry in entries)
     return next((entry for entry in found if entry.kind == kind), None)

@@ -1,4 +1,4 @@
-"""Pipelines for asyncio: writes that do not wait for their answers. `pipeline_sender_handle.py` sends them."""
+"""The asyncio `Pipeline`. `pipeline_sender_handle.py` batches and sends its writes."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from raftcoord.protocol.public import public
 
 @public("raftcoord.aio")
 class Pipeline:
-    """Writes that do not wait for their answers; see `Client.pipeline`.
+    """Batches writes without waiting for each response; see `Client.pipeline`.
 
-    They take effect once, and in the order of the calls. After the first error no later one does: each call,
-    `flush` and the end of the block then raise that error. A call waits while 10 000 calls or 16 MiB are
-    unanswered.
+    Writes take effect once and in call order. After the first error, no later write takes effect, and further
+    calls, `flush` and the end of the block raise that error. A call waits while 10,000 calls or 16 MiB are
+    unacknowledged.
     """
 
     def __init__(self, client: Client, timeout: Timeout = None) -> None:
@@ -38,41 +38,41 @@ class Pipeline:
 
     @property
     def done(self) -> int:
-        """How many calls are known to have taken effect; they are the first ones."""
+        """The number of calls, counted from the first, that are known to have taken effect."""
         return self._backlog.for_this_process().done
 
     async def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
-        """Append an item, as `Queue.put` does. While the queue is full, later calls stay behind this one."""
+        """Append an item, like `Queue.put`. While the queue is full, later writes wait behind it."""
         check_handle_type(queue, "put", of="pipeline")
         await self._add(put_write(queue, value, item))
 
     async def publish(self, topic: Pub[T], message: T) -> None:
-        """Publish a message."""
+        """Publish a message to a topic."""
         check_handle_type(topic, "publish", of="pipeline")
         await self._add(publish_write(topic, message))
 
     async def set(
         self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False
     ) -> None:
-        """Set a variable, as `Variable.set` does."""
+        """Set a variable, like `Variable.set`."""
         check_handle_type(variable, "set", of="pipeline")
         await self._add(Write(set_operation(variable, value, ttl, ephemeral), variable))
 
     async def add(self, variable: Variable[Any], n: float = 1, *, ttl: Timeout = None) -> None:
-        """Add a number to a variable, as `Variable.add` does."""
+        """Add a number to a variable, like `Variable.add`."""
         check_handle_type(variable, "add", of="pipeline")
         await self._add(add_write(variable, checked_number(n), ttl))
 
     async def delete(self, variable: Variable[Any]) -> None:
-        """Make a variable unset."""
+        """Delete a variable."""
         check_handle_type(variable, "delete", of="pipeline")
         await self._add(Write(Delete(variable._key), variable))
 
     async def flush(self) -> None:
-        """Wait until all calls so far have taken effect. If this is cancelled, the pipeline goes on.
+        """Wait until all earlier calls have taken effect. Cancelling the wait does not stop the pipeline.
 
         Raises:
-            RaftcoordError: what the first call that failed would have raised alone.
+            RaftcoordError: the error that the first failed call would have raised outside a pipeline.
         """
         await self._backlog.for_this_process().flush()
 
@@ -90,7 +90,7 @@ class Pipeline:
 
 
 def put_write(queue: Queue[T], value: T, item: ItemOptions) -> Write:
-    options = queue._declared_options.__enter__()  # `Backlog` ends that, when the queue has answered
+    options = queue._declared_options.__enter__()  # `Backlog` calls `__exit__` once the put succeeds
     return Write(put_operation(queue._key, [queue._pack(value)], options, **item, wait=False), queue)
 
 
@@ -103,8 +103,8 @@ def add_write(variable: Variable[T], n: float, ttl: Timeout) -> Write:
 
 
 async def end_block(backlog: Backlog, error: BaseException | None) -> None:
-    """Wait for the writes of a block, which this error may have ended. After an interrupt, drop them."""
-    if isinstance(error, GeneratorExit):  # a `break` in the caller of a generator; nobody would see a note
+    """Flush at the end of a block that raised `error`, if any. After an interrupt, drop the writes."""
+    if isinstance(error, GeneratorExit):  # the generator's caller left its loop; a note would go unseen
         error = None
     if error is not None and not isinstance(error, Exception):
         backlog.drop()
@@ -118,4 +118,4 @@ async def end_block(backlog: Backlog, error: BaseException | None) -> None:
         if error is None:
             raise
         if error.args != failure.args:
-            error.add_note(f"The pipeline has failed, too, after {backlog.done} calls: {failure!r}")
+            error.add_note(f"The pipeline also failed, after {backlog.done} calls: {failure!r}")

@@ -1,17 +1,17 @@
-"""The writes of a pipeline that are not answered yet, and the task that sends them.
+"""A pipeline's backlog of unacknowledged writes, and the task that batches and sends them.
 
-Many requests in flight would not keep their order: a busy replica refuses one and takes the next, and a set
-overtakes a put that waits for room. So one request is in flight, and it carries all writes that came while
-the one before was on its way: as one put or publish of many values, or as a `Commit` of several changes.
+Concurrent requests could be reordered: a busy replica may reject one and accept the next, and a set would
+overtake a put that is waiting for capacity. So only one request is in flight. It carries the writes that
+accumulated during the previous request, as one multi-value put or publish, or as a `Commit`.
 
 Invariants:
-  1. A request is sent only after the one before has taken effect. So what takes effect is a prefix of the
-     writes, in their order. The session makes that happen once.
-  2. A request takes effect as a whole or not at all. If one of several writes is refused, fewer are sent.
-     Only a write that is sent alone waits for room, or fails for a reason of its own.
-  3. After an error nothing more is sent.
-  4. `add` takes no lock: other threads, and signal handlers in the middle of it, may call it. Only the event
-     loop takes writes out.
+  1. A request is sent only after the previous request has taken effect, so the applied writes are always a
+     prefix of the calls, in order. The session deduplicates retries.
+  2. A request is atomic. If a batch is rejected, a smaller batch is sent. Only a write that is sent alone
+     waits for capacity or fails with its own error.
+  3. Nothing is sent after an error.
+  4. `add` takes no lock, so other threads may call it, and so may a signal handler that interrupts it. Only
+     the event loop removes writes.
 """
 
 from __future__ import annotations
@@ -36,20 +36,21 @@ from raftcoord.protocol.errors import Code, OutcomeUnknown
 from raftcoord.protocol.operation import Operation
 from raftcoord.protocol.versions import COMMIT_IN_ORDER_SINCE, CUMULATIVE_PUT_CHECK_SINCE
 
-WRITES_MAX: Final = 10_000  # unanswered ones of a pipeline; further calls wait
-BYTES_MAX: Final = 16 * 1024 * 1024  # the same in bytes; one write may go beyond it
+WRITES_MAX: Final = 10_000  # unacknowledged writes per pipeline; further calls block
+BYTES_MAX: Final = 16 * 1024 * 1024  # the same limit in bytes; one write may overshoot it
 REQUEST_WRITES_MAX: Final = 1000
-REQUEST_BYTES_MAX: Final = 1024 * 1024  # a single write may be larger; each replica takes frames of 2 MiB
+REQUEST_BYTES_MAX: Final = 1024 * 1024  # a single write may be larger; every replica accepts 2 MiB frames
 
 _CHANGES: Final = frozenset(get_args(Change))
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Write(msgspec.Struct):
-    """One call of a pipeline.
+    """One pipelined call.
 
-    operation    does not wait
-    until_bytes  the size of all writes of the pipeline up to this one
+    Attributes:
+        operation: the operation to send, with waiting disabled.
+        until_bytes: the cumulative size of the pipeline's writes, up to and including this write.
     """
 
     operation: Any
@@ -59,14 +60,14 @@ class Write(msgspec.Struct):
 
 
 class Backlog:
-    """What one pipeline has to send in this process.
+    """The unacknowledged writes of one pipeline in one process.
 
     Args:
-        timeout_s: for each request, and for each wait for room; None and 0 as in `Queue.put`.
-        soon: calls a function on the client's event loop.
+        timeout_s: time limit for each request and each wait for capacity; None and 0 as in `Queue.put`.
+        call_soon: schedules a function on the client's event loop.
 
     Attributes:
-        done: how many writes have taken effect.
+        done: the number of writes that have taken effect.
     """
 
     def __init__(
@@ -76,35 +77,36 @@ class Backlog:
         self._timeout_s = timeout_s
         self._call_soon = call_soon
         self._generation = forking.generation
-        self._child_backlogs: dict[int, Backlog] = {}  # by generation
+        self._child_backlogs: dict[int, Backlog] = {}  # by fork generation
         self._writes: deque[Write] = deque()
         self.done = self._added_bytes = self._done_bytes = 0
         self._error: Exception | None = None
         self._sender: asyncio.Task[None] | None = None
-        self._is_awake = False  # the loop will look at the writes again
+        self._is_awake = False  # whether the event loop is going to check `_writes` again
         self._progress = asyncio.Event()
 
     def __repr__(self) -> str:
-        return f"<Backlog done={self.done} unanswered={len(self._writes)} error={self._error!r}>"
+        return f"<Backlog done={self.done} unacknowledged={len(self._writes)} error={self._error!r}>"
 
     def for_this_process(self) -> Backlog:
-        """Return the backlog of this process. A forked child begins an empty one: its parent sends these."""
+        """Return this process's backlog. A forked child starts empty, as the parent sends its own writes."""
         generation = forking.generation
         if generation == self._generation:
             return self
-        if generation not in self._child_backlogs:  # the dict decides which of two threads is first
+        if generation not in self._child_backlogs:  # `setdefault` settles a race between threads
             self._child_backlogs.setdefault(
                 generation, Backlog(self._client, self._timeout_s, self._call_soon)
             )
         return self._child_backlogs[generation]
 
-    # For any thread
+    # Callable from any thread.
 
     def add(self, write: Write) -> bool:
-        """Send a write after the others; return False if there is no room for it. Raises as `flush`."""
+        """Append a write, or return False if the backlog is full. Raises the same errors as `flush`."""
         if write.handle._client is not self._client:
             raise ValueError(
-                f"{write.handle._what} belongs to another client than the pipeline: make it with client="
+                f"{write.handle._what} uses a different client than the pipeline; create it with the "
+                "pipeline's client="
             )
         if self._error is not None:
             self._raise_if_failed()
@@ -117,35 +119,35 @@ class Backlog:
             self._is_awake = True
             try:
                 self._call_soon(self._wake_sender)
-            except BaseException:  # an interrupt: the next call must wake the loop
+            except BaseException:  # interrupted, so the next call must wake the loop
                 self._is_awake = False
                 raise
         return True
 
     def drop(self) -> None:
-        """Send nothing more, and cancel the request that is under way."""
+        """Stop the pipeline: drop the unsent writes and cancel the request in flight."""
         if self._error is None:
-            self._error = OutcomeUnknown("the block of this pipeline was interrupted; make a new pipeline")
+            self._error = OutcomeUnknown("this pipeline's block was interrupted; create a new pipeline")
         self._call_soon(self._wake_sender)
 
     def _is_full(self) -> bool:
-        count = len(self._writes)  # threads may count the bytes a little wrong, until all is answered
+        count = len(self._writes)  # racing threads can skew the byte count until the backlog drains
         return count >= WRITES_MAX or (count > 0 and self._added_bytes - self._done_bytes >= BYTES_MAX)
 
     def _raise_if_failed(self) -> None:
         if self._error is not None:
-            error = type(self._error)(*self._error.args)  # each caller gets a traceback of its own
+            error = type(self._error)(*self._error.args)  # a copy gives each caller its own traceback
             error.add_note(f"The pipeline has stopped. Its first {self.done} calls have taken effect.")
             raise error
 
-    # On the event loop
+    # Callable only on the event loop.
 
     async def wait_for_room(self) -> None:
-        """Wait until there is room for a write. Raises as `flush`."""
+        """Wait until the backlog can take another write. Raises the same errors as `flush`."""
         await self._wait_while(self._is_full)
 
     async def flush(self) -> None:
-        """Wait until the writes so far have taken effect. Raises the error that has stopped the pipeline."""
+        """Wait until all earlier writes have taken effect, or raise the error that stopped the pipeline."""
         count = self.done + len(self._writes)
         await self._wait_while(lambda: self.done < count)
 
@@ -156,7 +158,7 @@ class Backlog:
         self._raise_if_failed()
 
     def _wake_sender(self) -> None:
-        """Start the sender, or end it if the pipeline has stopped."""
+        """Start the sender task, or cancel it if the pipeline has stopped."""
         if self._sender is None:
             self._sender = asyncio.get_running_loop().create_task(self._send_all(), name="raftcoord-pipeline")
             self._sender.add_done_callback(self._on_sender_done)
@@ -165,12 +167,12 @@ class Backlog:
 
     def _on_sender_done(self, sender: asyncio.Task[None]) -> None:
         self._sender, self._is_awake = None, False
-        if sender.cancelled() or sender.exception():  # at the end of its loop, or by KeyboardInterrupt
-            self._error = self._error or OutcomeUnknown("the task that sends this pipeline was interrupted")
+        if sender.cancelled() or sender.exception():  # loop shutdown or KeyboardInterrupt
+            self._error = self._error or OutcomeUnknown("the pipeline's sender task was interrupted")
         if self._error is not None:
             self._writes.clear()
             self._notify_progress()
-        elif self._writes:  # added after the sender's last look, by a caller that saw it awake
+        elif self._writes:  # added after the sender's last check, by a caller that still saw `_is_awake`
             self._wake_sender()
 
     def _notify_progress(self) -> None:
@@ -181,7 +183,7 @@ class Backlog:
         count_max = REQUEST_WRITES_MAX
         try:
             while self._writes and self._error is None:
-                # By index: an iterator of a deque fails if another thread appends meanwhile.
+                # Access by index: a deque iterator raises if another thread appends.
                 writes = map(self._writes.__getitem__, range(min(count_max, len(self._writes))))
                 operation, count = _coalesce(writes, self._client.cluster_version or 1)
                 if await self._send(operation, self._writes[0], is_alone=count == 1):
@@ -193,11 +195,12 @@ class Backlog:
             self._error = self._error or error
 
     async def _send(self, operation: Operation[Any], first: Write, *, is_alone: bool) -> bool:
-        """Make one request; return False if it has several writes, and was refused."""
+        """Send one request. Return False if it is a batch that was rejected and must be split."""
         code, payload = await self._client.request(operation, self._timeout_s or None)
         if not code:
             return True
-        if not is_alone and code != Code.STALE:  # else nobody knows whether it took effect
+        # After STALE the outcome is unknown, so a resend could apply it twice.
+        if not is_alone and code != Code.STALE:
             return False
         if code != Code.FULL:
             first.handle._raise_for_code(code, payload)
@@ -205,7 +208,7 @@ class Backlog:
         return True
 
     def _mark_done(self, count: int) -> None:
-        """So many writes have taken effect."""
+        """Remove the first `count` writes, which have taken effect, and wake the waiting callers."""
         handle = None
         for _ in range(count):
             write = self._writes.popleft()
@@ -217,8 +220,8 @@ class Backlog:
 
 
 def _coalesce(writes: Iterable[Write], version: int) -> tuple[Operation[Any], int]:
-    """Return one operation for as many of the first writes as a cluster of this version takes together."""
-    runs: list[list[Any]] = []  # each becomes one change
+    """Batch as many leading writes as the cluster version allows. Return the operation and their count."""
+    runs: list[list[Any]] = []  # each run of mergeable writes becomes one change
     objects = set()
     size_bytes = 0
     for write in writes:
@@ -249,7 +252,7 @@ def _coalesce(writes: Iterable[Write], version: int) -> tuple[Operation[Any], in
 
 
 def _can_merge(first: Any, operation: Any) -> bool:
-    """Whether one operation can do the work of both: it has the values of both, or that of the last set."""
+    """Whether two operations can merge: puts and publishes concatenate, and the later of two sets wins."""
     if type(operation) is not type(first) or operation.name != first.name:
         return False
     if isinstance(operation, Publish) or (isinstance(operation, Put) and operation.key is None):
@@ -266,7 +269,7 @@ def _merge(run: list[Any]) -> Any:
 def _fits_commit(operation: Any, version: int) -> bool:
     if version < max(Commit.since, operation.since) or type(operation) not in _CHANGES:
         return False
-    # If it bounded a queue that has more items, a cluster of version 2 would drop the new one.
+    # On cluster version 2, a put that sets `maxsize` below the queue's length would be silently dropped.
     return (
         version >= CUMULATIVE_PUT_CHECK_SINCE or not isinstance(operation, Put) or operation.options is None
     )

@@ -1,12 +1,16 @@
-"""What concerns several objects at once. It has no objects of its own, and so no state.
+"""The state machine for cross-object operations: listings, prefix watches and transactions.
+
+This kind has no objects of its own.
 
 Invariants:
-  1. A page of names takes a few milliseconds, however many names there are: other clients wait so long.
-  2. Once the first change of a transaction is made, none of the others is refused. What was foreseen still
-     holds, as only its own changes came in between: waits for queues and topics are served when all are made.
-     (Before version 3 of the cluster they were served at once, and an object had one change at most.)
-  3. A transaction takes no longer than the longest of single commands: it answers a bounded number of waits
-     (see `Context.broadcast_waiters`), and puts and publishes as many values as one command may.
+  1. A page of names takes a few milliseconds regardless of the number of names, because it blocks all other
+     clients.
+  2. Once a transaction's first change is applied, no later change is rejected. The prechecks stay valid
+     because only the transaction's own changes intervene: waiters on queues and topics are served after the
+     last change. (Before cluster version 3 they were served immediately, and an object had at most one
+     change.)
+  3. A transaction takes no longer than the slowest single command: it completes a bounded number of waits
+     (see `Context.broadcast_waiters`), and puts and publishes no more values than one command may.
 """
 
 from __future__ import annotations
@@ -48,9 +52,9 @@ from raftcoord.protocol.operation import BATCH_ITEMS_MAX, RESULT_BYTES_MAX
 from raftcoord.protocol.prefixes import prefix_key, prefix_keys_of
 from raftcoord.protocol.versions import DEFERRED_WAKEUPS_SINCE, TRANSACTION_VALUE_LIMIT_SINCE
 
-_ENTRIES_MAX: Final = 300  # of a page, whatever was asked for
-_PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the value that passes this
-_CHANGES_BYTES_MAX: Final = 1024 * 1024  # and so do the changes that are told at a time
+_ENTRIES_MAX: Final = 300  # per page, even if the request asks for more
+_PAGE_BYTES_MAX: Final = 1024 * 1024  # a page ends with the value that exceeds this
+_CHANGES_BYTES_MAX: Final = 1024 * 1024  # the same for a response to `Changes`
 _TOO_MANY_VALUES: Final[Result] = (
     int(Code.LIMIT),
     "a transaction puts and publishes at most 10,000 values; make several of it",
@@ -58,7 +62,7 @@ _TOO_MANY_VALUES: Final[Result] = (
 
 
 class Store(ObjectKind[Any]):
-    """Operations on several objects of all kinds."""
+    """Applies the operations that span objects of all kinds."""
 
     tag = "store"
     has_objects = False
@@ -139,11 +143,11 @@ class Store(ObjectKind[Any]):
         )
 
     def _clients(self, sessions: Sequence[int]) -> Clients:
-        """Return the names of clients; the session of a holder may have ended."""
+        """Pair each session with its client's name, or with "" if the session has ended."""
         by_id = self.context.sessions
         return [(entry, by_id[entry].client_name if entry in by_id else "") for entry in sessions]
 
-    # Changes in a folder.
+    # Prefix watches.
 
     @property
     def _variables(self) -> Variables:
@@ -173,6 +177,7 @@ class Store(ObjectKind[Any]):
         return OK, [number, changes]
 
     def _poll_changes(self, operation: Changes) -> Result | None:
+        """Like `_changes`, but return None to keep the long poll waiting while nothing has changed."""
         if operation.seen > self.context.number:
             return BEHIND
         result = self._changes(operation)
@@ -200,6 +205,8 @@ class Store(ObjectKind[Any]):
         if rejection is not None:
             index, (code, payload) = rejection
             return code, [len(conditions) + index, payload]
+        # Invariant 2: a waiter served between two changes could use up capacity that the prechecks counted
+        # on, and the second change would fail after the first had been applied.
         if self.context.version >= DEFERRED_WAKEUPS_SINCE:
             self.context.deferred_wakeups = {}
         kinds = self._kinds_by_change()
@@ -220,7 +227,7 @@ class Store(ObjectKind[Any]):
         return self._variables.matches(condition.name, condition.expected, comparator)
 
     def _precheck_changes(self, session: Session, changes: list[Change]) -> tuple[int, Result] | None:
-        """Return the first change that would be refused, and why: invariant 2."""
+        """Return the index and error of the first change that would be rejected, or None (invariant 2)."""
         created: defaultdict[str, set[bytes]] = defaultdict(set)
         earlier: defaultdict[tuple[str, bytes], list[Change]] = defaultdict(list)
         grants = values = 0
@@ -247,15 +254,15 @@ class Store(ObjectKind[Any]):
                 return index, rejection
         return None
 
-    # It has no objects, and nobody waits for one.
+    # This kind has no objects, and therefore no waiters.
 
     def remove_waiter(self, waiter: Waiter) -> NoReturn:
-        raise AssertionError(f"nothing waits here: {waiter!r}")
+        raise AssertionError(f"the store kind has no waiters: {waiter!r}")
 
     def serve(self, name: bytes) -> None:
-        """Do nothing: nobody waits here."""
+        """Do nothing, since there are no waiters."""
 
-    # It stores what is known of all of them: when they changed.
+    # Its part of a snapshot is the revision times, which all kinds share.
 
     def snapshot_objects(self) -> list[SnapshotObject]:
         return [self.context.revision_times] if self.context.revision_times else []

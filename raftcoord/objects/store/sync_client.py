@@ -1,4 +1,4 @@
-"""The synchronous client that users create; see `client_handle.py`."""
+"""The public synchronous `Client`, the counterpart of the asyncio client in `client_handle.py`."""
 
 from __future__ import annotations
 
@@ -21,26 +21,28 @@ _R = TypeVar("_R")
 
 @public("raftcoord")
 class Client(base.Client):
-    """A session with a raftcoord cluster.
+    """A synchronous client, holding one session with a raftcoord cluster.
 
-    Connects on first use, or with `connect` or `with`. Any number of threads can share it. If the leader
-    fails, the client finds the next one and repeats unanswered calls. Each call still takes effect only once.
+    It connects on first use, or explicitly with `connect` or `with`. Any number of threads can share it. If
+    the leader fails, the client finds the new leader and retries its pending calls. Retries are safe: a call
+    takes effect at most once.
 
     Args:
-        address: "host:port,host:port,…" (or an iterable of "host:port"). None takes the first that exists:
-            RAFTCOORD_ADDRESS, the cluster that this process or a parent has started for such a client, and
-            that of `raftcoord up`. Otherwise it starts three replicas, which end with this process.
-        name: free text that `raftcoord status` and logs show.
-        namespace: prefix of all names. Clients with different namespaces share no objects.
-        session_ttl: how long the session and its locks live after the client's last message.
-            Between 500 ms and one hour.
-        timeout: for calls that do not wait and have no timeout of their own.
-        token: proves to the replicas who this program is, and encrypts the connections. None takes that in
-            RAFTCOORD_TOKEN, or in the file that RAFTCOORD_TOKEN_FILE names, and "" none. It is not pickled.
-        read_from_followers: whether a follower answers reads, to relieve the leader. They see the same, and
-            take a little longer. If no follower answers soon, the leader does.
-        set_as_default: whether objects without a client of their own use this one from now on. If a thread
-            other than the main one, or a task, opens it in a `with` block, those of this block do.
+        address: "host:port,host:port,…", or an iterable of "host:port". None uses the first available of
+            RAFTCOORD_ADDRESS, a private cluster already started by this process or a parent, and the cluster
+            of `raftcoord up`. Failing those, the client starts a private three-replica cluster that ends with
+            this process, so always configure an address in production.
+        name: a free-form label shown in `raftcoord status` and in logs.
+        namespace: a prefix for all names. Clients in different namespaces share no objects.
+        session_ttl: how long the session and its locks survive after the client's last message, from 500 ms
+            to one hour.
+        timeout: the default time limit for non-blocking calls.
+        token: the access token, which authenticates the client and encrypts its connections. None reads
+            RAFTCOORD_TOKEN or the file named by RAFTCOORD_TOKEN_FILE; "" uses no token. It is never pickled.
+        read_from_followers: send reads to a follower to reduce the leader's load. They remain linearizable,
+            but take slightly longer. If no follower responds promptly, the leader serves the read.
+        set_as_default: make this the client for objects created without `client=`. If it is opened in a
+            `with` block in a task or a non-main thread, it is the default only inside that block.
     """
 
     _AIO = client_handle.Client
@@ -52,19 +54,20 @@ class Client(base.Client):
     def names(
         self, prefix: str = "", *, kind: str | None = None, values: bool = False, timeout: Timeout = None
     ) -> Iterator[ObjectInfo]:
-        """Iterate over the objects of the store in the order of their names, texts first.
+        """Iterate over the objects in the store, ordered by name, with string names first.
 
-        An object that exists all the time comes once. One that is made or deleted meanwhile may be missing.
+        The listing is not a snapshot: an object that exists throughout appears exactly once, but an object
+        that is created or deleted meanwhile may be missing.
 
         Args:
-            prefix: such as "workers/"; with "", all names of the client's namespace.
-            kind: such as "variable" or "lock"; None for all.
-            values: whether to read the values of variables, too.
-            timeout: how long to wait for each page of names; None takes the client's own timeout.
+            prefix: a key prefix such as "workers/"; "" lists the client's whole namespace.
+            kind: list only this kind, such as "variable" or "lock"; None lists all kinds.
+            values: also fetch the values of variables.
+            timeout: time limit for each page; None uses the client's timeout.
 
         Raises:
             ValueError: the prefix does not end with a slash.
-            CallTimeout: no replica answered in time.
+            CallTimeout: no replica responded in time.
             UnsupportedVersion: the replicas run an older release.
         """
         from raftcoord.objects.store.names_handle import NameListing
@@ -73,17 +76,17 @@ class Client(base.Client):
         return (info for page in iter(lambda: self.run(names.next_page()), None) for info in page)
 
     def watch(self, prefix: str, *, deleted: bool = True) -> Iterator[Change]:
-        """Iterate over the variables below a prefix, and then over their changes, as they come.
+        """Yield the current variables under a prefix, then their changes as they happen.
 
-        Each variable comes once, and then its newest value after each change. Values that are replaced
-        quickly may be skipped; the newest one never is. Followers answer, too, a little later.
+        Watches coalesce: rapid updates may be skipped, but a variable's latest value is always delivered. Use
+        a topic to see every event. Followers also serve watches, with a slight delay.
 
         Args:
-            prefix: such as "workers/".
-            deleted: whether deletions come, too; their value is `UNSET`.
+            prefix: a key prefix such as "workers/".
+            deleted: also yield deletions, with the value `UNSET`.
 
         Raises:
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         from raftcoord.objects.store.watch_handle import Watch
 
@@ -93,38 +96,40 @@ class Client(base.Client):
         )
 
     def transact(self, function: Callable[[Transaction], _R], timeout: Timeout = None) -> _R:
-        """Call `function(transaction)`, and make the changes that it notes there: all of them, or none.
+        """Call `function(transaction)`, then apply the writes that it buffered atomically.
 
-        What the function reads with `transaction.get` was so at one moment, and still is when its changes are
-        made. If another client changes it meanwhile, the function is called again, whatever it raised. It
-        should have no side effects of its own.
+        Reads with `transaction.get` see a consistent snapshot that is still current at the commit. If another
+        client changes a variable that was read, the function is retried, and any exception from the failed
+        attempt is discarded. Keep the function free of side effects.
 
         Args:
-            function: takes a `Transaction`.
-            timeout: bound on the whole, with the time that the function takes.
+            function: called with a `Transaction`.
+            timeout: time limit for all attempts together, including the time spent in the function.
 
         Returns:
-            What the function returned.
+            The function's return value.
 
         Raises:
             CallTimeout: a queue is full, or the call timed out. Nothing was changed.
-            Conflict: something is not as `transaction.require` wants it. Nothing was changed.
-            LockLost: the session ended that held a lock or claim of the transaction. Nothing was changed.
+            Conflict: a `transaction.require` condition was not met. Nothing was changed.
+            LockLost: the session that held one of the transaction's locks or claims ended. Nothing was
+                changed.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
-            UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
+            UnsupportedVersion: the cluster version is too old; run `raftcoord upgrade`.
         """
         from raftcoord.objects.store.sync_transaction import transact
 
         return transact(self, function, timeout)
 
     def pipeline(self, timeout: Timeout = None) -> Pipeline:
-        """Return a pipeline: writes that take effect in their order, and do not wait for their answers.
+        """Return a pipeline, which applies writes in order without waiting for each response.
 
-        The end of its `with` block waits for them, and raises the first error. It is no transaction.
+        Leaving its `with` block waits for all writes and raises the first error. Unlike a transaction, a
+        pipeline is not atomic.
 
         Args:
-            timeout: how long a write may take once those before it are done. None takes the client's own
-                timeout, and waits for ever for room in a queue. 0 does not wait for room.
+            timeout: time limit for a write once the earlier writes are done. None uses the client's timeout,
+                but waits indefinitely for capacity in a queue. 0 does not wait for capacity.
         """
         from raftcoord.objects.store.sync_pipeline import Pipeline
 
@@ -132,5 +137,5 @@ class Client(base.Client):
 
 
 def get_client() -> Client:
-    """Return the current client of this process. Raises RuntimeError when there is none."""
+    """Return this process's current client. Raises RuntimeError if there is none."""
     return cast(Client, base.get_client())

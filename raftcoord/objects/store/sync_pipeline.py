@@ -1,4 +1,4 @@
-"""Pipelines for threads: the caller's thread packs the values, and does not wait for the loop thread."""
+"""The synchronous `Pipeline`. The caller's thread packs values and does not wait for the event loop."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 @public("raftcoord")
 class Pipeline:
-    """Writes that do not wait for their answers; see `Client.pipeline`. Threads may share it.
+    """Batches writes without waiting for each response; see `Client.pipeline`. Threads can share a pipeline.
 
-    They take effect once, and in the order of the calls. After the first error no later one does: each call,
-    `flush` and the end of the block then raise that error. A call waits while 10 000 calls or 16 MiB are
-    unanswered.
+    Writes take effect once and in call order. After the first error, no later write takes effect, and further
+    calls, `flush` and the end of the block raise that error. A call waits while 10,000 calls or 16 MiB are
+    unacknowledged.
     """
 
     def __init__(self, client: Client, timeout: Timeout = None) -> None:
@@ -42,37 +42,37 @@ class Pipeline:
 
     @property
     def done(self) -> int:
-        """How many calls are known to have taken effect; they are the first ones."""
+        """The number of calls, counted from the first, that are known to have taken effect."""
         return self._backlog.for_this_process().done
 
     def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
-        """Append an item, as `Queue.put` does. While the queue is full, later calls stay behind this one."""
+        """Append an item, like `Queue.put`. While the queue is full, later writes wait behind it."""
         self._add(put_write(aio_of(queue, "put", "pipeline"), queue._stored(value), item))
 
     def publish(self, topic: Pub[T], message: T) -> None:
-        """Publish a message."""
+        """Publish a message to a topic."""
         self._add(publish_write(aio_of(topic, "publish", "pipeline"), topic._stored(message)))
 
     def set(self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
-        """Set a variable, as `Variable.set` does."""
+        """Set a variable, like `Variable.set`."""
         aio = aio_of(variable, "set", "pipeline")
         self._add(Write(set_operation(aio, variable._stored(value), ttl, ephemeral), aio))
 
     def add(self, variable: Variable[Any], n: float = 1, *, ttl: Timeout = None) -> None:
-        """Add a number to a variable, as `Variable.add` does."""
+        """Add a number to a variable, like `Variable.add`."""
         aio = aio_of(variable, "add", "pipeline")
         self._add(add_write(aio, variable._stored(checked_number(n)), ttl))
 
     def delete(self, variable: Variable[Any]) -> None:
-        """Make a variable unset."""
+        """Delete a variable."""
         aio = aio_of(variable, "delete", "pipeline")
         self._add(Write(Delete(aio._key), aio))
 
     def flush(self) -> None:
-        """Wait until all calls so far have taken effect. If this is interrupted, the pipeline goes on.
+        """Wait until all earlier calls have taken effect. Interrupting the wait does not stop the pipeline.
 
         Raises:
-            RaftcoordError: what the first call that failed would have raised alone.
+            RaftcoordError: the error that the first failed call would have raised outside a pipeline.
         """
         self._client.run(self._backlog.for_this_process().flush())
 

@@ -1,4 +1,4 @@
-"""Transactions for threads: the function runs in the caller's thread, and converts values there."""
+"""The synchronous `Transaction`. The function and all value conversions run in the caller's thread."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ _R = TypeVar("_R")
 
 @public("raftcoord")
 class Transaction:
-    """What one call of a transaction's function reads and changes; see `Client.transact`.
+    """The reads and writes of one attempt at a transaction; see `Client.transact`.
 
-    The methods that change something only note it. The changes are made when the function has returned.
+    Writes are buffered, and applied atomically after the function returns.
     """
 
     def __init__(self, client: Client, deadline: Deadline) -> None:
@@ -47,13 +47,13 @@ class Transaction:
     @overload
     def get(self, variable: Variable[T], default: D) -> T | D: ...
     def get(self, variable: Variable[Any], default: Any = NOT_GIVEN) -> Any:
-        """Return the value of a variable, as this transaction has left it.
+        """Return a variable's value, reflecting earlier writes in this transaction.
 
         Args:
             default: returned if the variable is unset.
 
         Raises:
-            CallTimeout: the variable is unset, and there is no default.
+            CallTimeout: the variable is unset and there is no default.
         """
         aio = aio_of(variable, "get")
         return variable._converted(self._client.run(self._aio.get(aio, default)))
@@ -63,33 +63,33 @@ class Transaction:
         self._aio.require(aio_of(variable, "require"), variable._stored(value))
 
     def hold(self, lease: SyncLeaseHandle) -> None:
-        """Require that this thread still holds a lock, lease or claim. Else `transact` raises `LockLost`."""
+        """Require that this thread still holds a lock, lease or claim, or `transact` raises `LockLost`."""
         with on_behalf_of_this_thread():
             self._aio.hold(aio_of(lease, "hold"))
 
     def set(self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
-        """Set a variable; the arguments are those of `Variable.set`."""
+        """Set a variable, with the same options as `Variable.set`."""
         self._aio.set(aio_of(variable, "set"), variable._stored(value), ttl=ttl, ephemeral=ephemeral)
 
     def delete(self, variable: Variable[Any]) -> None:
-        """Make a variable unset."""
+        """Delete a variable."""
         self._aio.delete(aio_of(variable, "delete"))
 
     def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
-        """Append an item to a queue; the arguments are those of `Queue.put`. It must not be full."""
+        """Append an item, like `Queue.put`. If the queue is full, `transact` raises `CallTimeout`."""
         self._aio.put(aio_of(queue, "put"), queue._stored(value), **item)
 
     def put_many(self, queue: Queue[T], values: Iterable[T], **items: Unpack[ItemsOptions]) -> None:
-        """Append several items as one change; the arguments are those of `Queue.put_many`."""
+        """Append several items as a single write, with the same options as `Queue.put_many`."""
         self._aio.put_many(aio_of(queue, "put_many"), map(queue._stored, each_of(values)), **items)
 
     def ack(self, claim: Claim[Any]) -> None:
-        """Acknowledge the item of a claim."""
+        """Acknowledge a claimed item."""
         with on_behalf_of_this_thread():
             self._aio.ack(aio_of(claim, "ack"))
 
     def publish(self, topic: Pub[T], message: T) -> None:
-        """Publish a message."""
+        """Publish a message to a topic."""
         self._aio.publish(aio_of(topic, "publish"), topic._stored(message))
 
     def set_event(self, occasion: Event) -> None:
@@ -102,14 +102,14 @@ class Transaction:
 
 
 def aio_of(given: Any, method: str, of: str = "transaction") -> Any:
-    """Return the asyncio object behind an object. Raises TypeError if the method is not about its kind."""
+    """Return the asyncio handle behind `given`. Raises TypeError if it is the wrong kind for `method`."""
     aio = getattr(given, "_aio", None)
     transaction_handle.check_handle_type(aio, method, given, "raftcoord", of)
     return aio
 
 
 def transact(client: Client, function: Callable[[Transaction], _R], timeout: Timeout) -> _R:
-    """Call a function until its changes could be made; see `Client.transact`."""
+    """Implement `Client.transact`: retry `function` until an attempt commits or fails."""
     check_function(function, "transact")
     deadline = Deadline(timeout, client.aio.clock.now, "a transaction")
     while True:
@@ -122,6 +122,6 @@ def transact(client: Client, function: Callable[[Transaction], _R], timeout: Tim
             continue
         if inspect.iscoroutine(result):
             result.close()
-            raise TypeError("transact takes a plain function: for an `async def`, use raftcoord.aio")
+            raise TypeError("transact takes a regular function; for an `async def`, use raftcoord.aio")
         if client.run(transaction._aio.commit()):
             return result

@@ -1,11 +1,11 @@
-"""Transactions: changes of several objects that are made together, or not at all.
+"""The asyncio `Transaction`: atomic changes to several objects, with optimistic concurrency control.
 
 Invariants:
-  1. All that a transaction has read was so at one moment, and still is when its changes are made; else its
-     function is called again.
-  2. If the function raises an error, that counts only if it saw such a moment.
-  3. A claim that is acknowledged here ends with the transaction. If nobody knows whether that took effect,
-     the claim stays, and its block finds out.
+  1. A transaction's reads form a consistent snapshot that is still current when its changes are applied.
+     Otherwise its function is retried.
+  2. An exception from the function propagates only if the function saw a consistent snapshot.
+  3. A claim that is acknowledged in a transaction ends when it commits. If the outcome is unknown, the client
+     keeps the claim, and the end of the claim's block resolves it.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from raftcoord.protocol.public import public
 
 _R = TypeVar("_R")
 _NOT_READ: Final = object()
-_KINDS: Final[Mapping[str, type[Handle]]] = {  # what each method is about
+_KINDS: Final[Mapping[str, type[Handle]]] = {  # the handle type that each method accepts
     **dict.fromkeys(("get", "require", "set", "add", "delete"), Variable),
     **dict.fromkeys(("set_event", "clear_event"), Event),
     "hold": LeaseHandle,
@@ -65,21 +65,22 @@ _KINDS: Final[Mapping[str, type[Handle]]] = {  # what each method is about
 
 
 class ReadConflict(BaseException):
-    """Ends a call of the function whose reads do not fit together; it is called again, whatever it does.
+    """Aborts an attempt whose reads are inconsistent. The function is retried even if it catches this.
 
-    Not an `Exception`: the function would take it for an error of its own.
+    It is not an `Exception`, so that the function's own error handling does not intercept it.
     """
 
     def __init__(self) -> None:
-        super().__init__("another client has changed what this transaction has read: it begins anew")
+        super().__init__("another client changed a variable that this transaction read; retrying")
 
 
-# Errors of a function that end neither program nor task. A `TaskGroup` puts `ReadConflict` in a group.
+# Errors after which the function may be retried, unlike exits and cancellation. A `TaskGroup` wraps
+# `ReadConflict` in a `BaseExceptionGroup`.
 FUNCTION_ERRORS: Final = (Exception, ReadConflict, BaseExceptionGroup)
 
 
 class _Part(NamedTuple):
-    """A condition or change, and the object that it is about."""
+    """A condition or change, with the handle that reports its errors."""
 
     operation: Condition | Change
     handle: Handle
@@ -88,24 +89,24 @@ class _Part(NamedTuple):
 
 @public("raftcoord.aio")
 class Transaction:
-    """What one call of a transaction's function reads and changes; see `Client.transact`.
+    """The reads and writes of one attempt at a transaction; see `Client.transact`.
 
-    The methods that change something only note it. The changes are made when the function has returned.
+    Writes are buffered, and applied atomically after the function returns.
     """
 
     def __init__(self, client: Client, deadline: Deadline) -> None:
         self._client, self._deadline = client, deadline
         self._conditions: list[_Part] = []
         self._changes: list[_Part] = []
-        self._values: dict[bytes, Any] = {}  # of variables, as far as they were read or set here
+        self._values: dict[bytes, Any] = {}  # variables read or written in this attempt
         self._claims: list[tuple[Claim[Any], Hold]] = []
         self._required_hold: tuple[LeaseHandle, Hold] | None = (
-            None  # something held, whose session must still live
+            None  # the commit must be sent in this hold's session
         )
         self._is_finished = False
-        # All values that were read were so at each moment from `_since` to `_until`, as the store counts.
+        # Every value read so far was current from `_since` through `_until` on the store's counter.
         self._since, self._until = 0, SEQUENCE_MAX
-        self._has_snapshot_reads = True  # not in clusters before version 3
+        self._has_snapshot_reads = True  # False before cluster version 3
         self._has_read_conflict = False
 
     def __repr__(self) -> str:
@@ -116,20 +117,20 @@ class Transaction:
     @overload
     async def get(self, variable: Variable[T], default: D) -> T | D: ...
     async def get(self, variable: Variable[Any], default: Any = NOT_GIVEN) -> Any:
-        """Return the value of a variable, as this transaction has left it.
+        """Return a variable's value, reflecting earlier writes in this transaction.
 
         Args:
             default: returned if the variable is unset.
 
         Raises:
-            CallTimeout: the variable is unset, and there is no default.
+            CallTimeout: the variable is unset and there is no default.
         """
         check_handle_type(variable, "get")
         value = self._values.get(variable._key, _NOT_READ)
         if value is _NOT_READ:
             self._check(variable)
             blob, revision = await self._read(variable)
-            if variable._key in self._values:  # by another task of the function
+            if variable._key in self._values:  # another task of the function read or wrote it meanwhile
                 return await self.get(variable, default)
             self._conditions.append(_Part(Is(variable._key, revision), variable, was_read=True))
             value = UNSET if blob is None else variable._unpack(blob)
@@ -141,10 +142,12 @@ class Transaction:
         return copy.deepcopy(default)
 
     async def _read(self, variable: Variable[Any]) -> tuple[bytes | None, int | None]:
-        """Return the value and the revision of a variable, at a moment of all that was read before.
+        """Return a variable's packed value and revision, or (None, None) if it is unset.
+
+        Before cluster version 3 this is a plain read, which is validated only at the end of the attempt.
 
         Raises:
-            ReadsDiffer: there is none.
+            ReadConflict: the value is not consistent with the earlier reads.
         """
         if self._has_read_conflict:
             raise ReadConflict
@@ -163,7 +166,7 @@ class Transaction:
         return blob, revision
 
     async def _read_together(self, variable: Variable[Any]) -> tuple[bytes | None, int | None] | None:
-        """Do the same, but return None if the leader runs an older release."""
+        """Do a snapshot read for `_read`, or return None if the leader's release does not support it."""
         read_set: list[Is] = []
         while True:
             operation = ReadTogether(variable._key, read_set)
@@ -176,18 +179,18 @@ class Transaction:
             if code:
                 variable._raise_for_code(code, payload)
             number, blob, revision = payload
-            if read_set and read_set == self._reads:  # all of them still hold
+            if read_set and read_set == self._reads:  # all earlier reads are still current
                 self._until = number
             since = max(self._since, number if revision is None else revision)
             until = min(self._until, number)
             if since <= until:
                 self._since, self._until = since, until
                 return blob, revision
-            read_set = self._reads  # another client changed this one after they were read: perhaps them, too
+            read_set = self._reads  # the variable may have changed after the earlier reads: revalidate them
 
     @property
     def _reads(self) -> list[Is]:
-        """What was read, as conditions."""
+        """The read set, as conditions on revisions."""
         return [part.operation for part in self._conditions if part.was_read]  # type: ignore[misc]
 
     def require(self, variable: Variable[T], value: T | Unset) -> None:
@@ -198,14 +201,14 @@ class Transaction:
         self._conditions.append(_Part(Is(variable._key, expected), variable))
 
     def hold(self, lease: LeaseHandle) -> None:
-        """Require that this task still holds a lock, lease or claim. Else `transact` raises `LockLost`."""
+        """Require that this task still holds a lock, lease or claim, or `transact` raises `LockLost`."""
         check_handle_type(lease, "hold")
         self._check(lease)
         hold = self._bind(lease)
         self._conditions.append(_Part(Holds(hold.fence), lease))
 
     def set(self, variable: Variable[T], value: T, *, ttl: Timeout = None, ephemeral: bool = False) -> None:
-        """Set a variable; the arguments are those of `Variable.set`."""
+        """Set a variable, with the same options as `Variable.set`."""
         check_handle_type(variable, "set")
         operation = variable_operations.Set(
             variable._key, variable._pack(value), parse_ttl_ms(ttl), bool(ephemeral)
@@ -214,13 +217,13 @@ class Transaction:
         self._values[variable._key] = value
 
     def delete(self, variable: Variable[Any]) -> None:
-        """Make a variable unset."""
+        """Delete a variable."""
         check_handle_type(variable, "delete")
         self._add_change(variable_operations.Delete(variable._key), variable)
         self._values[variable._key] = UNSET
 
     def put(self, queue: Queue[T], value: T, **item: Unpack[ItemOptions]) -> None:
-        """Append an item to a queue; the arguments are those of `Queue.put`. It must not be full."""
+        """Append an item, like `Queue.put`. If the queue is full, `transact` raises `CallTimeout`."""
         check_handle_type(queue, "put")
         blobs = [queue._pack(value)]
         self._add_change(
@@ -228,7 +231,7 @@ class Transaction:
         )
 
     def put_many(self, queue: Queue[T], values: Iterable[T], **items: Unpack[ItemsOptions]) -> None:
-        """Append several items as one change; the arguments are those of `Queue.put_many`."""
+        """Append several items as a single write, with the same options as `Queue.put_many`."""
         check_handle_type(queue, "put_many")
         if blobs := pack_items(values, queue._pack):
             self._add_change(
@@ -237,14 +240,14 @@ class Transaction:
             )
 
     def ack(self, claim: Claim[Any]) -> None:
-        """Acknowledge the item of a claim."""
+        """Acknowledge a claimed item."""
         check_handle_type(claim, "ack")
         hold = self._bind(claim, claim._hold)
         self._add_change(queue_operations.Ack(claim._key, hold.fence), claim)
         self._claims.append((claim, hold))
 
     def publish(self, topic: Pub[T], message: T) -> None:
-        """Publish a message."""
+        """Publish a message to a topic."""
         check_handle_type(topic, "publish")
         self._add_change(Publish(topic._key, *topic._retention, [topic._pack(message)]), topic)
 
@@ -259,35 +262,38 @@ class Transaction:
         self._add_change(event.Clear(occasion._key), occasion)
 
     def _bind(self, lease: LeaseHandle, hold: Hold | None = None) -> Hold:
-        """Return what is held; the transaction makes sense in its session only."""
+        """Return the lease's current hold, and tie the transaction to that hold's session."""
         current = lease._holdings.current(hold)
         self._required_hold = self._required_hold or (lease, current)
         return current
 
     def _check(self, handle: Handle) -> None:
         if self._is_finished:
-            raise RuntimeError("this transaction is over: use it only until its function returns")
+            raise RuntimeError(
+                "this transaction has ended; use it only inside the function passed to transact"
+            )
         if handle._client is not self._client:
             raise ValueError(
-                f"{handle._what} belongs to another client than the transaction: make it with client="
+                f"{handle._what} uses a different client than the transaction; create it with the "
+                "transaction's client="
             )
         if len(self._conditions) >= PARTS_MAX:
-            raise ValueError(f"a transaction has at most {PARTS_MAX} conditions, those of its reads included")
+            raise ValueError(f"a transaction is limited to {PARTS_MAX} reads and conditions")
 
     def _add_change(self, operation: Change, handle: Handle) -> None:
         self._check(handle)
         if len(self._changes) >= PARTS_MAX:
-            raise ValueError(f"a transaction has at most {PARTS_MAX} changes")
-        if isinstance(handle, Variable):  # only the last change of a variable counts
+            raise ValueError(f"a transaction is limited to {PARTS_MAX} writes")
+        if isinstance(handle, Variable):  # the last write to a variable wins
             self._changes = [part for part in self._changes if not _is_same_variable(part.handle, handle)]
         self._changes.append(_Part(operation, handle))
 
     async def commit(self) -> bool:
-        """Make the changes; return whether what was read was still so.
+        """Apply the changes. Return False if a read was outdated and the function must be retried.
 
         Raises:
-            Conflict: another condition was not met.
-            RaftcoordError: a change was refused; then none was made.
+            Conflict: a `require` condition was not met.
+            RaftcoordError: a change was rejected, so none was applied.
         """
         self._is_finished = True
         if self._has_read_conflict:
@@ -308,7 +314,7 @@ class Transaction:
                 claim._holdings.forget(hold)
             return True
         if type(payload) is not list:
-            raise exception_for(code, f"the transaction was refused: {payload or Code(code).name.lower()}")
+            raise exception_for(code, f"the transaction was rejected: {payload or Code(code).name.lower()}")
         index, reason = payload
         part = parts[index]
         if not part.was_read:
@@ -316,7 +322,7 @@ class Transaction:
         return False
 
     async def _send(self, session: ClientSession | None) -> tuple[int, Any]:
-        """Commit all parts; return the answer."""
+        """Send the commit, falling back to the format of cluster version 2, and return the response."""
         is_legacy = self._client._is_unsupported(CommitInOrder)
         conditions: list[Any] = [part.operation for part in self._conditions]
         while True:
@@ -334,41 +340,41 @@ class Transaction:
             is_legacy = True
 
     async def validate_reads(self) -> bool:
-        """Whether an error of the function counts: all that it read was so at one moment."""
+        """Return whether the reads were a consistent snapshot, so that the function's error stands."""
         self._is_finished = True
         if self._has_snapshot_reads or not self._reads:
             return not self._has_read_conflict
         check = Commit([*self._reads], [])
         code, payload = await self._client.request(check, self._deadline.left_s() or None)
         if code not in (Code.OK, Code.CONFLICT):
-            raise exception_for(code, f"what the transaction has read cannot be checked: {payload}")
+            raise exception_for(code, f"cannot validate the transaction's reads: {payload}")
         return code == Code.OK
 
     @staticmethod
     def _raise_for_code(part: _Part, code: int, reason: Any) -> NoReturn:
         if isinstance(part.operation, Is):
-            raise Conflict(f"{part.handle._what} is not as the transaction requires")
+            raise Conflict(f"{part.handle._what} does not have the value that the transaction requires")
         part.handle._raise_for_code(Code.NOT_HOLDER if isinstance(part.operation, Holds) else code, reason)
 
 
 def check_handle_type(
     handle: object, method: str, given: object = None, module: str = "raftcoord.aio", of: str = "transaction"
 ) -> None:
-    """Raise TypeError if a method was given something else than what it is about.
+    """Raise TypeError if `handle` is the wrong kind of object for `method`.
 
-    Otherwise, it would change the object of the right kind that has the same name.
+    Without this check, the method would silently change the object of the expected kind with the same name.
 
     Args:
-        given: what the user has given, if that is not `handle`.
-        module: where the class is that the user needs.
-        of: what has the method.
+        given: the caller's original argument, if it differs from `handle`.
+        module: the module of the class that the caller should use.
+        of: "transaction" or "pipeline", for the message.
     """
     kind = _KINDS[method]
     if isinstance(handle, kind):
         return
     given = handle if given is None else given
     is_name = isinstance(given, str | bytes | int | tuple) and kind not in (Claim, LeaseHandle)
-    hint = f": write {kind.__name__}({given!r:.50})" if is_name else ""
+    hint = f"; pass {kind.__name__}({given!r:.50})" if is_name else ""
     needed = "lock, lease or claim" if kind is LeaseHandle else f"{module}.{kind.__name__}"
     raise TypeError(f"{of}.{method} takes a {needed}, not {_type_name(given)}{hint}")
 
@@ -380,21 +386,20 @@ def _type_name(given: object) -> str:
 
 
 def _coalesce(changes: Iterable[_Part]) -> list[_Part]:
-    """Return one change for each object: a cluster before version 3 takes no more.
+    """Merge the changes into one per object, which is all that cluster version 2 accepts.
 
     Raises:
-        UnsupportedVersion: some changes of an object cannot be joined, or one is too new.
+        UnsupportedVersion: an object's changes cannot be merged, or a change requires a newer version.
     """
     joined: dict[Any, _Part] = {}
     for part in changes:
         change: Any = part.operation
         if change.since > Commit.since:
             raise UnsupportedVersion(
-                f"{part.handle._what}: ttl and unused_ttl need version 3 of the cluster: run "
-                "`raftcoord upgrade`"
+                f"{part.handle._what}: ttl and unused_ttl require cluster version 3; run `raftcoord upgrade`"
             )
         if isinstance(change, queue_operations.Put) and change.options is not None:
-            # If this bounded a queue that has more items, the cluster would drop the new one.
+            # If the put set `maxsize` below the queue's length, the cluster would silently drop the item.
             change = replace(change, options=replace(change.options, maxsize=None))
         previous = joined.get(target_of(change))
         if previous is not None:
@@ -406,8 +411,8 @@ def _coalesce(changes: Iterable[_Part]) -> list[_Part]:
                 or replace(before, values=change.values) != change
             ):
                 raise UnsupportedVersion(
-                    f"{part.handle._what} has several changes in one transaction, which needs version 3 of "
-                    "the cluster: run `raftcoord upgrade`"
+                    f"{part.handle._what} has several writes in one transaction, which requires "
+                    "cluster version 3; run `raftcoord upgrade`"
                 )
             change = replace(change, values=before.values + change.values)
         joined[target_of(change)] = part._replace(operation=change)
@@ -421,7 +426,7 @@ def _is_same_variable(first: Handle, other: Handle) -> bool:
 async def transact(
     client: Client, function: Callable[[Transaction], Awaitable[_R] | _R], deadline: Deadline
 ) -> _R:
-    """Call a function until its changes could be made; see `Client.transact`."""
+    """Implement `Client.transact`: retry `function` until an attempt commits or fails."""
     check_function(function, "transact")
     while True:
         transaction = Transaction(client, deadline)

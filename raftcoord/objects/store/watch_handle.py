@@ -1,12 +1,13 @@
-"""Follows the variables of a folder, for `Client.watch`.
+"""Prefix watches, behind `Client.watch`: an initial listing followed by long polls for changes.
 
-Any replica can answer. What it has applied only later comes later, but in the same order.
+Any replica can serve the polls. A lagging replica reports changes later, but in the same order.
 
 Invariants:
-  1. No change is lost for good: what a replica does not remember is found by comparing with a new list.
-  2. For each variable the numbers of the changes grow, whichever replicas answer. After a restore they may be
-     lower. A new list shows that: it is never older than what is known.
-  3. A caller that gives up loses nothing: the next one gets the answer to what was asked.
+  1. No variable's latest change is lost. If a replica's history is too short, the watch lists the variables
+     again and compares (a resync).
+  2. The revisions reported for a variable increase, whichever replicas respond. They may be lower after a
+     restore; a resync reveals that, since a new listing is never older than what the watch has seen.
+  3. A caller that is cancelled or times out loses nothing: the next caller gets the pending response.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ from raftcoord.protocol.errors import (
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name, pack_name, unpack_value
 
-_PAUSE_S: Final = 0.2  # before the next attempt, if no replica can be asked
+_PAUSE_S: Final = 0.2  # retry interval while no replica can serve the poll
 
 
 @public("raftcoord")
 class Change(NamedTuple):
-    """A change of a variable; its value is `UNSET` if it was deleted."""
+    """A change to a watched variable. `value` is `UNSET` if the variable was deleted."""
 
     name: Name
     value: Any
@@ -48,10 +49,10 @@ class Change(NamedTuple):
 
 
 class Watch:
-    """Follows the variables whose names begin with a prefix.
+    """Watches the variables under a prefix.
 
     Attributes:
-        is_complete: whether every variable that there was has been returned.
+        is_complete: whether the initial listing has been delivered.
     """
 
     def __init__(self, client: Client, prefix: str, *, deleted: bool = True) -> None:
@@ -61,12 +62,13 @@ class Watch:
         self._prefix = prefix
         self._deleted = deleted
         self._namespace = None if client.namespace is None else pack_name(client.namespace)
-        self._last_number: int | None = None  # None: a list must be read first
-        self._revisions: dict[Name, int] = {}  # variables that are set, with their revisions
-        self._tombstones: dict[Name, int] = {}  # missing in a list that was read after this number
+        self._last_number: int | None = None  # None if a resync is needed
+        self._revisions: dict[Name, int] = {}  # the revision of each variable that is set
+        # Deleted variables, with the number of the listing that lacked them.
+        self._tombstones: dict[Name, int] = {}
         self._pending_poll: LoopLocal[asyncio.Task[tuple[int, Any] | None]] = LoopLocal()
         self._pending_resync: LoopLocal[asyncio.Task[list[Change]]] = LoopLocal()
-        self._mutex: LoopLocal[asyncio.Lock] = LoopLocal()  # of several tasks, each gets other changes
+        self._mutex: LoopLocal[asyncio.Lock] = LoopLocal()  # concurrent tasks each get different changes
         self.is_complete = False
 
     async def __aiter__(self) -> AsyncIterator[Change]:
@@ -75,7 +77,7 @@ class Watch:
                 yield change
 
     async def next_changes(self, timeout: Timeout = None) -> list[Change]:
-        """Return changes as soon as there are some; at first all variables, of which there may be none.
+        """Wait for changes and return them. The first call returns all current variables, possibly none.
 
         Raises:
             CallTimeout: nothing changed in time.
@@ -90,7 +92,7 @@ class Watch:
         except TimeoutError as error:
             if isinstance(error, RaftcoordError):
                 raise
-            message = f"nothing below {self._prefix!r} changed in time"
+            message = f"no variable under {self._prefix!r} changed in time"
             if self._client.state is ClientState.CONNECTED or not self._client._is_in_use:
                 raise CallTimeout(message) from None
             kind = NotConnected if self._client.state is ClientState.NEW else NoAnswer
@@ -118,11 +120,11 @@ class Watch:
             self._pending_resync.value = None
             if not resync.cancelled():
                 return resync.result()
-            if self._client.closed:  # else the program has cancelled all tasks of its loop
+            if self._client.closed:  # otherwise the application cancelled all tasks of its loop; retry
                 raise SessionLost("the client was closed")
 
     async def _resync(self) -> list[Change]:
-        """Return how a new list differs from what is known."""
+        """List the variables again, and return the differences from the known state."""
         names = NameListing(self._client, self._prefix, kind="variable", values=True)
         infos = [info async for info in names]
         listed = {info.name: info.revision for info in infos}
@@ -131,7 +133,7 @@ class Watch:
             for info in infos
             if info.revision != self._revisions.get(info.name, 0)
         ]
-        # What changed while the list was read is at the leader already.
+        # Ask the leader, which already has every change made during the listing.
         operation = Changes(self._namespace, self._prefix, names.number)
         code, payload = await self._client.request(operation, None)
         self._check(code, payload)
@@ -148,12 +150,12 @@ class Watch:
         if poll is None:
             poll = await self._client.subscribe(Changes(self._namespace, self._prefix, seen))
             self._pending_poll.value = poll
-        await asyncio.wait({poll})  # a caller that gives up leaves the question for the next one
+        await asyncio.wait({poll})  # cancelling the caller leaves the poll for the next caller (invariant 3)
         self._pending_poll.value = None
         if poll.cancelled():
             if self._client.closed:
                 raise SessionLost("the client was closed")
-            return []  # the program has cancelled all tasks of its loop
+            return []  # the application cancelled all tasks of its loop
         code, payload = poll.result() or (Code.EMPTY, None)
         if code == Code.NOT_LEADER:
             await asyncio.sleep(_PAUSE_S)
@@ -162,14 +164,14 @@ class Watch:
         return self._apply_changes(code, payload)
 
     def _check(self, code: int, payload: Any) -> None:
-        """Raise the error of a refusal."""
+        """Raise the exception for an error response."""
         if code and code != Code.EMPTY:
             is_legacy = code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
-            reason = "the cluster needs version 2: run `raftcoord upgrade`" if is_legacy else payload
-            raise exception_for(code, f"the folder {self._prefix!r} cannot be watched: {reason}")
+            reason = "watching requires cluster version 2; run `raftcoord upgrade`" if is_legacy else payload
+            raise exception_for(code, f"cannot watch prefix {self._prefix!r}: {reason}")
 
     def _apply_changes(self, code: int, payload: Any) -> list[Change]:
-        """Return the changes in an answer, which is no refusal."""
+        """Record and return the new changes in a response that has passed `_check`."""
         if code or payload is None:
             return []
         number, entries = payload
@@ -184,7 +186,7 @@ class Watch:
         return changes
 
     def _apply_change(self, packed: bytes, blob: bytes | None, number: int) -> Change | None:
-        """Return a change, unless it is known, or older than what is known."""
+        """Record and return a change, or return None if it is already known or outdated (invariant 2)."""
         name = strip_namespace(self._client.namespace, packed)
         if number <= max(self._revisions.get(name, 0), self._tombstones.get(name, 0)):
             return None
