@@ -1,9 +1,9 @@
-"""raftcoord: shared variables, queues, locks … that survive the crash of any minority of their replicas.
+"""Distributed locks, work queues, leader election and shared state for Python, replicated with Raft.
 
-The public names, and nothing else. `raftcoord.aio` has the same objects for asyncio.
+This module exports the synchronous API. `raftcoord.aio` has the same objects for asyncio.
 
-Names that need more than the standard library are imported on first use: every pytest run of a user imports
-this package, because it has a plugin.
+Names that need more than the standard library are imported lazily, because the package has a pytest plugin
+and is therefore imported by every pytest run.
 """
 
 import importlib
@@ -206,10 +206,10 @@ _HOMES = {
 # The generated lines end here.
 
 
-if not TYPE_CHECKING:  # a checker would take any name for one of these
+if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute
 
     def __getattr__(name: str) -> Any:
-        """Import a public name from its home, once."""
+        """Import a public name on first access, and cache it."""
         if name == "aio":
             return importlib.import_module("raftcoord.aio")
         if name not in _HOMES:

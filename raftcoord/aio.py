@@ -1,4 +1,4 @@
-"""The objects of raftcoord for asyncio. The same names without `aio` are for threads."""
+"""The asyncio API of raftcoord. The top-level package has the same objects with blocking methods."""
 
 from raftcoord.client.client_info import ClientInfo
 from raftcoord.client.states import ClientState

@@ -1,3 +1,3 @@
-"""The release number; the one place that states it."""
+"""The single source of the package version."""
 
 __version__ = "0.3.0"

@@ -1,5 +1,5 @@
-"""The client: connection, session, failover; what the asyncio objects have in common.
+"""The asyncio client: connections, sessions, failover, and the base classes of handles.
 
-Nothing here imports the objects, which build on it. Nor the server, the consensus or the machine: the wire is
-all that is shared with them.
+This package does not import the objects, which build on it. It shares only the wire protocol with the server,
+the consensus layer and the state machine.
 """

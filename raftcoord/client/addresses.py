@@ -1,6 +1,6 @@
-"""Addresses of replicas as users write them: "host:port,host:port".
+"""Replica addresses: parses "host:port,host:port" lists, and tracks the addresses that replicas advertise.
 
-Pure, except that it reads one environment variable, and remembers addresses that replicas report.
+This module does no I/O, apart from reading one environment variable.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ ADDRESSES_MAX: Final = 100
 
 
 def parse_addresses(address: str | Iterable[str]) -> Addresses:
-    """Return the distinct addresses in a text or an iterable of texts, in order, as "host:port".
+    """Parse a comma-separated string or an iterable of strings into unique "host:port" addresses, in order.
 
     Raises:
-        TypeError: it is neither.
-        ValueError: there is none, there are too many, or one of them is not an address.
+        TypeError: `address` is neither a string nor an iterable of strings.
+        ValueError: there are no addresses or too many, or an address is malformed.
     """
     parts = address.split(",") if isinstance(address, str) else address
     parts = list(parts) if isinstance(parts, Iterable) else [parts]
     if not all(isinstance(part, str) for part in parts):
-        raise TypeError("addresses are texts such as 'host:7400,host:7400'")
+        raise TypeError("address must be a str such as 'host:7400,host:7400', or an iterable of str")
     addresses: dict[str, None] = {}
     for part in parts:
         if part.strip():
             addresses[join_address(*parse_address(part.strip(), PORT_DEFAULT))] = None
     if not addresses:
-        raise ValueError("no address given; write for example 'host:7400,host:7400,host:7400'")
+        raise ValueError("no address given; expected a list such as 'host:7400,host:7400,host:7400'")
     if len(addresses) > ADDRESSES_MAX:
-        raise ValueError(f"{len(addresses)} addresses are over the limit of {ADDRESSES_MAX}")
+        raise ValueError(f"too many addresses: {len(addresses)} (limit: {ADDRESSES_MAX})")
     return tuple(addresses)
 
 
 class Learned(NamedTuple):
-    """What replicas told a client, for others that are to use the same cluster: see `KnownReplicas`."""
+    """Advertised addresses and the cluster id, passed on to unpickled clients and worker processes."""
 
     addresses: Addresses = ()
     cluster: str = ""
@@ -52,21 +52,24 @@ NOTHING_LEARNED: Final = Learned()
 
 
 class KnownReplicas:
-    """Where the replicas of one cluster listen for clients.
+    """The client addresses of one cluster: the seed list, plus the addresses that replicas advertise.
 
-    Replicas tell which ones there are now. So a client that runs for long finds the cluster also when all the
-    replicas of its configuration were replaced.
+    The advertised addresses let a long-running client find the cluster even after every seed replica has been
+    replaced.
 
     Args:
-        look: returns where the cluster of a client without an address is now, or None; None if the user gave
-            the addresses.
-        is_foreign: whether another user of this machine listens on a port; only with `look`.
+        seeds: the initial addresses.
+        discover: returns the current address of the local cluster, or None if there is none. Set only for a
+            client that was given no address.
+        is_foreign: returns whether another user of this machine listens on a port. Set only together with
+            `discover`.
 
     Attributes:
-        given: the addresses that the user gave, or that `look` found; those that answer are tried first.
-        cluster: its identity; empty if it has none, or none was met yet. Other clusters refuse the client.
-        is_met: whether a replica has confirmed that. Else it comes from a pickle, which may be older than the
-            cluster.
+        seeds: the addresses that the user gave, or that `discover` found. Responsive seeds are tried first.
+        cluster: the cluster id; empty if the cluster has none, or no replica was reached yet. Replicas of
+            other clusters reject the client.
+        is_confirmed: whether a replica has confirmed `cluster`. Until then the id comes from a pickle, which
+            may predate the cluster.
     """
 
     def __init__(
@@ -84,38 +87,41 @@ class KnownReplicas:
         self._newest_session = 0
 
     def __repr__(self) -> str:
-        return f"<KnownReplicas given={','.join(self.seeds)} told={','.join(self._advertised)}>"
+        return f"<KnownReplicas seeds={','.join(self.seeds)} advertised={','.join(self._advertised)}>"
 
     @property
     def all(self) -> Addresses:
-        """Every address, once."""
+        """The seeds, then the advertised addresses, without duplicates."""
         return tuple(dict.fromkeys((*self.seeds, *self._advertised)))
 
     @property
     def learned(self) -> Learned:
-        """What only replicas told."""
+        """The cluster id, and the advertised addresses that are not seeds."""
         return Learned(
             tuple(address for address in self._advertised if address not in self.seeds), self.cluster
         )
 
     def add(self, learned: Learned) -> None:
-        """Remember what another client of this cluster had learned, until a replica tells more."""
+        """Merge in what another client has learned. The next list from a replica replaces these addresses."""
         self._advertised = tuple(dict.fromkeys((*learned.addresses, *self._advertised)))[:ADDRESSES_MAX]
         self.cluster = self.cluster or learned.cluster
 
     def rediscover(self) -> None:
-        """No replica answers: go where the cluster is now, unless the user gave the addresses.
+        """Look up the local cluster again, after no replica responded. Does nothing if the user gave
+        addresses.
 
-        As long as the old cluster runs, this finds no other one.
+        The lookup keeps returning the old cluster for as long as that cluster runs.
         """
         found = self._discover() if self._discover is not None else None
         if found is not None and parse_addresses(found) != self.seeds:
             self.seeds, self._advertised, self.cluster = parse_addresses(found), (), ""
 
     def confirm_cluster(self, cluster: str, session: int) -> bool:
-        """A replica that leads has attached a session. Return whether its cluster is no older one.
+        """Record the cluster whose leader attached `session`. Return False if it is a predecessor cluster.
 
-        A cluster without an identity may be any other one, whose sessions tell nothing.
+        A restored cluster keeps its id but issues higher session ids, so a lower session id reveals the
+        original. Without a cluster id, this may be an unrelated cluster, whose session ids cannot be
+        compared.
         """
         if cluster and cluster == self.cluster and session < self._newest_session:
             return False
@@ -123,7 +129,7 @@ class KnownReplicas:
         return True
 
     def update_advertised(self, advertised: Any) -> None:
-        """Remember the list of a replica in place of the one before; ignore one that is malformed."""
+        """Replace the advertised addresses with a list from a replica. Ignore a malformed list."""
         if isinstance(advertised, list) and 0 < len(advertised) <= ADDRESSES_MAX:
             with contextlib.suppress(TypeError, ValueError):
                 self._advertised = parse_addresses(advertised)

@@ -1,17 +1,17 @@
-"""What objects have under way between the calls of a program: tasks, and questions that are not answered yet.
+"""Background work of handles: tasks and in-flight requests that outlive the call that started them.
 
-A `Core` is a client within one process and one event loop. Whatever lives on in the background belongs to one
-of the two, or to both, and ends with them:
+A `Core` is a client within one process and one event loop. Background work is tied to the process, the loop
+or both:
 
-| what happens | what it means |
+| event | effect |
 |---|---|
-| the process forks | the child has nothing under way. It gives nothing back either: that is its parent's |
-| the event loop was closed, and another one runs | the same client begins anew there |
+| the process forks | the child has no background work, and releases nothing that its parent holds |
+| the event loop is closed, and another one runs | the same client starts afresh on the new loop |
 | the client closes | its tasks are cancelled |
 
 Invariants:
-  1. No object awaits a task, or uses a lock of asyncio, that belongs to another event loop or process.
-  2. What is refused in the background is tried again until its client closes.
+  1. No handle awaits a task, or uses an asyncio lock, that belongs to another event loop or process.
+  2. A rejected background request is retried until the client closes.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from raftcoord.runtime import Rng
 logger = get_logger(__name__)
 
 _T = TypeVar("_T")
-# What had no effect, and may work later: the store has room again, or the token its permission.
+# These calls had no effect and may succeed later, once the store is under quota or the token has permission.
 RETRYABLE_ERRORS: Final = (NotApplied, StoreFull, LimitReached, AccessDenied, AuthenticationFailed)
-BACKOFF_INITIAL_S: Final = 0.25  # after a refusal; each further pause is longer
+BACKOFF_INITIAL_S: Final = 0.25  # the first delay after a rejection
 BACKOFF_MAX_S: Final = 3.0
 
 
 class ProcessLocal(Generic[_T]):
-    """Something that an object has in this process, such as a registration; a forked child has none."""
+    """A process-local slot, for example for a registration. It is empty in a forked child."""
 
     __slots__ = ("_entry",)
 
@@ -48,12 +48,12 @@ class ProcessLocal(Generic[_T]):
         return f"<{type(self).__name__} {self._entry}>"
 
     def _scope_key(self) -> object:
-        """Return what is another one where the object has nothing."""
+        """Return the key of the current scope. A value that was stored under another key is hidden."""
         return forking.generation
 
     @property
     def value(self) -> _T | None:
-        """What it is; None if there is nothing here."""
+        """The value, or None if none was stored in the current scope."""
         return None if self._entry is None or self._entry[0] != self._scope_key() else self._entry[1]
 
     @value.setter
@@ -62,7 +62,7 @@ class ProcessLocal(Generic[_T]):
 
 
 class LoopLocal(ProcessLocal[_T]):
-    """Something that an object has in one event loop, such as a task; other loops and children have none."""
+    """An event-loop-local slot, for example for a task. It is empty on other loops and in a forked child."""
 
     __slots__ = ()
 
@@ -71,7 +71,7 @@ class LoopLocal(ProcessLocal[_T]):
 
 
 class BackgroundTasks:
-    """The tasks of a `Core` that go on after the call that began them; asyncio itself keeps no task alive."""
+    """The background tasks of a `Core`. Holds strong references, because asyncio keeps only weak ones."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -81,11 +81,11 @@ class BackgroundTasks:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether all have ended."""
+        """Whether all tasks have finished."""
         return not self._tasks
 
     def start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
-        """Begin a task, which may be awaited or not; it is cancelled when the client closes."""
+        """Start a task that is cancelled when the client closes. Awaiting it is optional."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -93,19 +93,19 @@ class BackgroundTasks:
         return task
 
     def cancel(self) -> list[asyncio.Task[Any]]:
-        """End all tasks, and return them."""
+        """Cancel all tasks, and return them so that the caller can await them."""
         for task in self._tasks:
             task.cancel()
         return [*self._tasks]
 
 
 class BackgroundRetry:
-    """Counts how often something in the background was refused, for the pauses between the attempts.
+    """Backoff for a background request that keeps being rejected.
 
-    It says so once in the log, and once more when that works again.
+    Logs the first rejection and the recovery, but not the retries in between.
 
     Args:
-        what: kind and name of the object, for the log.
+        what: the object's kind and name, for the log.
     """
 
     def __init__(self, what: str, rng: Rng) -> None:
@@ -114,17 +114,17 @@ class BackgroundRetry:
         self._is_failing = False
 
     def __repr__(self) -> str:
-        return f"<BackgroundRetry of {self._what} is_refused={self._is_failing} {self._backoff!r}>"
+        return f"<BackgroundRetry of {self._what} is_failing={self._is_failing} {self._backoff!r}>"
 
     def next_delay_s(self, error: Exception) -> float:
-        """It was refused: return the seconds to wait before the next attempt."""
+        """Record a rejection, and return the seconds to wait before the next attempt."""
         if not self._is_failing:
             self._is_failing = True
             logger.warning("refused_for_now object=%s error=%r", self._what, error)
         return self._backoff.next_s()
 
     def reset(self) -> None:
-        """It has worked."""
+        """Record a success, which resets the backoff."""
         if self._is_failing:
             self._is_failing = False
             self._backoff.reset()

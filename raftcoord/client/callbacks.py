@@ -1,4 +1,4 @@
-"""Callbacks: those of users, who hear for example that a lock was lost, and one for tasks."""
+"""Helpers for user callbacks, such as `on_lost`, and for done callbacks of tasks."""
 
 from __future__ import annotations
 
@@ -12,26 +12,29 @@ from raftcoord.client.current.scopes import bind_current_scopes
 
 Callback: TypeAlias = Callable[..., None]
 
-_running: Final[set[asyncio.Task[Any]]] = set()  # the loop itself does not keep them alive
+_running: Final[set[asyncio.Task[Any]]] = set()  # the event loop keeps only weak references to tasks
 
 
 def check_function(function: Any, what: str) -> None:
-    """Raise TypeError for what cannot be called: else that would show only when it is needed."""
+    """Raise TypeError if `function` is not callable, so that the mistake shows before the callback is due."""
     if not callable(function):
-        raise TypeError(f"{what} takes a function, not {type(function).__qualname__}: do not call it there")
+        raise TypeError(
+            f"{what} must be given a function, not {type(function).__qualname__}: pass it without calling it"
+        )
 
 
 def wrap_callback(function: Callable[..., object], what: str) -> Callback:
-    """Return what calls a function of the user on the running loop, in the scopes around the caller.
+    """Wrap a user callback to run on the event loop, in the client scopes that are active now.
 
-    Raises: as `check_function`.
+    Raises:
+        TypeError: `function` is not callable.
     """
     check_function(function, what)
     return bind_current_scopes(functools.partial(_run_callback, function))
 
 
 def _run_callback(function: Callable[..., object], *arguments: object) -> None:
-    """Call a function, which an `async def` may keep as a task of its own."""
+    """Call `function`. If it returns a coroutine, run the coroutine in a new task."""
     result = function(*arguments)
     if inspect.iscoroutine(result):
         task = asyncio.get_running_loop().create_task(result)
@@ -40,6 +43,6 @@ def _run_callback(function: Callable[..., object], *arguments: object) -> None:
 
 
 def ignore_error(task: asyncio.Future[Any]) -> None:
-    """Call this when a task is done: asyncio does not log its error, even if nobody asks for the result."""
+    """Retrieve a finished task's exception, so that asyncio does not log it as never retrieved."""
     if not task.cancelled():
         task.exception()

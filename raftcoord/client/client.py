@@ -1,8 +1,8 @@
-"""The asyncio client; it makes a `Core` where and when it is first used. It knows no kind of object.
+"""The base class of the asyncio client. It creates its `Core` on first use, and knows no object kinds.
 
 Invariants:
-  1. A client is used from one event loop at a time. In a forked child, and in a new loop after the old loop
-     was closed, it starts over with a session of its own, and with all addresses that it has learned.
+  1. A client is used from one event loop at a time. In a forked child, or on a new loop after the old one was
+     closed, it opens a new session and keeps the addresses that it has learned.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ Listener = Callable[[ClientState], object]
 
 
 class Client:
-    """What objects need of `raftcoord.aio.Client`, which extends this, and describes the arguments."""
+    """The part of `raftcoord.aio.Client` that handles depend on. That subclass documents the arguments."""
 
     def __init__(
         self,
@@ -96,15 +96,15 @@ class Client:
 
     @property
     def addresses(self) -> Addresses | None:
-        """The addresses that the client was given; None if that were none, and it was not used yet."""
+        """The seed addresses, or None if the client was given none and has not found a cluster yet."""
         return None if self._replicas is None else self._replicas.seeds
 
     @property
     def address(self) -> str:
-        """All known addresses as one text, for another client: also those that replicas have told since.
+        """All known replica addresses, including advertised ones, as a string to pass to another client.
 
         Raises:
-            RuntimeError: the client was given no address and was not used yet; call `connect` first.
+            RuntimeError: the client was given no address and has not been used yet. Call `connect` first.
         """
         return ",".join(self.replicas.all[:ADDRESSES_MAX])
 
@@ -116,12 +116,12 @@ class Client:
 
     @property
     def session_id(self) -> int | None:
-        """The number of the present session, or None if there is none."""
+        """The id of the current session, or None if there is no session."""
         return (self.core.session.id or None) if self._is_in_use else None
 
     @property
     def _is_in_use(self) -> bool:
-        """Whether this client has a session in this process, or is about to open one."""
+        """Whether the client has a session in this process, or is opening one."""
         return self._core is not None and not self._closed and not self._core.is_inherited
 
     @property
@@ -129,21 +129,23 @@ class Client:
         return self._closed
 
     def add_listener(self, listener: Listener) -> None:
-        """Call `listener(state)` on every change of state, on the event loop; it must not block."""
+        """Call `listener(state)` on every state change. The listener runs on the event loop and must not
+        block.
+        """
         self._listeners.append((listener, wrap_callback(listener, "add_listener")))
 
     def remove_listener(self, listener: Listener) -> None:
-        """Undo `add_listener`; an unknown listener is ignored."""
+        """Remove a listener that was added with `add_listener`. An unknown listener is ignored."""
         for entry in self._listeners:
             if entry[0] == listener:
                 self._listeners.remove(entry)
                 break
 
     async def connect(self, timeout: Timeout = None) -> None:
-        """Return once a session is open.
+        """Connect to the cluster, and wait until a session is open.
 
         Args:
-            timeout: bound; None takes the client's own.
+            timeout: how long to wait. None uses the client's default timeout.
 
         Raises:
             NotConnected: no replica accepted the session in time.
@@ -154,9 +156,9 @@ class Client:
         await core.connect(self._timeout_s if timeout_s is None else timeout_s)
 
     async def close(self) -> None:
-        """End the session, which releases its locks, and close the connection. Takes about a second at most.
+        """End the session, which releases its locks, and disconnect. Takes at most about a second.
 
-        Calls under way fail. Closing again does nothing.
+        Calls in progress fail. Closing a closed client does nothing.
         """
         if self._closed:
             return
@@ -187,14 +189,14 @@ class Client:
         replicas = self.replicas
         return client_for_address, (",".join(replicas.seeds), self._namespace, replicas.learned)
 
-    # For the objects
+    # Internal interface for handles
 
     @property
     def replicas(self) -> KnownReplicas:
-        """What this client knows of the replicas. Raises RuntimeError as `address`."""
+        """The known replica addresses. Raises RuntimeError if the client has not found a cluster yet."""
         if self._replicas is None:
             raise RuntimeError(
-                "this client was given no address, and has not found one yet: call connect() first"
+                "this client was given no address and has not found a cluster yet: call connect() first"
             )
         return self._replicas
 
@@ -209,11 +211,13 @@ class Client:
         return self._runtime.rng
 
     def set_token_source(self, token: TokenSource) -> None:
-        """Prove something else than the token, such as the `secret`; before the first call."""
+        """Authenticate with another credential, such as the cluster secret. Call this before the first
+        request.
+        """
         self._token = token
 
     def key_of(self, name: Name) -> bytes:
-        """Return the key of an object in the store. Raises TypeError or ValueError."""
+        """Return an object's key in the store, with the namespace. Raises TypeError or ValueError."""
         return pack_name(name if self._namespace is None else (self._namespace, name))
 
     def request(
@@ -223,12 +227,14 @@ class Client:
         *,
         session: ClientSession | None = None,
     ) -> Coroutine[Any, Any, tuple[int, Any]]:
-        """Make one call of the protocol; see `Exchange.request`."""
+        """Send one request, and return the response code and payload. `Dispatcher.request` has the
+        details.
+        """
         core = self._core
         if (
             core is None
             or core.generation != forking.generation
-            # `asyncio.get_running_loop` would tell this, too, with a system call each time.
+            # `asyncio.get_running_loop` could detect this too, but costs a system call each time.
             or core.thread != threading.get_ident()
             or not core.loop.is_running()
         ):
@@ -244,39 +250,43 @@ class Client:
         return await core.dispatcher.request(operation, timeout_s, session)
 
     async def subscribe(self, operation: Operation[Any]) -> asyncio.Task[tuple[int, Any] | None]:
-        """Begin a read that any replica may answer; see `FollowerReads.read`."""
+        """Start a long-polling read that any replica may serve (the request `follow` on the wire)."""
         return await self.request_from_follower("follow", operation)
 
     async def request_from_follower(
         self, request: str, *arguments: Any
     ) -> asyncio.Task[tuple[int, Any] | None]:
-        """Begin a request that any replica may answer; see `FollowerReads.read`."""
+        """Start a request that any replica may serve. The task's result is None if the caller should
+        retry.
+        """
         core = await self._open()
         core.start()
         return core.follower_reads.read(request, *arguments)
 
     @property
     def cluster_version(self) -> int | None:
-        """The version of the cluster; None until a replica told it."""
+        """The cluster version, or None until a replica has reported it."""
         return None if self._core is None else self._core.cluster_version
 
     def _cork_writes(self) -> None:
-        """The calls of tasks that are ready now leave in one write, and so share an entry of the log."""
+        """Buffer the requests of the tasks that are ready now, so that they share one write and one log
+        entry.
+        """
         if self._is_in_use and (connection := self.core.dispatcher.connection) is not None:
             connection.send(b"", cork=True)
 
     def _is_unsupported(self, operation: type[Operation[Any]]) -> bool:
-        """Whether the cluster is known to have a version before this operation."""
+        """Whether the cluster version is known to be too old for `operation`."""
         return self.cluster_version is not None and self.cluster_version < operation.since
 
     @property
     def core(self) -> Core:
-        """The running core; only after a call has been made."""
+        """The current `Core`. Available only after the first call."""
         assert self._core is not None
         return self._core
 
     async def _open(self) -> Core:
-        """Return the core for this process and loop; make it, and find a cluster, when needed."""
+        """Return the `Core` for this process and event loop. Create it, and find a cluster, if necessary."""
         loop = asyncio.get_running_loop()
         if self._closed:
             raise ClientClosed("the client is closed")
@@ -302,24 +312,26 @@ class Client:
         return self._core
 
     def _check_loop(self) -> bool:
-        """Return False if the loop of the core is closed. Raises RuntimeError if it is another open one."""
+        """Return False if the core's event loop is closed. Raise RuntimeError if it is another open loop."""
         if self._core is None or self._core.is_inherited or self._core.loop is asyncio.get_running_loop():
             return True
         if not self._core.loop.is_closed():
-            raise RuntimeError("this client belongs to another event loop; make a client for each loop")
+            raise RuntimeError("this client belongs to another event loop; create one client per loop")
         return False
 
     def find_cluster(self) -> None:
-        """Find the cluster of a client that was given no address, or start it; blocks."""
+        """Find or start a local cluster if the client was given no address. Blocks the calling thread."""
         from raftcoord.local import shared_cluster
 
         if self._replicas is None:
             inherited = inherited_target("sync") or inherited_target("aio")
-            if inherited and inherited[0] != shared_cluster.find_cluster():  # the parent was given addresses
+            # the parent has explicit addresses
+            if inherited and inherited[0] != shared_cluster.find_cluster():
                 self._replicas = KnownReplicas(parse_addresses(inherited[0]))
                 return
             if not self._token.is_given:
-                self._token = TokenSource(environment={})  # that of another cluster
+                # a token in the environment is meant for another cluster
+                self._token = TokenSource(environment={})
             seeds = parse_addresses(shared_cluster.cluster_address())
             self._replicas = KnownReplicas(
                 seeds,
@@ -336,29 +348,29 @@ class Client:
 
 
 def check_client_name(name: str | None) -> str:
-    """Return a valid name for a client. Raises TypeError or ValueError."""
+    """Validate a client name, or generate one for None. Raises TypeError or ValueError."""
     if name is None:
         return f"client-{uuid.uuid4().hex[:8]}"
     if not isinstance(name, str):
-        raise TypeError(f"a client's name must be a str, not {type(name).__qualname__}")
+        raise TypeError(f"client name must be a str, not {type(name).__qualname__}")
     if len(name.encode("utf-8", "replace")) > CLIENT_NAME_BYTES_MAX:
-        raise ValueError(f"a client's name is at most {CLIENT_NAME_BYTES_MAX} bytes long")
+        raise ValueError(f"client name is too long (limit: {CLIENT_NAME_BYTES_MAX} bytes)")
     return name
 
 
 def check_namespace(namespace: str | None) -> str | None:
-    """Return a valid namespace, or None. Raises TypeError or ValueError."""
+    """Validate a namespace, which may be None. Raises TypeError or ValueError."""
     if namespace is not None and not isinstance(namespace, str):
-        raise TypeError(f"a namespace must be a str, not {type(namespace).__qualname__}")
+        raise TypeError(f"namespace must be a str, not {type(namespace).__qualname__}")
     if namespace == "":
-        raise ValueError("a namespace must not be empty; None stands for none")
+        raise ValueError("namespace must not be empty; pass None for no namespace")
     if namespace is not None:
-        pack_name(namespace)  # which must not be too long
+        pack_name(namespace)  # raises if it is too long
     return namespace
 
 
 def _new_client(addresses: Addresses, namespace: str | None) -> Client:
-    """Make one for an object that has none. Its class stands above the objects: find it as `pickle` does."""
+    """Create a shared client. The public class is in a higher layer, so it is resolved by name."""
     kind: type[Client] = pkgutil.resolve_name("raftcoord.aio:Client")
     return kind(addresses, namespace=namespace, set_as_default=False)
 
@@ -368,19 +380,19 @@ registry: Registry[Client] = Registry(
     lambda *where: client_for_address(*where),
     "aio",
     "an aio.Client()",
-    "A raftcoord.Client() serves only the objects without aio",
+    "A raftcoord.Client() serves only synchronous objects",
 )
 
 
 def get_client() -> Client:
-    """Return the current asyncio client. Raises RuntimeError when there is none."""
+    """Return the current asyncio client. Raises RuntimeError if there is none."""
     return registry.current()
 
 
 def client_for_address(
     address: str, namespace: str | None = None, learned: Learned = NOTHING_LEARNED
 ) -> Client:
-    """Return this process's asyncio client for an address (how clients and handles are unpickled)."""
+    """Return this process's asyncio client for `address`. Used to unpickle clients and handles."""
     client = registry.for_addresses(parse_addresses(address), namespace=namespace)
     client.replicas.add(learned)
     return client

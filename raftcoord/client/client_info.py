@@ -1,4 +1,4 @@
-"""The names of the clients behind the numbers of sessions."""
+"""Resolves session ids to client names."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from raftcoord.protocol.sessions import ClientNames
 
 @public("raftcoord")
 class ClientInfo(NamedTuple):
-    """A client as others see it; its name is "" if its session has just ended."""
+    """A client's session id and name. The name is "" if the session has just ended."""
 
     session_id: int
     name: str
 
 
 async def client_infos(client: Client, sessions: Sequence[int], deadline: Deadline) -> list[ClientInfo]:
-    """Return the client of each of these sessions. Raises CallTimeout."""
+    """Look up the client name for each session id. Raises CallTimeout."""
     infos: list[ClientInfo] = []
     for start in range(0, len(sessions), BATCH_ITEMS_MAX):
         batch = list(sessions[start : start + BATCH_ITEMS_MAX])
@@ -30,7 +30,7 @@ async def client_infos(client: Client, sessions: Sequence[int], deadline: Deadli
         if code:
             raise exception_for(
                 code,
-                f"the names of the clients are not available: {names or 'the replicas refused the call'}",
+                f"cannot look up client names: {names or 'the cluster rejected the request'}",
             )
         infos += map(ClientInfo, batch, names)
     return infos

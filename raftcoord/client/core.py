@@ -1,11 +1,12 @@
-"""One client within one process and event loop: its session, its connection, and its calls, put together.
+"""The client core: ties together the session, the leader connection and the request dispatcher.
 
 Invariants:
-  1. At most one connection is attached at a time, under the session that is current at that moment.
-  2. A session counts as lost once its time to live has run out on the client's clock, whatever replicas
-     answer later: from then on they may grant its locks to other clients.
-  3. Every change of state is reported once and in order. `LOST` comes after the loss of the session's locks.
-  4. After `close`, also after a cancelled one, nothing renews the session.
+  1. At most one connection is attached at a time, and it belongs to the current session.
+  2. A session is lost once its TTL has passed on the client's clock, whatever replicas respond later. From
+     then on the cluster may grant its locks to other clients.
+  3. Every state change is reported once and in order. `LOST` is reported after the loss of the session's
+     locks.
+  4. Nothing renews the session after `close`, even if `close` was cancelled.
 """
 
 from __future__ import annotations
@@ -40,37 +41,33 @@ from raftcoord.runtime import Runtime, busy_parts
 logger = get_logger(__name__)
 
 CLOSE_TIMEOUT_S: Final = 1.0
-LIFETIME_MIN_S: Final = 0.1  # a connection that is shorter counts as a failed attempt
-_TIMER_SLACK_S: Final = 0.001  # timers of some loops fire up to a millisecond early
-_EXPIRY_CHECK_INTERVAL_S: Final = 1.0  # whether the session has expired
-_STALL_TTL_FRACTION: Final = (
-    0.3  # of the time to live: if that look is so late, the event loop has stood still
-)
-_NOT_RENEWED: Final = "no replica renewed it within its time to live"
-_FOLLOWER_READ_TIMEOUT_MIN_S: Final = (
-    2.0  # with a shorter timeout, a read has no time to ask a follower first
-)
-WARN_AFTER_S: Final = 5.0  # how long a search may take before the log says why
+LIFETIME_MIN_S: Final = 0.1  # a shorter-lived connection counts as a failed attempt
+_TIMER_SLACK_S: Final = 0.001  # some event loops fire timers up to a millisecond early
+_EXPIRY_CHECK_INTERVAL_S: Final = 1.0
+_STALL_TTL_FRACTION: Final = 0.3  # an expiry check that is this late means the loop has stalled
+_NOT_RENEWED: Final = "it was not renewed within its TTL"
+_FOLLOWER_READ_TIMEOUT_MIN_S: Final = 2.0  # a shorter timeout leaves no time to try a follower first
+WARN_AFTER_S: Final = 5.0  # how long leader discovery may fail before a warning is logged
 WARN_EVERY_S: Final = 60.0
-_RESTART_AFTER_S: Final = 0.1  # a new task would be reported if the loop were closed at once
-# These answers are about the session or the replica, whichever call they answer.
+_RESTART_AFTER_S: Final = 0.1  # asyncio would warn about a new pending task if the loop closed right away
+# These codes concern the session or the replica, not the request that they respond to.
 _CONNECTION_LEVEL_CODES: Final = frozenset({Code.NOT_LEADER, Code.SHUTTING_DOWN, Code.SESSION_LOST})
 
 
 class Core:
-    """A client within one process and event loop, from its first use to its end.
+    """The state of a client within one process and event loop, from first use until it is closed.
 
     Args:
-        replicas: the known addresses. This adds what replicas tell.
-        token: finds what to prove to the replicas.
-        name: free text that the replicas show.
-        ttl_s: time to live of its sessions, in seconds.
-        timeout_s: bound on calls that do not wait, in seconds.
-        on_state: called on every change of state.
+        replicas: the known addresses. The core adds the addresses that replicas advertise.
+        token: supplies the credential for authentication.
+        name: the client name that replicas display.
+        ttl_s: the session TTL.
+        timeout_s: the default timeout for calls that do not wait.
+        on_state: called on every state change.
 
     Attributes:
-        cluster_version: that of the cluster; None until a replica told it.
-        background: tasks of objects, which end with the client.
+        cluster_version: None until a replica has reported it.
+        background: background tasks of handles, which are cancelled on close.
     """
 
     def __init__(
@@ -96,7 +93,7 @@ class Core:
         self._on_state = on_state
         self._replicas = replicas
         self._resolver = Resolver(runtime.network)
-        self._leader_name: object = None  # the name of the replica that attached the session last
+        self._leader_name: object = None  # the replica that last attached the session
         self._standby = StandbyConnections(
             self._replicas,
             self._resolver,
@@ -110,10 +107,10 @@ class Core:
         self._detached = asyncio.Event()
         self._heartbeat: Heartbeat | None = None
         self._session_timer: asyncio.TimerHandle | None = None
-        self._checked_at = self._next_check_at = 0.0  # when that timer has run last, and when it runs next
+        self._checked_at = self._next_check_at = 0.0  # the last and next run of the session timer
         self._on_lost: dict[object, tuple[Callable[[], None], Owner | None]] = {}
         self._attach_waiters: list[asyncio.Future[None]] = []
-        self._closing_task: asyncio.Task[None] | None = None  # an event loop keeps no task alive
+        self._closing_task: asyncio.Task[None] | None = None  # the loop keeps only a weak reference
         self.dispatcher = Dispatcher(
             self._new_session(), timeout_s, runtime, self.start, self.timeout_reason, self._end_if_expired
         )
@@ -129,11 +126,13 @@ class Core:
 
     @property
     def session(self) -> ClientSession:
-        """The present session."""
+        """The current session."""
         return self.dispatcher.session
 
     async def read(self, operation: Operation[Any], timeout_s: float | None) -> tuple[int, Any]:
-        """Make a read at a follower, if that answers soon, else at the leader; as `Dispatcher.request`."""
+        """Try a linearizable read on a follower, and fall back to the leader. Behaves like
+        `Dispatcher.request`.
+        """
         if (
             self.session.id
             and not self.is_closing
@@ -149,11 +148,13 @@ class Core:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this belongs to a parent process: nothing of it may be used, closed or freed here."""
+        """Whether this core was inherited through a fork. If so, it must not be used, closed or freed."""
         return self.generation != forking.generation
 
     def at_work(self) -> list[object]:
-        """Return the parts that are not at rest, the calls that wait for a session, and what is held."""
+        """Return whatever keeps the client from being quiescent: holds, `connect` calls and busy
+        components.
+        """
         return [
             *self._on_lost,
             *self._attach_waiters,
@@ -161,23 +162,23 @@ class Core:
         ]
 
     def start(self) -> None:
-        """Keep a connection from now on; does nothing if already started."""
+        """Start the task that keeps the client connected, unless it is running already."""
         if self._connection_task is None and not self.is_closing:
             self._connection_task = self.loop.create_task(self._stay_attached(), name="raftcoord-link")
             self._connection_task.add_done_callback(self._on_connection_task_done)
 
     def _on_connection_task_done(self, link: asyncio.Task[None]) -> None:
-        """Somebody has cancelled all tasks of the loop: continue, unless the loop ends now."""
+        """Restart the connection task after outside code cancelled it, unless the loop stops first."""
         if not self.is_closing:
             self._connection_task = None
             self._next_start = self.loop.call_later(_RESTART_AFTER_S, self.start)
 
     async def connect(self, timeout_s: float) -> None:
-        """Return once a session is attached.
+        """Wait until a session is attached.
 
         Raises:
-            NotConnected: that took longer than the timeout (seconds).
-            RaftcoordError: every replica permanently refuses this client, or the client was closed.
+            NotConnected: no session was attached within `timeout_s`.
+            RaftcoordError: the cluster permanently rejects this client, or the client was closed.
         """
         self.start()
         if self.state is ClientState.CONNECTED:
@@ -189,7 +190,7 @@ class Core:
                 await waiter
         except TimeoutError:
             if not waiter.cancelled():
-                raise  # all replicas refuse this client, and the error says why
+                raise  # not our timeout: the error already explains why the client was rejected
             raise NotConnected(
                 f"not connected within {timeout_s:g} s: {self.timeout_reason(was_sent=False)}"
             ) from None
@@ -198,12 +199,12 @@ class Core:
                 self._attach_waiters.remove(waiter)
 
     async def close(self) -> None:
-        """End the session, if a replica can be reached within a second, and close the connection."""
+        """End the session if the leader can be reached within a second, and close all connections."""
         self.is_closing = True
         self._wake_attach_waiters(ClientClosed("the client was closed"))
         deadline = self.loop.time() + CLOSE_TIMEOUT_S
         try:
-            if not self.session.id:  # one that is being opened would live on without its client
+            if not self.session.id:  # a hello in flight may open a session that would outlive the client
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
                         await self._discovery.no_hello_in_flight.wait()
@@ -223,11 +224,13 @@ class Core:
                 tasks.append(self._connection_task)
             if self.dispatcher.connection is not None:
                 self.dispatcher.connection.finish()
-        # Not in `finally`: a coroutine that is thrown away with its loop must end without another `await`.
+        # Not in `finally`: a coroutine that is discarded with its loop must not await again.
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def close_from_other_loop(self) -> None:
-        """Close from another event loop. If the client's own loop is paused, the client closes later."""
+        """Close the core from another event loop. If the core's loop is not running, it closes once it
+        resumes.
+        """
         closed: concurrent.futures.Future[None] = concurrent.futures.Future()
 
         def start_closing() -> None:
@@ -237,36 +240,37 @@ class Core:
         try:
             self.loop.call_soon_threadsafe(start_closing)
         except RuntimeError:
-            return  # the loop is closed: nothing of this client runs any more
+            return  # the loop is closed, so nothing of this client is running
         if self.loop.is_running():
             await asyncio.wait({asyncio.wrap_future(closed)}, timeout=2 * CLOSE_TIMEOUT_S)
 
     def timeout_reason(self, *, was_sent: bool) -> str:
-        """Return in one line why a call has no answer, and what to do."""
+        """Return one line that explains why a call got no response, and what to do."""
         if self.state is ClientState.CONNECTED:
             if not was_sent:
-                return "too many calls were waiting to be sent"
+                return "too many calls were queued for sending"
             return (
-                f"the replica {self._leader_name!r:.100} leads, or did so; see whether it reaches the others"
+                f"the last known leader is {self._leader_name!r:.100}; check that it can reach the "
+                "other replicas"
             )
         seeds = ",".join(self._replicas.seeds)
         problem, advice = self._discovery.last_problem, self._discovery.advice
-        return f"no replica of {seeds} accepted the session ({problem}). {advice}"
+        return f"no replica at {seeds} accepted the session ({problem}). {advice}"
 
-    # The session
+    # Session
 
     def is_alive(self, session: ClientSession) -> bool:
-        """Whether a session is certainly not expired, by the clock: timers may be late.
+        """Whether `session` has certainly not expired. Reads the clock, because timers can fire late.
 
-        Safe from any thread.
+        Thread-safe.
         """
         return not self.is_inherited and session.is_alive(self._runtime.clock.now())
 
     def call_when_lost(self, key: object, function: Callable[[], None], owner: Owner | None = None) -> None:
-        """Call a function when the present session is lost, unless `forget` comes first.
+        """Call `function` when the current session is lost, unless `forget(key)` is called first.
 
         Args:
-            loser: who loses something then.
+            owner: the task or thread that loses a hold with the session, if any.
         """
         self._on_lost[key] = function, owner
 
@@ -274,29 +278,29 @@ class Core:
         self._on_lost.pop(key, None)
 
     def on_session_lost(self, session: ClientSession, reason: str) -> None:
-        """Replace a session: its calls fail, its locks are lost, and a new one is opened."""
+        """Handle the loss of `session`: fail its calls, report its holds as lost, and open a new session."""
         if session is not self.session or session.lost:
             return
         reason = self._stall_reason() or reason
-        if not self.is_closing:  # else the user ended it
+        if not self.is_closing:  # closing ends the session on purpose
             logger.warning("session_lost session=%d reason=%s", session.id, reason)
         self._end_session(reason, SessionLost(f"session {session.id} has ended: {reason}"))
 
     def loss_reason(self, session: ClientSession) -> str:
-        """Return in one line why a session is lost, or is about to be. Safe from any thread."""
+        """Return one line that explains why `session` is lost, or is about to be. Thread-safe."""
         if self.is_inherited:
-            return "it belongs to the process that has forked this one"
+            return "it belongs to the parent of this forked process"
         return session.loss_reason or self._stall_reason() or _NOT_RENEWED
 
     def _stall_reason(self) -> str:
-        """Return what has kept the event loop from running, if that is late by a good part of a session."""
+        """Describe the stall if the event loop is late by a large part of the TTL. Otherwise return ""."""
         now = self._runtime.clock.now()
         if not self._next_check_at or now - self._next_check_at < _STALL_TTL_FRACTION * self.session.ttl_s:
             return ""
         return (
-            f"the event loop did not run for {now - self._checked_at:.1f} s, and the session lives for "
-            f"{self.session.ttl_s:g} s: a call has blocked it, or the program was suspended. In asyncio, "
-            "make such calls with `await asyncio.to_thread(function)`"
+            f"the event loop was stalled for {now - self._checked_at:.1f} s, and the session TTL is "
+            f"{self.session.ttl_s:g} s: a call blocked the loop, or the process was suspended. In "
+            "asyncio, run blocking calls with `await asyncio.to_thread(function)`"
         )
 
     def _end_session(self, reason: str, error: SessionLost) -> None:
@@ -308,18 +312,18 @@ class Core:
         holders = {owner for _, owner in self._on_lost.values() if owner is not None}
         self.dispatcher.replace_session(self._new_session(), error, holders)
         if not self.is_closing:
-            # Before any function of the user: a call that it starts at once belongs to the new session, and
-            # this connection still belongs to the old one.
-            self.disconnect("the session is lost")
+            # Disconnect before any user callback runs. A call that a callback starts belongs to the new
+            # session, and must not be sent on the old session's connection.
+            self.disconnect("session lost")
         on_lost, self._on_lost = self._on_lost, {}
         for function, _ in on_lost.values():
             function()
         self._set_state(ClientState.LOST)
 
     def _watch_session(self) -> None:
-        """Arm the timer that ends the session on this side; renewals only move its target.
+        """Arm the timer that expires the session on the client. Renewals only move `expires_at`.
 
-        It looks every second: timers stand still while the machine is suspended.
+        The timer fires at least once a second, because timers do not advance while the machine is suspended.
         """
         remaining_s = self.session.expires_at - self._runtime.clock.now()
         delay_s = min(max(0.0, remaining_s), _EXPIRY_CHECK_INTERVAL_S) + _TIMER_SLACK_S
@@ -333,20 +337,20 @@ class Core:
             self._watch_session()
 
     def _end_if_expired(self) -> None:
-        """End the session if its time to live is over, also before its timer notices that."""
+        """End the session if its TTL has passed, without waiting for the timer."""
         if self.session.id and not self.is_alive(self.session):
             self.on_session_lost(self.session, _NOT_RENEWED)
 
-    # The connection
+    # Connection
 
     async def _stay_attached(self) -> None:
-        """Attach the session, again after each loss of the connection, until this task is cancelled."""
+        """Keep the session attached to the leader, reconnecting with backoff, until the task is cancelled."""
         clock, backoff = self._runtime.clock, Backoff(self._runtime.rng)
         since, warn_after_s = clock.now(), WARN_AFTER_S
         while True:
             try:
                 is_attached = self.dispatcher.connection is not None or await self._find_and_attach()
-            except Exception as error:  # a client that stopped searching would hang for ever
+            except Exception as error:  # if this task died, the client would hang indefinitely
                 logger.exception("attach_failed")
                 self._discovery.last_problem = f"{type(error).__name__}: {error}"
                 is_attached = False
@@ -364,12 +368,14 @@ class Core:
             await asyncio.sleep(backoff.next_s())
 
     async def _find_and_attach(self) -> bool:
-        """Have the leader attach the session, or a new one if it is lost; return whether that succeeded."""
+        """Find the leader and attach the session, or a new one if it is lost. Return whether that
+        succeeded.
+        """
         while True:
             session = self.session
             outcome = await self._discovery.find(session)
-            self._end_if_expired()  # a new leader may still know it
-            if session is not self.session:  # its time to live ran out meanwhile
+            self._end_if_expired()  # invariant 2: a new leader may accept a session that has expired here
+            if session is not self.session:  # it expired during discovery
                 if isinstance(outcome, Welcome):
                     outcome.connection.close()
             elif isinstance(outcome, Welcome):
@@ -402,7 +408,7 @@ class Core:
         self._wake_attach_waiters(None)
 
     def disconnect(self, reason: str, hint: Any = None) -> None:
-        """Close the connection and search for the leader again, at `hint` first."""
+        """Close the connection and restart leader discovery, trying the address `hint` first."""
         connection = self.dispatcher.connection
         if connection is not None:
             logger.info("connection_left address=%s reason=%s hint=%s", connection.address, reason, hint)
@@ -420,22 +426,23 @@ class Core:
         self._standby.pause()
         self._detached.set()
         self.dispatcher.detach()
-        if self.state is ClientState.CONNECTED and self.session.id:  # else the session has just ended
+        # without an id, the session has just ended
+        if self.state is ClientState.CONNECTED and self.session.id:
             self._set_state(ClientState.SUSPENDED)
 
     def _on_message(self, message: Any) -> None:
         if type(message) is not tuple:
-            self.disconnect("it sent a message that is not an answer")
+            self.disconnect("the replica sent a message that is not a response")
             return
         sequence, code, payload = message
         if code in _CONNECTION_LEVEL_CODES:
             if code == Code.SESSION_LOST:
-                self.on_session_lost(self.session, "the replicas ended it")
+                self.on_session_lost(self.session, "the cluster ended it")
             else:
-                self.disconnect("it is not the leader any more", payload)
+                self.disconnect("the replica is no longer the leader", payload)
         elif sequence > 0:
             self.dispatcher.on_response(sequence, code, payload)
-        elif not sequence:  # news that no call asked for; a later release may have others
+        elif not sequence:  # an unsolicited notification; later releases may add other kinds
             version = payload.get("version") if type(payload) is dict else None
             self.cluster_version = version if type(version) is int else self.cluster_version
         elif self._heartbeat is not None:

@@ -1,4 +1,4 @@
-"""The common timeout of several calls."""
+"""A deadline that several calls share."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from raftcoord.protocol.errors import CallTimeout
 
 
 class Deadline:
-    """A timeout that runs from the creation of this object.
+    """A timeout that starts when this object is created.
 
     Args:
-        timeout: as users write it. None waits for ever; 0 does not wait, and `left_s` stays 0.
+        timeout: a user-supplied timeout. None waits indefinitely. 0 does not wait, and `left_s` keeps
+            returning 0.
         now: the clock, in seconds.
-        what: for the message of the error.
+        what: the subject of the error message.
     """
 
     def __init__(self, timeout: Timeout, now: Callable[[], float], what: str) -> None:
@@ -26,10 +27,10 @@ class Deadline:
         return f"<Deadline of {self._what} at={self._at}>"
 
     def left_s(self) -> float | None:
-        """Return the seconds left: None for ever, 0 only if the timeout was 0.
+        """Return the remaining seconds: None if there is no deadline, and 0 only if the timeout was 0.
 
         Raises:
-            CallTimeout: the time has passed.
+            CallTimeout: the deadline has passed.
         """
         if self._at is None:
             return self.timeout_s

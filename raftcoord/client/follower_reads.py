@@ -1,17 +1,18 @@
-"""Reads that a follower answers, over a connection of their own.
+"""Follower reads, over a connection that is separate from the session's.
 
-`read` makes requests that any replica may answer, such as those of subscribers: what they see may be old.
-`read_linearizable` makes linearizable reads, if a follower answers them soon; else the caller asks the leader.
+`read` sends requests that any replica may serve from possibly stale state, such as a subscriber's long poll.
+`read_linearizable` sends linearizable reads. If the follower does not respond quickly, the caller falls back
+to the leader.
 
 Invariants:
-  1. A read is answered, or ends with None within bounded time: the caller may then try again.
-  2. If a replica has lost its leader, is silent or has closed the connection, the client leaves it. It tries
-     all others before it tries that replica again.
-  3. However many reads there are, there is one attempt to connect at a time, and one pause between attempts.
-  4. If an attempt finds no replica, the reads that waited for it end with `NO_REPLICA`: the leader, at which the
-     session is attached, can answer them.
-  5. `read_linearizable` never waits for a connection. It waits for an answer for at most `READ_TIMEOUT_S`, and for
-     `SILENCE_TIMEOUT_S` if the follower answers nothing at all.
+  1. A read gets a response, or ends with None within bounded time. The caller may then retry.
+  2. The client abandons a replica that has lost its leader, is unresponsive or has closed the connection. It
+     tries all other replicas before it returns to that one.
+  3. All reads share one connection attempt at a time, and one backoff between attempts.
+  4. If an attempt finds no replica, the reads that waited for it end with `NO_REPLICA`. The caller can then
+     send them to the leader, on the session's connection.
+  5. `read_linearizable` never waits for a connection. It waits at most `READ_TIMEOUT_S` for a response, and
+     at most `SILENCE_TIMEOUT_S` if the follower sends no responses at all.
 """
 
 from __future__ import annotations
@@ -40,35 +41,35 @@ logger = get_logger(__name__)
 LONG_POLL_TIMEOUT_S: Final = LONG_POLL_S + 1.0
 READ_TIMEOUT_S: Final = 1.0  # for requests that never wait
 SILENCE_TIMEOUT_S: Final = 0.25
-NEWEST_MAX: Final = 1000  # reads that are open; the leader answers further ones
+NEWEST_MAX: Final = 1000  # linearizable reads in flight; further reads go to the leader
 BUSY_PAUSE_S: Final = 0.1
-IDLE_S: Final = 60.0  # after so long without a read the connection is closed
-LEADER_FALLBACK_S: Final = 30.0  # how long to use the leader before followers are tried again
+IDLE_S: Final = 60.0  # an idle connection is closed after this time
+LEADER_FALLBACK_S: Final = 30.0  # how long to use the leader before trying followers again
 
 Response: TypeAlias = "tuple[int, Any]"  # code, payload
 NO_REPLICA: Final[Response] = (int(Code.NOT_LEADER), None)
-# A follower sends these instead of an answer: it has no leader, or this read is not for followers.
+# Codes with which a follower declines a read: it has no leader, or it cannot serve this read.
 _UNAVAILABLE_CODES: Final = frozenset({Code.NOT_LEADER, Code.SHUTTING_DOWN})
 _UNSUPPORTED_CODES: Final = frozenset({Code.UNKNOWN_OPERATION, Code.MALFORMED})
 _FALLBACK_CODES: Final = frozenset({Code.WAITING, Code.READ_AGAIN, Code.BUSY, Code.DENIED})
 
 
 class _Follower(msgspec.Struct, frozen=True, eq=False):
-    """A replica that accepted the connection."""
+    """The replica that serves the reads, and the connection to it."""
 
     connection: ClientLink
-    server: object  # its name
+    server: object  # the replica's name
     cluster: object
     since: float
-    unsupported: set[type[Operation[Any]]] = msgspec.field(default_factory=set)  # reads that it never answers
+    unsupported: set[type[Operation[Any]]] = msgspec.field(default_factory=set)  # reads that it cannot serve
 
 
 class FollowerReads:
-    """All such reads of one client; belongs to one event loop.
+    """The follower reads of one client. Bound to one event loop.
 
     Args:
-        leader: returns the name of the replica at which the client's session is attached. That one is used
-            only if no other replica serves.
+        leader: returns the name of the replica where the session is attached. That replica is used only if no
+            other one is available.
     """
 
     def __init__(
@@ -86,35 +87,34 @@ class FollowerReads:
         self._runtime = runtime
         self._leader = leader
         self._backoff = Backoff(runtime.rng)
-        self._needs_backoff = (
-            False  # before the next attempt: the replica of the last one has not answered a read
-        )
+        self._needs_backoff = False  # set until the replica from the last attempt has served a read
         self._attempt: asyncio.Task[None] | None = None
         self._follower: _Follower | None = None
-        self._failed_addresses: dict[str, None] = {}  # addresses that were left since a replica last answered
-        self._rejection: Response | None = None  # by every replica, and permanent
+        self._failed_addresses: dict[str, None] = {}  # abandoned since the last successful read
+        self._rejection: Response | None = None  # set if the cluster permanently rejects the client
         self._pending: dict[int, asyncio.Future[Response | None]] = {}
         self._last_id = 0
         self._pending_linearizable: dict[
             int, tuple[asyncio.Future[Response | None], float]
-        ] = {}  # with when each was sent
+        ] = {}  # with their send times
         self._last_linearizable_id = 0
-        self._last_response_at = 0.0  # when the last of them was answered, by the clock of the event loop
-        self._silence_timer: asyncio.TimerHandle | None = None  # while there are some, and a little longer
+        self._last_response_at = 0.0  # loop time of the last response to a linearizable read
+        # armed while linearizable reads are pending, and shortly after
+        self._silence_timer: asyncio.TimerHandle | None = None
         self._reads: dict[asyncio.Task[Response | None], None] = {}
         self._idle_timer: asyncio.TimerHandle | None = None
-        self.problem = "no attempt was made yet"
+        self.problem = "no connection attempt yet"
 
     def __repr__(self) -> str:
-        return f"<FollowerReads open={len(self._pending)} {self._follower!r} problem={self.problem!r}>"
+        return f"<FollowerReads pending={len(self._pending)} {self._follower!r} problem={self.problem!r}>"
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no read is open, and none waits for a connection."""
+        """Whether no read is in flight or waiting for a connection."""
         return not (self._reads or self._pending or self._pending_linearizable or self._attempt)
 
     def read(self, request: str, *arguments: Any) -> asyncio.Task[Response | None]:
-        """Begin a request that any replica may answer; see invariant 1. Cancelled by `close` only."""
+        """Start a request that any replica may serve (invariant 1). Only `close` cancels the task."""
         self._stop_idle_timer()
         task = asyncio.get_running_loop().create_task(self._read([request, *arguments]))
         self._reads[task] = None
@@ -122,7 +122,7 @@ class FollowerReads:
         return task
 
     def close(self) -> list[asyncio.Task[Any]]:
-        """Close the connection and cancel all reads; return their tasks."""
+        """Close the connection and cancel all reads. Return the cancelled tasks."""
         tasks: list[asyncio.Task[Any]] = [*self._reads]
         if self._attempt is not None:
             tasks.append(self._attempt)
@@ -148,10 +148,10 @@ class FollowerReads:
             self._idle_timer = None
 
     async def read_linearizable(self, session: int, operation: Operation[Any]) -> Response | None:
-        """Return the answer of a follower to a linearizable read; None if the leader must answer it.
+        """Send a linearizable read to a follower. Return None if the caller must ask the leader instead.
 
         Args:
-            session: the number of the client's session: so the follower knows that it is in the same cluster.
+            session: the client's session id, with which the follower checks that it is in the same cluster.
         """
         follower = self._follower
         if follower is None or self._should_replace(follower):
@@ -187,10 +187,12 @@ class FollowerReads:
     def _check_response(
         self, follower: _Follower, operation: type[Operation[Any]], response: Response
     ) -> Response | None:
-        """Return what a follower has sent, if it is an answer."""
+        """Return a follower's response if it is the result of the read, or None to fall back to the
+        leader.
+        """
         code, _ = response
         if code in _UNAVAILABLE_CODES:
-            self._abandon_follower(follower, "it cannot answer reads now")
+            self._abandon_follower(follower, "the replica cannot serve reads now")
         elif code in _UNSUPPORTED_CODES:
             follower.unsupported.add(operation)
         elif code not in _FALLBACK_CODES:
@@ -200,9 +202,10 @@ class FollowerReads:
         return None
 
     def _on_silence_timer(self) -> None:
-        """Leave a follower that does not answer in time: that ends all its reads.
+        """Abandon a follower that misses the timeouts of invariant 5, which ends all its pending reads.
 
-        One that has much work still answers: if all clients left it, they would only give the leader more.
+        A busy follower that still responds gets more time: if all clients abandoned it, the load would only
+        move to the leader.
         """
         loop, self._silence_timer = asyncio.get_running_loop(), None
         if not self._pending_linearizable:
@@ -212,7 +215,7 @@ class FollowerReads:
         due_at = min(max(oldest_at, self._last_response_at) + SILENCE_TIMEOUT_S, oldest_at + READ_TIMEOUT_S)
         left_s = due_at - loop.time()
         if left_s <= 0 and self._follower is not None:
-            self._abandon_follower(self._follower, "it is silent")
+            self._abandon_follower(self._follower, "the replica is unresponsive")
         self._silence_timer = loop.call_later(
             left_s if left_s > 0 else SILENCE_TIMEOUT_S, self._on_silence_timer
         )
@@ -227,7 +230,9 @@ class FollowerReads:
         if response is None:
             return None
         if response[0] == Code.NOT_LEADER:
-            self._abandon_follower(follower, "it is out of touch with its leader, or far behind")
+            self._abandon_follower(
+                follower, "the replica has lost contact with the leader, or lags far behind"
+            )
             return None
         if response[0] == Code.BUSY:
             await asyncio.sleep(BUSY_PAUSE_S * (0.5 + self._runtime.rng.random()))
@@ -236,7 +241,7 @@ class FollowerReads:
         return response
 
     def _record_success(self) -> None:
-        """A replica has answered a read: from now on, others that fail are left at once."""
+        """Reset the backoff after a successful read, so that the next failover needs no delay."""
         self._failed_addresses.clear()
         self._needs_backoff = False
         self._backoff.reset()
@@ -252,15 +257,17 @@ class FollowerReads:
             async with asyncio.timeout(LONG_POLL_TIMEOUT_S if request[0] == "follow" else READ_TIMEOUT_S):
                 return await future
         except TimeoutError:
-            self._abandon_follower(follower, "it is silent")
+            self._abandon_follower(follower, "the replica is unresponsive")
             return None
         finally:
             del self._pending[request_id]
 
-    # The connection
+    # Connection
 
     def _ensure_connection(self) -> asyncio.Task[None] | None:
-        """Return the attempt to find a replica, unless there is one to use."""
+        """Start or join a connection attempt, and return its task. Return None if the connection is
+        usable.
+        """
         follower = self._follower
         if follower is not None and self._should_replace(follower):
             logger.info("follower_not_used address=%s", follower.connection.address)
@@ -272,7 +279,9 @@ class FollowerReads:
         return None
 
     def _should_replace(self, follower: _Follower) -> bool:
-        """Whether to look for another one: it leads, or the session is in another cluster now."""
+        """Whether to reconnect: the replica is in another cluster, or is the leader and was used long
+        enough.
+        """
         cluster = self._replicas.cluster
         if follower.cluster != cluster and "" not in (follower.cluster, cluster):
             return True
@@ -280,7 +289,7 @@ class FollowerReads:
         return leads and self._runtime.clock.now() - follower.since > LEADER_FALLBACK_S
 
     async def _connect_with_backoff(self) -> None:
-        """Try every place once, at random, and the disappointing ones last; prefer a leader to these."""
+        """Try each endpoint once, in random order. Abandoned endpoints come last, even after the leader."""
         try:
             if self._needs_backoff:
                 await asyncio.sleep(self._backoff.next_s())
@@ -297,7 +306,7 @@ class FollowerReads:
             self.problem = problem
             self._rejection = Code.UNAUTHENTICATED, problem
             return
-        rejections: list[tuple[int | None, str]] = []  # codes, and what was said
+        rejections: list[tuple[int | None, str]] = []  # code and description
         order = sorted(
             await self._resolver.resolve(self._replicas.all),
             key=lambda endpoint: (
@@ -318,7 +327,7 @@ class FollowerReads:
                     return
                 elif leader is None:
                     leader = outcome
-                else:  # under another address
+                else:  # the leader again, at another address
                     outcome.connection.close()
             if leader is not None:
                 self._adopt(leader)
@@ -330,7 +339,7 @@ class FollowerReads:
                 leader.connection.close()
 
     async def _try_endpoint(self, endpoint: Endpoint) -> _Follower | int | None:
-        """Return the replica at a place, or the code of its refusal; None when it did not answer."""
+        """Connect to `endpoint`. Return the replica, its rejection code, or None without a valid response."""
         if self._replicas.is_foreign(endpoint.port):
             return None
         options = {"cluster": self._replicas.cluster} if self._replicas.cluster else {}
@@ -349,7 +358,7 @@ class FollowerReads:
         if type(code) is int and code != Code.OK:
             self.problem = f"{endpoint}: {payload!r:.200} (code {code})"
             return code
-        self.problem = f"{endpoint}: it closed the connection, or its answer is not a hello"
+        self.problem = f"{endpoint}: connection closed, or invalid handshake response"
         return None
 
     def _adopt(self, follower: _Follower) -> None:
@@ -362,7 +371,7 @@ class FollowerReads:
         logger.info("follower_connected address=%s", connection.address)
 
     def _abandon_follower(self, follower: _Follower, reason: str) -> None:
-        """Look for another replica."""
+        """Disconnect from `follower`, and try other replicas first on the next attempt."""
         if follower is self._follower:
             self.problem = f"{follower.connection.address}: {reason}"
             logger.info("follower_left address=%s reason=%s", follower.connection.address, reason)
@@ -370,7 +379,7 @@ class FollowerReads:
             self._disconnect()
 
     def _disconnect(self) -> None:
-        """Close the connection; its unanswered reads are repeated."""
+        """Close the connection. Its pending reads end with None, and their callers retry."""
         follower, self._follower = self._follower, None
         if follower is not None:
             follower.connection.close()
@@ -378,7 +387,7 @@ class FollowerReads:
     def _on_closed(self, follower: _Follower) -> None:
         if follower is self._follower:  # the replica closed it, or crashed
             self._follower = None
-            self.problem = f"{follower.connection.address}: the connection was lost"
+            self.problem = f"{follower.connection.address}: connection lost"
             self._failed_addresses[follower.connection.address] = None
         for future in (
             *self._pending.values(),
@@ -399,4 +408,4 @@ class FollowerReads:
             if future is not None and not future.done():
                 future.set_result((code, payload))
         elif follower is not None:
-            self._abandon_follower(follower, "it sent a message that is not an answer")
+            self._abandon_follower(follower, "the replica sent a message that is not a response")

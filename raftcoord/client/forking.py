@@ -1,15 +1,15 @@
-"""What happens to a client when its process forks.
+"""Fork safety for clients.
 
-A child shares its parent's sockets and epoll sets. If it used or merely closed them, it could send on the
-parent's connections, or remove the parent's sockets from the parent's event loop. If it kept them open, the
-replicas would not notice the end of the parent. So the child replaces them by /dev/null, under the same
-numbers, and never frees the objects behind them.
+A forked child shares its parent's sockets and epoll sets. By using or merely closing them, it could write to
+the parent's connections, or unregister the parent's sockets from the parent's event loop. If it kept them
+open, replicas would not notice when the parent dies. So the child points these file descriptors at /dev/null,
+and never frees the objects that own them.
 
 Invariants:
   1. `generation` changes in a child before any user code runs there.
-  2. A child's inherited descriptors of this package's sockets and loops refer to /dev/null; all others are
-     left alone.
-  3. A child draws other random numbers than its parent: else all workers would choose the same address.
+  2. In a child, the inherited descriptors of this package's sockets and loops refer to /dev/null. All other
+     descriptors are untouched.
+  3. A child reseeds the random generator. Otherwise all workers would pick the same address.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from raftcoord.runtime.rng import reseed
 
 generation = 0
 
-# By the id of its owner, each descriptor with the file behind it. A loop closes its sockets without notice,
-# and other files of the process may then get their numbers.
+# Maps the id of an owner to its descriptor and file identity. The identity is needed because a loop closes
+# its sockets without notice, and another file may then reuse the descriptor.
 _watched: Final[dict[int, tuple[int, tuple[int, int]]]] = {}
 _leaked_after_fork: Final[list[Any]] = []
 _in_child: Final[list[Callable[[], None]]] = []
 
 
 def watch(owner: object, descriptor: int) -> None:
-    """Remember a descriptor that a child must not share, until `unwatch`."""
+    """Register a descriptor that a forked child must not share, until `unwatch(owner)`."""
     if descriptor >= 0:
         _watched[id(owner)] = descriptor, _file_identity(descriptor)
 
@@ -40,7 +40,7 @@ def unwatch(owner: object) -> None:
 
 
 def _file_identity(descriptor: int) -> tuple[int, int]:
-    """Return the identity of the open file behind a descriptor; (0, 0) if there is none."""
+    """Return the device and inode of an open descriptor, or (0, 0) if it is closed."""
     try:
         status = os.fstat(descriptor)
     except OSError:
@@ -49,12 +49,12 @@ def _file_identity(descriptor: int) -> tuple[int, int]:
 
 
 def call_in_child(function: Callable[[], None]) -> None:
-    """Run a function in every forked child, before user code."""
+    """Run `function` in every forked child, before any user code."""
     _in_child.append(function)
 
 
 def leak(inherited_object: object) -> None:
-    """Keep a thing that a child inherited for ever, so that no destructor touches what is shared."""
+    """Keep an inherited object alive permanently, so that no destructor touches the parent's resources."""
     _leaked_after_fork.append(inherited_object)
 
 
@@ -73,5 +73,5 @@ def _after_fork_in_child() -> None:
         function()
 
 
-if hasattr(os, "register_at_fork"):  # Windows does not fork
+if hasattr(os, "register_at_fork"):  # Windows has no fork
     os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -1,4 +1,4 @@
-"""What the asyncio objects have in common: a name, a client, pickling, and how codes become exceptions."""
+"""The base class of asyncio handles: name, client, pickling, and mapping response codes to exceptions."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ _GENERATED_NAME: Final = re.compile(r"[a-z]+-[0-9a-f]{32}")
 Errors: TypeAlias = Mapping[int, tuple[type[RaftcoordError], str]]
 TimeoutMessages: TypeAlias = Mapping[type[Operation[Any]], str]
 
-# Each text goes on after the name of the object: "variable 'x' is not set".
+# Each message follows the object's name: "variable 'x' is not set".
 _TEXT_BY_CODE = {
     Code.UNSET: "is not set",
     Code.FULL: "is full",
     Code.EMPTY: "has too few items",
     Code.CLOSED: "was closed",
     Code.NOT_HOLDER: "is not held by this handle",
-    Code.WRONG_TYPE: "does not hold a number",
-    Code.OVERFLOW: "was not changed: the result does not fit into 64 bits",
-    Code.STORE_FULL: "was not changed: the store is full; delete data, or ask the operator for more room",
-    Code.UNKNOWN_OPERATION: "needs a newer release on the replicas, and then `raftcoord upgrade`",
-    Code.STALE: "may have been changed: the replicas took this call for a late duplicate",
+    Code.WRONG_TYPE: "does not contain a number",
+    Code.OVERFLOW: "was not changed: the result does not fit in 64 bits",
+    Code.STORE_FULL: "was not changed: the store is full; delete data, or have the quota raised",
+    Code.UNKNOWN_OPERATION: "needs newer replicas: upgrade them, then run `raftcoord upgrade`",
+    Code.STALE: "may have been changed: the cluster treated this call as a late duplicate",
 }
 
-# What methods of other libraries are called here, for the error about one that does not exist.
+# Our equivalents of other libraries' methods, suggested in an AttributeError.
 _LOCK: Final = {"is_acquired": "`locked()`", "owned": "`locked()`", "is_locked": "`locked()`"}
 _METHOD_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
     "Queue": {
         "put_nowait": "`put(value, timeout=0)`",
         "empty": "`qsize() == 0`",
         "full": "`put(value, timeout=0)`, which raises CallTimeout if the queue is full",
-        "task_done": "`claims()`, which confirms each item when its block ends",
+        "task_done": "`claims()`, which acknowledges each item at the end of its block",
         "consume": "`claim()`",
         "append": "`put(value)`",
         "extend": "`put_many(values)`",
@@ -69,24 +69,25 @@ _METHOD_HINTS: Final[Mapping[str, Mapping[str, str]]] = {
 
 
 class Handle:
-    """One named object in the store, as one client sees it. Holds no value itself.
+    """A reference to one named object in the cluster. The handle itself stores no value.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
+        name: a str, int, bytes or a tuple of these. None generates a random name.
+        client: the client to use. None uses the current client.
     """
 
     KIND: ClassVar[str] = "object"
-    # For codes that need another text or class here. A text can name {answer}, the payload, and {handle}.
+    # Overrides the exception class or message for a code. A message may use {answer} (the payload) and
+    # {handle}.
     ERRORS: ClassVar[Errors] = {}
-    # What did not happen if a wait times out: "variable 'x' was not set within 1 s".
+    # The message for each operation's timeout: "variable 'x' was not set within 1 s".
     TIMEOUT_MESSAGES: ClassVar[TimeoutMessages] = {}
 
     def __init__(self, name: Name | None = None, client: Client | None = None) -> None:
         self._name: Name = f"{self.KIND}-{uuid.uuid4().hex}" if name is None else name
-        self._key = self._key_of(self._name, None)  # a wrong name is told before a missing client
+        self._key = self._key_of(self._name, None)  # report an invalid name before a missing client
         if client is not None and not isinstance(client, Client):
-            raise TypeError(f"client= takes a raftcoord.aio.Client, not {full_name(client)}")
+            raise TypeError(f"client must be a raftcoord.aio.Client, not {full_name(client)}")
         self._client = client if client is not None else get_client()
         if self._client.namespace is not None:
             self._key = self._key_of(self._name, self._client)
@@ -97,17 +98,17 @@ class Handle:
 
     @property
     def is_named(self) -> bool:
-        """Whether the user gave the name; else this handle, or its original, made a random one."""
+        """Whether the name was chosen by the user, rather than generated at random."""
         return type(self._name) is not str or _GENERATED_NAME.fullmatch(self._name) is None
 
     @property
-    def client(self) -> Any:  # a `raftcoord.aio.Client`, which stands above the objects
+    def client(self) -> Any:  # a `raftcoord.aio.Client`, which this layer cannot import
         return self._client
 
     def __repr__(self) -> str:
         return f"<aio.{type(self).__name__} {self._name!r} {self._client!r}>"
 
-    if not TYPE_CHECKING:  # a checker would take any name for one of these
+    if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute
 
         def __getattr__(self, name: str) -> Any:
             raise missing_attribute_error(self, name)
@@ -117,7 +118,7 @@ class Handle:
         return _restore, (type(self), self._options(), *client_args)
 
     def _options(self) -> dict[str, Any]:
-        """Return the arguments, besides the client, that make an equal handle."""
+        """Return the constructor arguments, except the client, that recreate this handle."""
         return {"name": self._name}
 
     @property
@@ -125,15 +126,15 @@ class Handle:
         return f"{self.KIND} {self._name!r:.200}"
 
     def _key_of(self, name: Name, client: Client | None) -> bytes:
-        """Return the key of the object in the store, for None without a namespace.
+        """Return the object's key in the store. If `client` is None, no namespace is applied.
 
         Raises:
-            TypeError, ValueError: it is no name.
+            TypeError, ValueError: the name is invalid.
         """
         return pack_name(name) if client is None else client.key_of(name)
 
     def _raise_for_code(self, code: int, payload: Any) -> NoReturn:
-        """Raise the exception for an answer that is not OK; it may be given in place of the payload."""
+        """Raise the exception for an error code. If `payload` is already an exception, raise that."""
         if isinstance(payload, RaftcoordError):
             raise payload
         entry = self.ERRORS.get(code)
@@ -142,7 +143,7 @@ class Handle:
             raise kind(f"{self._what} {text.format(handle=self, answer=payload)}")
         if code in _TEXT_BY_CODE:
             raise exception_for(code, f"{self._what} {_TEXT_BY_CODE[Code(code)]}")
-        reason = f"{payload:.400}" if isinstance(payload, str) else f"the replicas answered with code {code}"
+        reason = f"{payload:.400}" if isinstance(payload, str) else f"the cluster responded with code {code}"
         raise exception_for(code, f"{self._what}: {reason}")
 
     def _timeout_error(self, message: str, timeout: Timeout | Deadline) -> CallTimeout:
@@ -150,27 +151,30 @@ class Handle:
         timeout_s = timeout.timeout_s if isinstance(timeout, Deadline) else parse_timeout(timeout)
         if timeout_s is None:
             return CallTimeout(f"{self._what} {message} in time")
-        within = f"within {round(timeout_s, 3):g} s" if timeout_s else "at once"
+        within = f"within {round(timeout_s, 3):g} s" if timeout_s else "immediately"
         return CallTimeout(f"{self._what} {message} {within}")
 
     def _deadline(self, timeout: Timeout) -> Deadline:
-        """Return the common deadline of several calls."""
+        """Return a deadline for several calls to share."""
         return Deadline(timeout, asyncio.get_running_loop().time, self._what)
 
     def _seconds(self, timeout: Timeout) -> float | None:
-        """Return a timeout in seconds. Raises: as `parse_timeout`."""
+        """Convert a timeout to seconds. Raises TypeError or ValueError."""
         try:
             return parse_timeout(timeout)
         except ValueError as error:
-            if isinstance(timeout, str):  # other libraries take the name in each call
-                raise ValueError(f"{error}. This is the timeout: {self._what} has its name already") from None
+            if isinstance(timeout, str):  # probably a key: other libraries take one in every call
+                raise ValueError(
+                    f"{error}. This argument is the timeout, not a name: the handle is already bound to "
+                    f"{self._what}"
+                ) from None
             raise
 
     async def _call(self, operation: Operation[ResultT], timeout: Timeout | Deadline) -> ResultT:
-        """Make a call and return its answer.
+        """Execute an operation and return its result, or raise the exception for its error code.
 
-        An operation that can wait does so for ever if the timeout is None, and not at all if it is 0. For all
-        others, both mean the client's own timeout.
+        An operation that can wait does so indefinitely if `timeout` is None, and not at all if it is 0. For
+        other operations, both values mean the client's default timeout.
         """
         timeout_s: float | None
         if timeout is None:
@@ -191,7 +195,7 @@ class Handle:
 
 
 def missing_attribute_error(instance: Any, name: str) -> AttributeError:
-    """Return the error for an attribute that an object lacks, with what is meant here, if that is known."""
+    """Return an AttributeError that suggests our equivalent of the missing method, if there is one."""
     kind = type(instance).__name__
     hint = _METHOD_HINTS.get(kind, {}).get(name)
     text = f"{kind!r} object has no attribute {name!r}"
@@ -199,22 +203,25 @@ def missing_attribute_error(instance: Any, name: str) -> AttributeError:
 
 
 def full_name(client: object) -> str:
-    """Return the type of what was passed as a client: two types of clients have the same short name."""
-    if isinstance(client, type):  # most likely that of the values
-        return f"the class {client.__qualname__}, which may be a type="
+    """Describe the type of a wrong `client` argument, with its module: both client classes are named
+    `Client`.
+    """
+    if isinstance(client, type):  # probably meant as the value type
+        return f"the class {client.__qualname__} (did you mean type={client.__qualname__}?)"
     return f"{type(client).__module__}.{type(client).__qualname__}"
 
 
 def checked_count(count: Any, count_max: int, what: str, kind: str = "") -> int:
-    """Return a number above 0. Raises TypeError or ValueError.
+    """Validate that `count` is an int from 1 to `count_max`. Raises TypeError or ValueError.
 
     Args:
-        what: the argument.
-        kind: the class of the object, if this is its first argument, and the name the second one.
+        what: the name of the argument.
+        kind: the class name, if its constructor takes the count before the name. Used to hint at swapped
+            arguments.
     """
     if type(count) is not int:
         is_name = kind and isinstance(count, str) and not count.isdigit()
-        order = f": the name comes after it, as in {kind}(5, {count!r:.50})" if is_name else ""
+        order = f": the name is the second argument, as in {kind}(5, {count!r:.50})" if is_name else ""
         raise TypeError(f"{what} must be an int, not {type(count).__qualname__}{order}")
     if not 1 <= count <= count_max:
         raise ValueError(f"{what} must be between 1 and {count_max}, not {count}")
@@ -222,12 +229,14 @@ def checked_count(count: Any, count_max: int, what: str, kind: str = "") -> int:
 
 
 def each_of(values: Iterable[_T]) -> Iterator[_T]:
-    """Iterate over the values of a call. Raises TypeError for a single one: nobody means its letters."""
+    """Iterate over a batch argument. Raises TypeError for a single value, including a str or bytes."""
     if not isinstance(values, str | bytes):
         with contextlib.suppress(TypeError):
             return iter(values)
     kind = type(values).__qualname__
-    raise TypeError(f"give several values, such as a list, and not a single {kind}, which `put` takes")
+    raise TypeError(
+        f"expected an iterable of values, such as a list, not a single {kind}; use `put` for one value"
+    )
 
 
 def _restore(kind: type[Handle], options: dict[str, Any], *client_args: Any) -> Handle:

@@ -1,11 +1,11 @@
-"""What one handle holds in the store: locks, leases and claims, each under its fence.
+"""Tracks what one handle holds: locks, leases and claims, each with its fencing token.
 
 Invariants:
-  1. A hold counts as lost once its session's time to live has run out on the client's clock.
-  2. `on_lost` reports a loss once for each session, and the next use of the hold raises `LockLost`. Whoever
-     closes the client loses nothing; other tasks and threads that hold something then do.
-  3. A release ends a hold of its own task or thread. If there is none, `newest` says which other hold it may
-     end; never one of another task or thread that still runs.
+  1. A hold is lost once its session's TTL has passed on the client's clock.
+  2. `on_lost` is called once per lost session, and the next use of the hold raises `LockLost`. Closing the
+     client is not a loss for the task or thread that closes it, but it is for other holders.
+  3. A release ends a hold of the calling task or thread. If the caller has none, `newest` decides which other
+     hold it may end. It never ends the hold of an unrelated task or thread that is still running.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ logger = get_logger(__name__)
 
 
 class Hold(Struct, frozen=True, eq=False):
-    """One grant: valid while its session lives, and only in the process that got it.
+    """The client's record of one grant. Valid while its session lives, and only in the acquiring process.
 
-    `detail` is for the kind of object.
+    `detail` is extra data that depends on the object kind.
     """
 
     fence: int
@@ -44,24 +44,24 @@ class Hold(Struct, frozen=True, eq=False):
 
 
 def new_hold(client: Client, fence: int, detail: Any = None) -> Hold:
-    """Return the hold for a grant that was just made to the caller."""
+    """Return the hold for a grant that the caller has just received."""
     core = client.core
     return Hold(fence, core.session, core, current_owner(), detail)
 
 
 class Holdings:
-    """The holds of one handle, in the order in which they were granted.
+    """The holds of one handle, in grant order.
 
     Args:
-        what: kind and name of the object, for messages.
-        on_lost: called when a hold is lost while it is held.
+        what: the object's kind and name, for messages.
+        on_lost: called when a hold is lost before it was released.
     """
 
     def __init__(self, what: str, on_lost: Callable[[], object] | None) -> None:
         self._what = what
         self._on_lost = None if on_lost is None else wrap_callback(on_lost, "on_lost")
         self._holds: dict[Hold, None] = {}
-        self._by_owner: dict[Owner, list[Hold]] = {}  # a handle may have thousands of holds
+        self._by_owner: dict[Owner, list[Hold]] = {}  # an index, since a handle may have thousands of holds
         self._reported_session: ClientSession | None = None
 
     def __repr__(self) -> str:
@@ -71,8 +71,9 @@ class Holdings:
         return iter(tuple(self._holds))
 
     def add(self, hold: Hold) -> Hold:
-        """Remember a grant, and report its loss."""
-        # A lost hold is kept only so that its owner's next call raises `LockLost`. The oldest come first.
+        """Record a hold, and watch for the loss of its session."""
+        # A lost hold is kept only so that its owner's next call raises `LockLost`, so drop it once the owner
+        # has finished. Holds are in grant order: the first shows whether any are from an older session.
         if next(iter(self._holds), hold).session is not hold.session:
             self._drop(other for other in self if not (other.is_alive() or is_running(other.owner)))
         self._holds[hold] = None
@@ -81,7 +82,7 @@ class Holdings:
         return hold
 
     def forget_lost_before(self, hold: Hold) -> None:
-        """Forget what the owner of a hold has lost before."""
+        """Drop the earlier lost holds of the owner of `hold`."""
         owned = self._by_owner[hold.owner]
         if len(owned) > 1:
             self._drop([other for other in owned if other is not hold and not other.is_alive()])
@@ -95,31 +96,31 @@ class Holdings:
                 del self._by_owner[hold.owner]
 
     def forget(self, hold: Hold) -> None:
-        """Forget a hold whose owner never learned of it."""
+        """Drop a hold without releasing it, for example because its owner never received it."""
         if hold in self._holds:
             self._drop([hold])
             hold.core.forget(hold)
 
     def forget_all(self) -> None:
-        """Forget all holds: they are void."""
+        """Drop all holds without releasing them, because they are no longer valid."""
         holds, self._holds, self._by_owner = self._holds, {}, {}
         for hold in holds:
             hold.core.forget(hold)
 
     def newest_of(self, owner: Owner) -> Hold | None:
-        """Return the newest hold of an owner, lost or not."""
+        """Return the newest hold of `owner`, even a lost one, or None if it has none."""
         return next(reversed(self._by_owner.get(owner, [])), None)
 
     def count_of(self, owner: Owner) -> int:
-        """Return how many holds an owner has, lost or not."""
+        """Return the number of holds of `owner`, including lost ones."""
         return len(self._by_owner.get(owner, ()))
 
     def newest(self) -> Hold | None:
-        """Return the hold that a use of the handle is about, lost or not.
+        """Return the hold that the caller's use of the handle refers to, even a lost one.
 
-        That is the newest hold of the calling task or thread. If it has none, there are two kinds of
-        candidates: the newest hold of the task that started it (a clean-up may run in a task of its own), and
-        the holds of tasks and threads that have ended. If there are several candidates, the answer is None.
+        This is the newest hold of the calling task or thread. If the caller has none, the candidates are the
+        newest hold of its parent task (cleanup may run in a separate task), and the holds of finished tasks
+        and threads. Return None unless there is exactly one candidate.
         """
         owned = self.newest_of(current_owner())
         if owned is not None:
@@ -132,11 +133,11 @@ class Holdings:
         return candidates[0] if len(candidates) == 1 else None
 
     def current(self, hold: Hold | None = None) -> Hold:
-        """Return a hold, by default the one that a use of the handle is about, if it is held.
+        """Return `hold`, or by default the result of `newest`, after checking that it is still held.
 
         Raises:
-            NotHolder: it is not held, or there is none.
-            LockLost: it was lost.
+            NotHolder: the hold was released, or there is none.
+            LockLost: the hold was lost.
         """
         hold = self._find(hold)
         if not hold.is_alive():
@@ -144,9 +145,9 @@ class Holdings:
         return hold
 
     def remove(self, hold: Hold | None = None) -> Hold:
-        """Remove a hold, by default the one that a use of the handle is about, in order to release it.
+        """Remove and return `hold`, or by default the result of `newest`, as the first step of a release.
 
-        Raises: as `current`; a lost hold is removed as well.
+        Raises the same errors as `current`. A lost hold is removed too.
         """
         hold = self._find(hold)
         self.forget(hold)
@@ -165,16 +166,16 @@ class Holdings:
     def lost_error(self, hold: Hold) -> LockLost:
         reason = hold.core.loss_reason(hold.session)
         return LockLost(
-            f"{self._what} (fence {hold.fence}) is lost, because the client's session ended: {reason}"
+            f"{self._what} (fence {hold.fence}) was lost because the client's session ended: {reason}"
         )
 
     def _on_hold_lost(self, hold: Hold) -> None:
         if hold not in self._holds or self._reported_session is hold.session:
             return
         if hold.core.is_closing and hold.owner is current_owner():
-            return  # it closes the client itself, and so releases what it holds
+            return  # the owner is closing the client, which is a deliberate release
         self._reported_session = hold.session
-        level = logging.INFO if hold.core.is_closing else logging.WARNING  # a close releases all holds
+        level = logging.INFO if hold.core.is_closing else logging.WARNING  # closing releases all holds
         logger.log(level, "lease_lost object=%s fence=%d", self._what, hold.fence)
         if self._on_lost is not None:
             try:

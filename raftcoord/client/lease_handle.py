@@ -1,9 +1,9 @@
-"""The common parts of the asyncio objects that hold grants: acquire, release, fences, loss.
+"""Base classes for asyncio handles that hold grants: acquire, release, fencing tokens and loss.
 
 Invariants:
-  1. A grant is remembered in the same step of the loop in which its caller learns of it. So no cancellation
-     comes between the two.
-  2. From the beginning of a release, the handle does not hold the grant any more, whatever the answer.
+  1. A grant is recorded in the same event loop step in which its caller receives it, so no cancellation can
+     come in between.
+  2. Once a release has started, the handle no longer holds the grant, whatever the response.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ _NOT_GRANTED: Final = frozenset({Code.HELD, Code.CANCELLED})
 
 
 class LeaseHandle(Handle):
-    """A handle of grants that last as long as the client's session.
+    """A handle whose grants last until they are released or the client's session ends.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when a grant is lost; it must not block.
+        name: a str, int, bytes or a tuple of these. None generates a random name.
+        client: the client to use. None uses the current client.
+        on_lost: called without arguments when a grant is lost; it must not block.
     """
 
     def __init__(
@@ -58,25 +58,26 @@ class LeaseHandle(Handle):
 
     @property
     def fence(self) -> int:
-        """The number of the grant: larger than that of every earlier grant of anything in the store.
+        """The grant's fencing token, which is greater than the token of every earlier grant in the cluster.
 
-        If this task holds several grants, it is that of the last one. Send it to the resource that the lock
-        protects. The resource can then refuse the smaller number of a client that has lost its grant.
+        Send it with each request to the protected resource, which can then reject the lower token of a client
+        that has lost its grant. If this task holds several grants, this is the token of the newest.
 
         Raises:
-            NotHolder: this task holds no grant of this handle.
-            LockLost: this task lost its grant.
+            NotHolder: this task holds no grant through this handle.
+            LockLost: this task has lost its grant.
         """
         return self._holdings.current().fence
 
     async def _request_grant(
         self, operation: Operation[ResultT], blocking: bool, timeout: Timeout
     ) -> ResultT | None:
-        """Ask for a grant; return the answer, or None if it was refused, or did not come in time.
+        """Request a grant. Return the result, or None if the grant is unavailable or the wait timed out.
 
-        So it is also in an outage, through which programs go on. The log says why nobody answers (`Core`).
+        A wait that times out during an outage also returns None, so that applications keep running. `Core`
+        logs the cause.
 
-        What is granted must be remembered with `_remember` before anything else is awaited.
+        The caller must record a grant with `_remember` before its next `await` (invariant 1).
         """
         check_blocking(blocking, timeout)
         timeout_s = parse_timeout(timeout)
@@ -101,16 +102,16 @@ class LeaseHandle(Handle):
         return hold
 
     def _hold_count(self, owner: Owner) -> int:
-        """Return how often an owner would have to release until it holds nothing."""
+        """Return how many releases `owner` needs until it holds nothing."""
         return self._holdings.count_of(owner)
 
     async def _release_hold(
         self, hold: Hold | None, operation_for: Callable[[int], Operation[None]], timeout: Timeout
     ) -> None:
-        """Release a hold, by default the present one.
+        """Release `hold`, or by default the caller's current hold.
 
         Args:
-            operation_for: makes the operation that releases the grant with a fence.
+            operation_for: builds the release operation from the fencing token.
         """
         timeout_s = self._release_timeout_s(timeout)
         hold = self._holdings.remove(hold)
@@ -123,12 +124,16 @@ class LeaseHandle(Handle):
             self._raise_for_code(code, payload)
 
     def _release_timeout_s(self, timeout: Timeout) -> float | None:
-        """Return the timeout of a release in seconds. An invalid call must raise here: it costs no hold."""
+        """Validate a release, and return its timeout in seconds. An invalid call raises before the hold is
+        gone.
+        """
         self._client._check_loop()
         return parse_timeout(timeout) or None
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
-        """Release a hold at the end of a block; a failure must not hide the exception of the block."""
+        """Release a hold at the end of a block. If the block raised, log a failed release instead of
+        raising.
+        """
         try:
             await self._release_after(hold, error)
         except RaftcoordError as failure:
@@ -140,7 +145,7 @@ class LeaseHandle(Handle):
         await self._release(hold, None)
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
-        """Release a hold, or the one that a use of the handle is about."""
+        """Release `hold`, or the caller's current hold if it is None."""
         raise NotImplementedError
 
 
@@ -151,16 +156,16 @@ _T = TypeVar("_T")
 
 
 class Acquired(int):
-    """True or False, as `acquire` returns it: `async with await lock.acquire(timeout=1)` releases the lock.
+    """The result of `acquire`: acts as a bool, and supports `async with await lock.acquire(timeout=1)`.
 
-    A bool could not do that: the block would raise `TypeError`, and the lock would stay held.
+    With a plain bool, that statement would raise `TypeError` and leave the lock held.
     """
 
     _handle: LeaseHandle
 
     @classmethod
     def by(cls, handle: LeaseHandle, granted: bool) -> bool:
-        """Return whether a handle acquired something. For type checkers this is a bool, as it is used."""
+        """Wrap the outcome of an acquisition. It is typed as bool, since that is how callers use it."""
         acquired = cls(granted)
         acquired._handle = handle
         return acquired  # type: ignore[return-value]
@@ -171,7 +176,7 @@ class Acquired(int):
     __str__ = __repr__
 
     def check(self) -> None:
-        """Raise CallTimeout if it is False: the block must not begin."""
+        """Raise CallTimeout if the acquisition failed, so that the block is not entered."""
         if not self:
             raise CallTimeout(f"{self._handle._what} was not acquired in time")
 
@@ -190,17 +195,17 @@ class Acquired(int):
             with on_behalf_of(current_owner()):
                 self._handle._client.core.background.start(self._handle._exit(None, None))
         raise TypeError(
-            f"{self._handle._what} needs `async with`, for example: async with lock.hold(timeout=…)"
+            f"{self._handle._what} requires `async with`, for example: async with lock.hold(timeout=…)"
         )
 
     def __exit__(self, *error: object) -> None:
-        """Do nothing: no block begins."""
+        """Do nothing: `__enter__` always raises."""
 
 
 def acquires(
     method: Callable[Concatenate[_H, _P], Coroutine[Any, Any, bool]],
 ) -> Callable[Concatenate[_H, _P], Coroutine[Any, Any, bool]]:
-    """Mark a method that acquires something for its caller; what it returns can begin a block."""
+    """Decorate an acquiring method: its caller owns the grant, and its result is a context manager."""
 
     @owned_by_caller
     @functools.wraps(method)
@@ -211,10 +216,10 @@ def acquires(
 
 
 class Block(Generic[_H]):
-    """Holds a grant for one `async with` block, or for each call of a coroutine function that it decorates.
+    """A single-use async context manager that holds a grant. It also works as a decorator.
 
     Args:
-        enter: acquires the grant, and returns the hold.
+        enter: acquires the grant and returns the hold.
     """
 
     def __init__(self, handle: _H, enter: Callable[[], Coroutine[Any, Any, Hold]]) -> None:
@@ -228,17 +233,18 @@ class Block(Generic[_H]):
 
     @property
     def is_held(self) -> bool:
-        """Whether the block has its grant, and has not released it."""
+        """Whether the block has acquired its grant and not yet released it."""
         return self._hold in tuple(self._handle._holdings)
 
     def clone(self) -> Self:
-        """Return an equal one for another block."""
+        """Return an unused copy."""
         return type(self)(self._handle, self._enter)
 
     async def __aenter__(self) -> _H:
         if self._is_used:
             raise RuntimeError(
-                f"{self._handle._what}: this object has begun a block already; call the method again"
+                f"{self._handle._what}: this context manager was already used; call the method again "
+                "for a new one"
             )
         self._is_used = True
         self._hold = await self._enter()
@@ -252,11 +258,9 @@ class Block(Generic[_H]):
     def __call__(
         self, function: Callable[_P, Coroutine[Any, Any, _T]]
     ) -> Callable[_P, Coroutine[Any, Any, _T]]:
-        """Decorate a coroutine function: each call acquires the grant, and releases it at its end."""
+        """Decorate a coroutine function, so that each call runs while holding the grant."""
         if not inspect.iscoroutinefunction(function):
-            raise TypeError(
-                f"{self._handle._what}: objects of raftcoord.aio can only decorate an `async def`"
-            )
+            raise TypeError(f"{self._handle._what}: raftcoord.aio objects can only decorate an `async def`")
 
         @functools.wraps(function)
         async def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -267,10 +271,10 @@ class Block(Generic[_H]):
 
 
 class LeaseBlock(LeaseHandle):
-    """A handle that `async with` acquires and releases."""
+    """A handle that is an async context manager: it acquires on entry and releases on exit."""
 
     async def acquire(self, *, timeout: Timeout = None) -> bool:
-        """Acquire the grant; return whether that succeeded."""
+        """Acquire the grant, and return whether it was acquired."""
         raise NotImplementedError
 
     async def _enter(self, timeout: Timeout) -> None:
@@ -294,31 +298,34 @@ class LeaseBlock(LeaseHandle):
         await self._exit(None, error)
 
     def hold(self: _L, timeout: Timeout = None) -> Block[_L]:
-        """Hold it for an `async with` block, or for each call of a coroutine function that this decorates.
+        """Return a context manager that acquires on entry and releases on exit.
+
+        Use it in `async with`, or as a decorator that holds the grant during each call of a coroutine
+        function.
 
         Args:
-            timeout: how long to wait for the grant; after that, the block raises `CallTimeout`.
+            timeout: how long to wait for the grant before raising `CallTimeout`. None waits indefinitely.
         """
-        parse_timeout(timeout)  # an invalid one raises here, and not in the first call of a function
+        parse_timeout(timeout)  # reject an invalid timeout now, not on the first decorated call
         return Block(self, lambda: self._enter_held(timeout))
 
     def guard(self: _L, timeout: Timeout = None) -> Guard[_L]:
-        """Like the handle itself, for an `async with` block that must stop as soon as the grant is lost.
+        """Return a context manager that holds the grant, and cancels its block as soon as the grant is lost.
 
-        When the grant is lost, the task inside the block is cancelled, and the block raises `LockLost`. A
-        plain `async with` block goes on to its end, and raises `LockLost` there.
+        On a loss, the task inside the block is cancelled and the block raises `LockLost`. A plain `async
+        with` block runs to its end, and raises `LockLost` only then.
 
         Args:
-            timeout: how long to wait for the grant; after that, the block raises `CallTimeout`.
+            timeout: how long to wait for the grant before raising `CallTimeout`. None waits indefinitely.
         """
         return Guard(self, lambda: self._enter_held(timeout))
 
 
 class Guard(Generic[_H]):
-    """Holds a grant for a block of one task, and cancels that task on a loss; see `LeaseBlock.guard`.
+    """The single-use context manager of `LeaseBlock.guard`: cancels its task when the grant is lost.
 
     Args:
-        enter: acquires the grant, and returns the hold.
+        enter: acquires the grant and returns the hold.
     """
 
     def __init__(self, handle: _H, enter: Callable[[], Coroutine[Any, Any, Hold]]) -> None:
@@ -334,7 +341,7 @@ class Guard(Generic[_H]):
 
     async def __aenter__(self) -> _H:
         if self._task is not None:
-            raise RuntimeError("this guard has begun a block already; call guard() again")
+            raise RuntimeError("this guard was already used; call guard() again for a new one")
         self._task = task = asyncio.current_task()
         assert task is not None
         self._hold = hold = await self._enter()
@@ -350,7 +357,7 @@ class Guard(Generic[_H]):
         assert self._hold is not None
         assert self._task is not None
         self._hold.core.forget(self)
-        # As in asyncio.timeout: a task that others have cancelled as well stays cancelled.
+        # As in `asyncio.timeout`: if other code has also cancelled the task, it stays cancelled.
         is_ours = self._cancelled and self._task.uncancel() <= self._cancelling
         await self._handle._exit(self._hold, error)
         if is_ours and kind is asyncio.CancelledError:
@@ -359,8 +366,8 @@ class Guard(Generic[_H]):
     def _on_lost(self) -> None:
         assert self._task is not None
         if self._task is asyncio.current_task():
-            return  # it closes the client itself, and must finish that
+            return  # the task is closing the client, and must be allowed to finish
         if self._hold not in tuple(self._handle._holdings):
-            return  # it was released inside the block
+            return  # the grant was released inside the block
         self._cancelled = True
         self._task.cancel()

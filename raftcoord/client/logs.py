@@ -1,12 +1,12 @@
-"""Loggers for code that may run on the event loop of the synchronous objects.
+"""Loggers for code that may run on the loop thread of the synchronous API.
 
-A log handler belongs to the user. It may use the client, or hold a lock while its thread waits for the
-client. On that event loop, it would then wait for ever.
+Log handlers are user code. A handler may call the client, or need a lock that is held by a thread that waits
+for the client. On the loop thread, either would deadlock.
 
 Invariants:
-  1. No record of these loggers is handled on a thread that `defer_handlers_on` names. Another thread handles
-     it soon, and in order.
-  2. Handlers get what replicas and other programs say as `protocol/sanitize.py` shows it.
+  1. No record of these loggers is handled on a thread that was passed to `defer_handlers_on`. A helper thread
+     handles such records promptly and in order.
+  2. Text from replicas and other clients is escaped by `protocol/sanitize.py` before handlers see it.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from typing import Final
 from raftcoord.client import forking
 from raftcoord.protocol.sanitize import escape_controls
 
-_FLUSH_TIMEOUT_S: Final = 1.0  # how long an exit waits for a handler
+_FLUSH_TIMEOUT_S: Final = 1.0  # how long the process waits for a handler at exit
 
 
 class _DeferredLogFilter:
-    """Records that wait for the thread that handles them."""
+    """A log filter that sanitizes arguments, and hands records from loop threads to a helper thread."""
 
     def __init__(self) -> None:
-        self.loop_threads: set[int] = set()  # the threads that handle none themselves
+        self.loop_threads: set[int] = set()  # threads that must not run handlers
         self._reset()
         forking.call_in_child(self._reset)
-        atexit.register(self._finish)  # runs after the clients were closed, and before `logging` ends
+        atexit.register(self._finish)  # runs after clients are closed, before `logging` shuts down
 
     def _reset(self) -> None:
         self.loop_threads.clear()
@@ -39,8 +39,8 @@ class _DeferredLogFilter:
         self._is_finishing = False
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Return whether the present thread handles a record; if not, hand it over."""
-        if isinstance(record.args, tuple):  # the message stays: tools find equal ones by it
+        """Return True if this thread may handle `record`. Otherwise queue it for the helper thread."""
+        if isinstance(record.args, tuple):  # keep the format string: log tools group records by it
             record.args = tuple(_sanitize(argument) for argument in record.args)
         if threading.get_ident() not in self.loop_threads:
             return True
@@ -49,7 +49,7 @@ class _DeferredLogFilter:
             self._thread = threading.Thread(target=self._handle_all, name="raftcoord-logs", daemon=True)
             try:
                 self._thread.start()
-            except RuntimeError:  # the interpreter exits: `_finish` handles them
+            except RuntimeError:  # the interpreter is exiting; `_finish` handles the records
                 self._thread = None
         return False
 
@@ -57,7 +57,7 @@ class _DeferredLogFilter:
         while (record := self._records.get()) is not None:
             try:
                 logging.getLogger(record.name).handle(record)
-            except BaseException:  # a handler that exits or fails must not cost later records
+            except BaseException:  # a handler that fails or exits must not drop later records
                 continue
 
     def _finish(self) -> None:
@@ -71,7 +71,7 @@ class _DeferredLogFilter:
 
 
 class _SanitizedArgument(str):
-    """An argument without what a terminal obeys. Its `repr`, which escapes by itself, stays as it was."""
+    """A log argument with terminal control characters escaped. Keeps the original `repr`, which is safe."""
 
     def __new__(cls, argument: object) -> _SanitizedArgument:
         return super().__new__(cls, escape_controls(str(argument)))
@@ -84,7 +84,7 @@ class _SanitizedArgument(str):
 
 
 def _sanitize(argument: object) -> object:
-    """Return an argument of a message as handlers may have it."""
+    """Escape a string or exception argument. Return other arguments unchanged."""
     return _SanitizedArgument(argument) if isinstance(argument, str | BaseException) else argument
 
 
@@ -92,17 +92,17 @@ _log_filter: Final = _DeferredLogFilter()
 
 
 def get_logger(name: str) -> logging.Logger:
-    """Return the logger with this name; see the invariants."""
+    """Return the named logger, with the filter that enforces this module's invariants."""
     logger = logging.getLogger(name)
-    logger.addFilter(_log_filter)  # does nothing if it has it
+    logger.addFilter(_log_filter)  # idempotent
     return logger
 
 
 def defer_handlers_on(thread_id: int) -> None:
-    """Run no log handlers on this thread, until `allow_handlers_on`."""
+    """Keep log handlers from running on the given thread, until `allow_handlers_on`."""
     _log_filter.loop_threads.add(thread_id)
 
 
 def allow_handlers_on(thread_id: int) -> None:
-    """Undo `defer_handlers_on`."""
+    """Let log handlers run on the given thread again."""
     _log_filter.loop_threads.discard(thread_id)

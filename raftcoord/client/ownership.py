@@ -1,13 +1,13 @@
-"""The owner of a call and of its grants: a task in asyncio, or a thread that uses synchronous objects.
+"""Determines the owner of a call and its grants: an asyncio task, or a thread in the synchronous API.
 
 Invariants:
-  1. The owner of a synchronous call is its thread, although a task on the loop thread carries the call out.
-     If that is a coroutine of the user, tasks that it starts own what they acquire, as in asyncio.
-  2. The owner of an asyncio call is the task that makes it, although another task may carry it out:
-     `asyncio.wait_for` (before Python 3.12) and `gather` await coroutines in tasks of their own.
-  3. The end of an `async with` block belongs to whoever began the block.
-  4. A task that makes calls knows its starter: the owner of the last calls in the context that started the
-     task. Neither keeps the other in memory.
+  1. A synchronous call is owned by the calling thread, although a task on the loop thread executes it. If the
+     call runs a user coroutine, the tasks that it starts own their own grants, as in asyncio.
+  2. An asyncio call is owned by the calling task, even if another task executes it: `gather` and (before
+     Python 3.12) `asyncio.wait_for` wrap coroutines in new tasks.
+  3. The exit of an `async with` block is owned by the task that entered the block.
+  4. A task that makes calls knows its parent: the owner of the latest calls in the context that started the
+     task. Neither keeps the other alive.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ _T = TypeVar("_T")
 
 _caller: Final[ContextVar[Owner | None]] = ContextVar("caller", default=None)
 
-# The task that carries a call out, and the owner of the call. Other tasks and callbacks inherit the context,
-# but are not part of the call.
+# The task that executes a call, and the call's owner. The task is stored because other tasks and callbacks
+# inherit the context, but are not part of the call.
 _calling_task: Final[ContextVar[tuple[object, Owner] | None]] = ContextVar("calling_task", default=None)
 
-# The owner of the last call in this context, and of the last call in the context it is a copy of.
+# The owner of the latest call in this context, and in the context from which it was copied.
 _lineage: Final[ContextVar[tuple[ReferenceType[Owner], ReferenceType[Owner] | None] | None]] = ContextVar(
     "lineage", default=None
 )
 
 
 def current_owner() -> Owner:
-    """Return the owner of a call that is made now.
+    """Return the task or thread that owns a call made now.
 
-    The object itself and not its number: the number of an ended thread is used again.
+    Owners are objects rather than ids, because thread ids are reused.
     """
     caller = _caller.get()
     if caller is not None:
         return caller
-    loop = _get_running_loop()  # without the exception for a thread that runs none
+    loop = _get_running_loop()  # returns None instead of raising if no loop is running
     task = None if loop is None else asyncio.current_task(loop)
     call = _calling_task.get()
     if call is not None and call[0] is task:
@@ -56,7 +56,7 @@ def current_owner() -> Owner:
 
 
 def parent_owner() -> Owner | None:
-    """Return the owner that made calls and then started this task, directly or not; None if none did."""
+    """Return the nearest ancestor of this task that made calls before starting it, or None."""
     lineage = _lineage.get()
     if lineage is None:
         return None
@@ -67,14 +67,14 @@ def parent_owner() -> Owner | None:
 
 
 def is_running(owner: Owner) -> bool:
-    """Whether an owner has not ended."""
+    """Whether the task or thread has not finished yet."""
     return owner.is_alive() if isinstance(owner, threading.Thread) else not owner.done()
 
 
 def owned_by_caller(
     method: Callable[_P, Coroutine[Any, Any, _T]],
 ) -> Callable[_P, Coroutine[Any, Any, _T]]:
-    """Make the caller of a coroutine method the owner of its calls, whichever task awaits the coroutine."""
+    """Decorate a coroutine method so that its caller is the owner, whichever task awaits the coroutine."""
 
     @functools.wraps(method)
     def call(*args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _T]:
@@ -87,9 +87,9 @@ def owned_by_caller(
 
 
 class owned_by_block_opener:  # noqa: N801  # a decorator
-    """Make whoever begins an `async with` block the owner of the call of `__aexit__` at its end.
+    """Decorate `__aexit__` so that it runs on behalf of the task that entered the block.
 
-    If a generator is not read to its end, the event loop closes it in another task.
+    This matters for an async generator that is not exhausted: the event loop closes it in another task.
     """
 
     def __init__(self, method: Callable[..., Coroutine[Any, Any, None]]) -> None:
@@ -97,7 +97,9 @@ class owned_by_block_opener:  # noqa: N801  # a decorator
         functools.update_wrapper(self, method)  # type: ignore[arg-type]
 
     def __get__(self, block: object, kind: type | None = None) -> Any:
-        """Return the method for a block that begins now: `async with` looks it up first."""
+        """Bind the method to the current owner. `async with` looks up `__aexit__` when it enters the
+        block.
+        """
         if block is None:
             return self._method
         return functools.partial(_call_as, current_owner(), self._method, block)
@@ -107,7 +109,7 @@ def _call_as(
     owner: Owner, method: Callable[_P, Coroutine[Any, Any, _T]], *args: _P.args, **kwargs: _P.kwargs
 ) -> Coroutine[Any, Any, _T]:
     coroutine = _run_as(owner, method, *args, **kwargs)
-    # Python shows this name if the coroutine is never awaited.
+    # Python shows this name in the "never awaited" warning.
     coroutine.__qualname__ = method.__qualname__  # type: ignore[attr-defined]
     return coroutine
 
@@ -126,19 +128,23 @@ async def _run_as(
 
 
 def set_caller(owner: Owner) -> None:
-    """Make an owner that of the calls in a context that ends with a call, unless another one was named."""
+    """Set the owner for the current context, unless it has one. Use only in a context that ends with the
+    call.
+    """
     if _caller.get() is None:
         _caller.set(owner)
 
 
 def set_task_owner(task: asyncio.Task[Any], owner: Owner) -> None:
-    """Make another owner that of the calls of a task, whose context this is; not of tasks that it starts."""
+    """Attribute the calls of `task`, but not of its child tasks, to `owner`. Call this in the task's
+    context.
+    """
     _calling_task.set((task, owner))
 
 
 @contextlib.contextmanager
 def on_behalf_of(owner: Owner) -> Iterator[None]:
-    """Make a task or thread the owner of the calls in this block, and in tasks that are started there."""
+    """Attribute the calls in this block, and in tasks started from it, to `owner`."""
     token = _caller.set(owner)
     try:
         yield
@@ -147,5 +153,5 @@ def on_behalf_of(owner: Owner) -> Iterator[None]:
 
 
 def on_behalf_of_this_thread() -> contextlib.AbstractContextManager[None]:
-    """Make this thread the owner of the calls in this block, and in tasks that are started there."""
+    """Attribute the calls in this block, and in tasks started from it, to the current thread."""
     return on_behalf_of(threading.current_thread())

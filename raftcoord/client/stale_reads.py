@@ -1,6 +1,7 @@
-"""Looks at the state of any replica, also while there is no leader, and says how old that is.
+"""Stale reads: any replica serves them, even without a leader, and reports the age of its state.
 
-For people and their tools. What programs rely on, they read at the leader.
+They are meant for operators and their tools. Applications should rely on linearizable reads. On the wire, the
+request is named `look`.
 """
 
 from __future__ import annotations
@@ -13,15 +14,16 @@ from raftcoord.client.deadline import Deadline
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation
 
-_PAUSE_S: Final = 0.1  # before the next attempt, if no replica can be asked
+_PAUSE_S: Final = 0.1  # the retry delay while no replica is available
 _RETRY_CODES: Final = frozenset({Code.NOT_LEADER, Code.BUSY, Code.SHUTTING_DOWN})
 
 
 class StaleRead(NamedTuple):
-    """An answer.
+    """The response to a stale read.
 
     Attributes:
-        age_s: how old the state was at most, about; None if the replica cannot tell, or for an error.
+        age_s: an approximate upper bound on the age of the state. None if the replica cannot tell, or if the
+            response is an error.
     """
 
     code: int
@@ -30,7 +32,7 @@ class StaleRead(NamedTuple):
 
 
 async def stale_read(client: Client, operation: Operation[Any], deadline: Deadline) -> StaleRead:
-    """Make a read at any replica. Raises CallTimeout."""
+    """Execute a read on any replica. Raises CallTimeout."""
     code, payload = await request_any_replica(client, deadline, "look", operation)
     if code:
         return StaleRead(code, payload)
@@ -41,7 +43,7 @@ async def stale_read(client: Client, operation: Operation[Any], deadline: Deadli
 async def request_any_replica(
     client: Client, deadline: Deadline, request: str, *arguments: Any
 ) -> tuple[int, Any]:
-    """Make a request that every replica answers, until one does. Raises CallTimeout."""
+    """Send a request that any replica may serve, and retry until one responds. Raises CallTimeout."""
     while True:
         task = await client.request_from_follower(request, *arguments)
         await asyncio.wait({task}, timeout=deadline.left_s())

@@ -1,4 +1,4 @@
-"""The states of a client as its listeners see them."""
+"""The client states that are reported to listeners."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from raftcoord.protocol.public import public
 
 @public("raftcoord")
 class ClientState(Enum):
-    """Whether a client has a session and a connection.
+    """The state of a client's session and connection.
 
     Attributes:
-        NEW: there was no session yet.
-        CONNECTED: the client has a session, and is connected to the leader.
-        SUSPENDED: there is no connection. The session and its locks may still be alive.
-        LOST: the session has ended: it expired, or the client was closed.
+        NEW: the client has not opened a session yet.
+        CONNECTED: the client has a session and is connected to the leader.
+        SUSPENDED: the client is disconnected. The session and its locks may still be valid.
+        LOST: the session has ended, because it expired or the client was closed.
     """
 
     NEW = "new"

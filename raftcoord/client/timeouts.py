@@ -1,4 +1,4 @@
-"""Durations as users write them: seconds, `timedelta`, or text such as "200ms".
+"""Parses timeouts and other durations: seconds, a `timedelta`, or a string such as "200ms".
 
 Pure: nothing here reads a clock.
 """
@@ -19,7 +19,7 @@ Timeout: TypeAlias = float | int | str | datetime.timedelta | None
 
 _DURATION_PATTERN: Final = re.compile(r"\s*([0-9]*\.?[0-9]+(?:e[+-]?[0-9]+)?)\s*([a-zµ]*)\s*", re.IGNORECASE)
 _TIMEOUT_HINT: Final = (
-    ": 0 does not wait, and None waits for ever"  # true of timeouts, and not of other durations
+    ": 0 does not wait, and None waits indefinitely"  # applies only to timeouts, not to other durations
 )
 _SECONDS_BY_UNIT: Final[dict[str, float]] = {
     "": 1.0,
@@ -44,11 +44,11 @@ _SECONDS_BY_UNIT: Final[dict[str, float]] = {
 
 
 def parse_timeout(timeout: Timeout) -> float | None:
-    """Return a duration in seconds; None (for ever) stays None, and so does infinity.
+    """Convert a timeout to seconds. Return None, meaning no timeout, for None and for infinity.
 
     Raises:
-        TypeError: it is of another type.
-        ValueError: it is negative, not a number, or a text that cannot be read.
+        TypeError: the type is not supported.
+        ValueError: the timeout is negative, NaN or a malformed string.
     """
     if timeout is None:
         return None
@@ -67,17 +67,17 @@ def parse_timeout(timeout: Timeout) -> float | None:
 
 
 def check_blocking(blocking: bool, timeout: Timeout) -> None:
-    """Check the first argument of `acquire`, which many take for the timeout.
+    """Validate the `blocking` argument of `acquire`, which is easily mistaken for the timeout.
 
     Raises:
-        TypeError: it is neither a bool nor 0 or 1.
-        ValueError: it does not wait, and there is a timeout.
+        TypeError: `blocking` is not a bool, 0 or 1.
+        ValueError: a timeout is given although `blocking` is false.
     """
     if type(blocking) not in (bool, int) or blocking not in (0, 1):
-        suggestion = f"timeout={blocking!r:.50}" if _is_timeout(blocking) else "timeout=… for a time"
-        raise TypeError(f"blocking is True or False, not {blocking!r:.50}: write {suggestion}")
+        suggestion = f"timeout={blocking!r:.50}" if _is_timeout(blocking) else "timeout=… to limit the wait"
+        raise TypeError(f"blocking must be True or False, not {blocking!r:.50}: use {suggestion}")
     if not blocking and parse_timeout(timeout) is not None:
-        raise ValueError("blocking=False does not wait, so it takes no timeout")
+        raise ValueError("cannot specify a timeout with blocking=False")
 
 
 def _is_timeout(value: Any) -> bool:
@@ -88,18 +88,18 @@ def _is_timeout(value: Any) -> bool:
 
 
 def parse_duration(duration: Timeout, *, what: str) -> float:
-    """Return a finite duration in seconds. Raises TypeError or ValueError, which name `what` it is."""
+    """Convert a positive, finite duration to seconds. Raises TypeError or ValueError, which name `what`."""
     try:
         seconds = parse_timeout(duration)
     except (TypeError, ValueError) as error:
         raise type(error)(f"{what}: {str(error).removesuffix(_TIMEOUT_HINT)}") from None
     if seconds is None or seconds == 0:
-        raise ValueError(f"{what} must be a finite duration above 0, not {duration!r}")
+        raise ValueError(f"{what} must be a finite duration greater than 0, not {duration!r}")
     return seconds
 
 
 def parse_duration_ms(duration: Timeout, *, what: str) -> int:
-    """Return a duration in whole milliseconds, at least one. Raises TypeError or ValueError."""
+    """Convert a positive duration to milliseconds, rounding up. Raises TypeError or ValueError."""
     milliseconds = math.ceil(parse_duration(duration, what=what) * 1000)
     if milliseconds > TTL_MS_MAX:
         raise ValueError(f"{what} must be at most {TTL_MS_MAX // 1000} s, not {duration!r}")
@@ -107,7 +107,7 @@ def parse_duration_ms(duration: Timeout, *, what: str) -> int:
 
 
 def parse_delay_ms(delay: Timeout, *, what: str) -> int:
-    """Return a duration in whole milliseconds, which may be 0. Raises TypeError or ValueError."""
+    """Convert a duration, which may be 0, to milliseconds, rounding up. Raises TypeError or ValueError."""
     with contextlib.suppress(TypeError, ValueError):
         if parse_timeout(delay) == 0:
             return 0
@@ -118,5 +118,5 @@ def _parse_text(text: str) -> float:
     match = _DURATION_PATTERN.fullmatch(text)
     unit = _SECONDS_BY_UNIT.get(match[2].lower()) if match else None
     if match is None or unit is None:
-        raise ValueError(f"{text!r} is not a duration; write for example '200ms', '10s' or '2m'")
+        raise ValueError(f"{text!r} is not a duration; expected a value such as '200ms', '10s' or '2m'")
     return float(match[1]) * unit

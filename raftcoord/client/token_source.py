@@ -1,9 +1,10 @@
-"""Where a client finds its token: given by the program, or in the environment.
+"""Loads a client's access token from an argument, an environment variable or a file.
 
 Invariants:
-  1. The token is read anew for each connection, so that a rotated one is used without a restart.
-  2. It is in no repr, log or pickle: an unpickled client takes the token of its own environment.
-  3. A token is taken as people save it: from any editor, in quotes, or as the line that sets the variable.
+  1. The token is reloaded for each connection, so rotating it needs no restart.
+  2. The token never appears in a repr, log or pickle. An unpickled client uses the token in its own
+     environment.
+  3. Parsing is lenient: the token may be saved by any editor, be quoted, or be part of a variable assignment.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ _STRIP_CHARS: Final = " \t\r\n\ufeff\u200b\xa0;\"'`\u201c\u201d\u201e\u2018\u201
 
 
 class TokenSource:
-    """Finds the token of one client.
+    """Supplies the credential of one client.
 
     Args:
-        token: its text; None to look into the environment, and "" for no token at all.
-        environment: where to look; an empty one for a cluster that this program has started itself.
+        token: the token. None reads it from the environment, and "" means no token.
+        environment: the environment to read. Pass an empty mapping for a cluster that this process started.
 
     Raises:
-        ValueError: the text is no token.
+        ValueError: the token is malformed.
     """
 
     def __init__(self, token: str | None = None, *, environment: Mapping[str, str] = os.environ) -> None:
@@ -45,21 +46,21 @@ class TokenSource:
 
     @classmethod
     def of_secret(cls, secret: str) -> TokenSource:
-        """Return the source for an administrator who knows the `secret` of the replicas."""
+        """Return a source that authenticates as an administrator, with the cluster secret."""
         source = cls()
         source._given = Credential(SECRET_PRINCIPAL, secret.encode())
         return source
 
     @property
     def is_given(self) -> bool:
-        """Whether the program has named a token."""
+        """Whether the credential was passed explicitly."""
         return self._given is not None
 
     def find(self) -> Credential | None:
-        """Return what to prove now; None if there is no token.
+        """Return the current credential, or None if no token is configured.
 
         Raises:
-            ValueError: what is there is no token, or cannot be read.
+            ValueError: the configured token is malformed or cannot be read.
         """
         if self._given is not None:
             return self._given
@@ -70,7 +71,7 @@ class TokenSource:
         return _parse_from_source(redact_tokens(path), _read_token_file(path)) if path else None
 
     def problem(self) -> str:
-        """Return why there is no token to prove although one was named; "" if all is well."""
+        """Return why the configured token is unusable, or "" if it is valid or none is configured."""
         try:
             self.find()
         except ValueError as error:
@@ -83,9 +84,11 @@ def _read_token_file(path: str) -> str:
         with open(path, "rb") as file:
             return decode_text(file.read(_TOKEN_BYTES_MAX))
     except OSError as error:
-        raise ValueError(f"cannot read the token in {redact_tokens(repr(path))}: {error.strerror}") from None
+        raise ValueError(
+            f"cannot read the token file {redact_tokens(repr(path))}: {error.strerror}"
+        ) from None
     except ValueError as error:
-        raise ValueError(f"{path!r} has no token: it {error}") from None
+        raise ValueError(f"cannot read a token from {path!r}: the file {error}") from None
 
 
 def _parse_from_source(source: str, text: str) -> Credential:
@@ -97,15 +100,15 @@ def _parse_from_source(source: str, text: str) -> Credential:
 
 def _parse(text: str) -> Credential:
     if not isinstance(text, str):
-        raise TypeError(f"a token is a str, not {type(text).__qualname__}")
+        raise TypeError(f"token must be a str, not {type(text).__qualname__}")
     token = Token.parse(_strip_token(text))
     return Credential(token.name, token.secret)
 
 
 def _strip_token(text: str) -> str:
-    """Return a token without what people put around it; comments and empty lines do not count."""
+    """Strip quotes, comments, blank lines and a variable assignment from around a token."""
     lines = [line.partition("#")[0].strip(_STRIP_CHARS) for line in text.splitlines()]
     lines = [line for line in lines if line]
-    if len(lines) > 1:  # a file with several settings
+    if len(lines) > 1:  # an env file with several variables
         lines = [line for line in lines if _SETTING.match(line)] or lines
     return _SETTING.sub("", lines[0], count=1).strip(_STRIP_CHARS) if len(lines) == 1 else text

@@ -1,4 +1,4 @@
-"""What the asyncio objects that hold values have in common: the user may name the type of the values."""
+"""The base class of asyncio handles whose values can have a declared type."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from raftcoord.protocol.values import Name
 
 
 class TypedHandle(Handle, Generic[T]):
-    """One named object in the store whose values have a type.
+    """A reference to one named object in the cluster, whose values can have a declared type.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        type: the type of the values; None takes all that can be stored.
+        name: a str, int, bytes or a tuple of these. None generates a random name.
+        client: the client to use. None uses the current client.
+        type: the value type. None accepts every serializable value.
     """
 
     def __init__(
@@ -33,12 +33,13 @@ class TypedHandle(Handle, Generic[T]):
         self._pack: Callable[[T], bytes]
         self._unpack: Callable[[bytes], T]
         self._pack, self._unpack = converters(type, self._what)
-        self._unpack_now = self._unpack  # also after `detach_converters`
+        self._unpack_now = self._unpack  # not affected by `detach_converters`
 
     def detach_converters(self) -> tuple[Callable[[T], bytes], Callable[[bytes], T]] | None:
-        """Take and return values as `Stored` from now on, and return how to convert them.
+        """Switch the handle to raw `Stored` values, and return the pack and unpack functions for the caller
+        to use.
 
-        Returns None, and changes nothing, if the user has named no type: then no code of the user runs.
+        If no type was declared, conversion runs no user code: change nothing and return None.
         """
         if self._type is None:
             return None

@@ -1,13 +1,13 @@
-"""Values of a type that the user names: `Variable("limit", type=int)`, `Queue("jobs", type=Job)`.
+"""Serialization of typed values: `Variable("limit", type=int)`, `Queue("jobs", type=Job)`.
 
-Dataclasses, enums, named tuples and `msgspec.Struct` are stored as dicts, lists and plain values, so programs
-that name no type can read them.
+Dataclasses, enums, named tuples and `msgspec.Struct` instances are stored as dicts, lists and plain values,
+so untyped handles can read them too.
 
 Invariants:
-  1. A value comes back equal and of the same type, or of the named one of which it is a kind. If it could
-     not, it is refused before anything is sent.
-  2. What is read has the named type, or `WrongType` is raised.
-  3. An object without a type does exactly what `pack_value` and `unpack_value` do.
+  1. A value round-trips: it is read back equal, with the same type or with the declared type that it is a
+     subtype of. Any other value is rejected before it is sent.
+  2. A read returns a value of the declared type, or raises `WrongType`.
+  3. An untyped handle behaves exactly like `pack_value` and `unpack_value`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftcoord.protocol.errors import RaftcoordError, WrongType
 from raftcoord.protocol.value_subclasses import to_base_type
 from raftcoord.protocol.values import pack_value, unpack_value
 
-if TYPE_CHECKING:  # Python 3.13 has defaults of type variables; type checkers know them in all versions
+if TYPE_CHECKING:  # TypeVar defaults need Python 3.13 at run time, but type checkers always support them
     from typing_extensions import TypeVar
 
     T = TypeVar("T", default=Any)
@@ -36,9 +36,9 @@ else:
 
     T = TypeVar("T")
 
-D = TypeVar("D")  # a default
+D = TypeVar("D")  # the type of a default value
 
-_STORABLE: Final = (  # besides what JSON has
+_STORABLE: Final = (  # in addition to the JSON types
     *(bytes, datetime.datetime, datetime.date, datetime.time, datetime.timedelta),
     *(uuid.UUID, decimal.Decimal),
 )
@@ -46,14 +46,14 @@ _PLAIN: Final = frozenset({type(None), bool, int, float, str, *_STORABLE})
 
 
 def converters(kind: Any, what: str) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """Return how to pack and how to unpack the values of an object.
+    """Return the pack and unpack functions for an object's values.
 
     Args:
-        kind: the type that the user named; None for none.
-        what: the object, for errors.
+        kind: the declared type, or None.
+        what: the object's kind and name, for error messages.
 
     Raises:
-        TypeError: values of this type cannot be read.
+        TypeError: the type is not supported.
     """
     if kind is None:
         return pack_value, unpack_value
@@ -62,13 +62,13 @@ def converters(kind: Any, what: str) -> tuple[Callable[[Any], bytes], Callable[[
 
 
 class Stored(NamedTuple):
-    """A value as it is stored. Whoever has it converts it."""
+    """A serialized value. Its receiver is responsible for unpacking it."""
 
     blob: bytes
 
 
 def unpack_item(unpack: Callable[[bytes], T], blob: bytes) -> T:
-    """Return an item that has left its queue. If it cannot be read, `WrongType.value` has it."""
+    """Unpack a dequeued item. On failure, `WrongType.value` holds the item, so that it is not lost."""
     try:
         return unpack_all(unpack, [blob])[0]
     except WrongType as error:
@@ -77,7 +77,7 @@ def unpack_item(unpack: Callable[[bytes], T], blob: bytes) -> T:
 
 
 def unpack_all(unpack: Callable[[bytes], T], blobs: Iterable[bytes]) -> list[T]:
-    """Return items that have left their queue. If one cannot be read, `WrongType.value` has them all."""
+    """Unpack dequeued items. If any fails, `WrongType.value` holds all items, so that none is lost."""
     blobs = list(blobs)
     try:
         return [unpack(blob) for blob in blobs]
@@ -88,7 +88,7 @@ def unpack_all(unpack: Callable[[bytes], T], blobs: Iterable[bytes]) -> list[T]:
 
 
 def plain_or_packed(blob: bytes) -> Any:
-    """Return the value in a blob; the blob itself if this release does not know its type."""
+    """Unpack a value without a type. Return the raw bytes if this release cannot decode them."""
     try:
         return unpack_value(blob)
     except RaftcoordError:
@@ -96,7 +96,7 @@ def plain_or_packed(blob: bytes) -> Any:
 
 
 class _TypedCodec:
-    """How values of one type are stored."""
+    """Packs and unpacks the values of one declared type."""
 
     def __init__(self, kind: Any, what: str) -> None:
         self._kind = kind
@@ -104,50 +104,55 @@ class _TypedCodec:
         try:
             self._convert(None)
         except msgspec.ValidationError:
-            pass  # None is not of this type
+            pass  # the type is supported; None is just not a valid value
         except TypeError as error:
-            raise TypeError(f"{what}: cannot read values of type={_type_name(kind)}: {error}") from None
+            raise TypeError(f"{what}: type={_type_name(kind)} is not supported: {error}") from None
 
     def _convert(self, plain: Any) -> Any:
         return msgspec.convert(plain, self._kind, builtin_types=_STORABLE)
 
     def pack(self, value: Any) -> bytes:
-        """Return a value as a blob. Raises TypeError, besides what `pack_value` does."""
+        """Serialize a value. Raises TypeError if it does not round-trip, and the errors of `pack_value`."""
         try:
             plain = _to_plain(value)
         except RecursionError:
-            raise ValueError("value is nested too deep") from None
+            raise ValueError("value is nested too deeply") from None
         blob = pack_value(plain)
         try:
             decoded = self._convert(plain)
         except msgspec.ValidationError as error:
             raise self._mismatch_error(value, str(error)) from None
         if not _is_same(value, decoded):
-            raise self._mismatch_error(value, f"{value!r:.200} would come back as {decoded!r:.200}")
+            raise self._mismatch_error(value, f"{value!r:.200} would be read back as {decoded!r:.200}")
         return blob
 
     def _mismatch_error(self, value: Any, reason: str) -> TypeError:
-        """Return the error for a value that does not fit. Two classes of one name would look alike there."""
+        """Return the error for a value of the wrong type. It points out distinct classes with the same
+        name.
+        """
         named = {item.__qualname__: item for item in _classes_named_by(self._kind)}
         for given in _classes_in(value):
             other = named.get(given.__qualname__, given)
             if given is other:
                 continue
-            reason = f"the value has a {_full_name(given)}, not a {_full_name(other)}"
+            reason = f"the value contains a {_full_name(given)}, not a {_full_name(other)}"
             if _full_name(given) == _full_name(other):
                 reason = (
-                    f"the value has another class {_type_name(given)}. The code that defines it ran again, as a "
-                    f"cell of a notebook does: create the {self._what.split()[0]} again, too"
+                    f"the value uses a different class named {_type_name(given)}. The class was "
+                    "redefined, for example by rerunning a notebook cell: create the "
+                    f"{self._what.split()[0]} again, too"
                 )
         return TypeError(f"{self._what} has type={_type_name(self._kind)}: {reason}")
 
     def unpack(self, blob: bytes) -> Any:
-        """Return the value in a blob. Raises WrongType, besides what `unpack_value` does."""
+        """Deserialize a value. Raises WrongType if it does not match the type, and the errors of
+        `unpack_value`.
+        """
         plain = unpack_value(blob)
         try:
             return self._convert(plain)
-        except Exception as error:  # also of the user's own `__post_init__`
-            text = f"{self._what} has type={_type_name(self._kind)}, and holds {plain!r:.200}: {error}"
+        except Exception as error:  # includes errors from the user's `__post_init__`
+            text = f"{self._what} has type={_type_name(self._kind)}, but contains {plain!r:.200}: {error}"
             wrong_type = WrongType(text)
             wrong_type.value = plain
             raise wrong_type from None
@@ -164,7 +169,7 @@ def _full_name(kind: type) -> str:
 
 
 def _classes_in(value: Any) -> set[type]:
-    """Return the classes of a value and of all that it contains."""
+    """Return the classes of a value and of everything nested in it."""
     classes, pending = set(), [value]
     while pending:
         item = pending.pop()
@@ -178,20 +183,22 @@ def _classes_in(value: Any) -> set[type]:
 
 
 def _classes_named_by(kind: Any) -> set[type]:
-    """Return the classes in a type, such as `Job` in `list[Job]`, and those of their members."""
+    """Return the classes that a type mentions, such as `Job` in `list[Job]`, including its field types."""
     classes, pending = set(), [kind]
     while pending:
         item = pending.pop()
         pending += get_args(item)
         if isinstance(item, type) and item not in classes:
             classes.add(item)
-            with contextlib.suppress(Exception):  # names that cannot be resolved
+            with contextlib.suppress(Exception):  # unresolvable forward references
                 pending += get_type_hints(item).values()
     return classes
 
 
 def _fields_by_name(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a dataclass or Struct by their names in the store; None for others."""
+    """Return the fields of a dataclass or Struct, keyed by their stored names. Return None for other
+    values.
+    """
     if isinstance(value, msgspec.Struct):
         names = zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True)
         return {stored: getattr(value, name) for stored, name in names}
@@ -201,7 +208,7 @@ def _fields_by_name(value: Any) -> dict[str, Any] | None:
 
 
 def _to_plain(value: Any) -> Any:
-    """Return a value in terms of what can be stored; what it does not know stays as it is."""
+    """Convert a value to serializable built-in types. Values of unknown types are returned unchanged."""
     kind = type(value)
     if kind in _PLAIN:
         return value
@@ -228,7 +235,7 @@ def _to_plain(value: Any) -> Any:
 
 
 def _is_same(value: Any, decoded: Any) -> bool:
-    """Whether a value came back equal and of the same type, all the way down."""
+    """Whether `decoded` equals `value` and has the same types, recursively."""
     kind = type(value)
     if kind is not type(decoded):
         plain = to_base_type(value)

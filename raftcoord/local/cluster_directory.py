@@ -1,11 +1,12 @@
-"""The folder of a LocalCluster: its lock, and the settings that later runs need.
+"""The directory of a `LocalCluster`: its lock file, and the settings that persist between runs.
 
 Invariants:
-  1. A given folder is used by one cluster at a time: an exclusive lock on a file in it, which the reaper
-     shares, so that it is free only when the replicas of a killed owner have ended as well.
-  2. The secret and the ports are written before the first replica starts, atomically, and readable by
-     the owner's user only.
-  3. While the owner lives, systemd does not clean the folder, and the replicas end with their owner.
+  1. Only one cluster at a time uses a persistent directory, enforced by an exclusive file lock. The reaper
+     shares the lock, so if the owner is killed, the lock is held until its replicas have exited too.
+  2. The secret and the ports are written atomically before the first replica starts, and only the owning user
+     can read them.
+  3. While the owner is alive, systemd-tmpfiles does not clean the directory. The replicas exit with their
+     owner.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ _SETTINGS_NAME = "cluster.json"
 
 
 class DirectoryError(Exception):
-    """The folder cannot be used; the text is one line that says why."""
+    """The directory cannot be used. The message says why, in one line."""
 
 
 class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings that a restarted cluster must keep. Ports are of 127.0.0.1, one for each replica."""
+    """The settings that a restarted cluster must reuse. The lists have one loopback port per replica."""
 
     secret: str
     client_ports: list[int]
@@ -40,11 +41,11 @@ class ClusterSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 
 class ClusterDirectory:
-    """A folder to keep data in, or a temporary one.
+    """The persistent or temporary directory that holds a local cluster's data.
 
     Args:
-        data_dir: the folder, made if missing. None for a temporary one, which `create` makes later, so that
-            its reaper can start first.
+        data_dir: the directory, which is created if it is missing. None selects a temporary directory, which
+            `create` makes later, so that the reaper can start first.
     """
 
     def __init__(self, data_dir: str | os.PathLike[str] | None) -> None:
@@ -57,35 +58,35 @@ class ClusterDirectory:
 
     @property
     def lock_descriptor(self) -> int | None:
-        """The descriptor that holds the lock, for the reaper to share; None for a temporary folder."""
+        """The descriptor that holds the lock, to share with the reaper. None for a temporary directory."""
         return None if self._lock_descriptor < 0 else self._lock_descriptor
 
     def claim(self) -> None:
-        """Make and lock a kept folder. Raises FolderError."""
+        """Create and lock the directory, if it is persistent. Raises DirectoryError."""
         if self.temporary:
             return
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._lock_descriptor = os.open(self.path / "cluster.lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
-            raise DirectoryError(f"cannot use the folder {self.path}: {error.strerror}") from None
-        # The replicas of an owner that was killed a moment ago may still be ending.
+            raise DirectoryError(f"cannot use the directory {self.path}: {error.strerror}") from None
+        # This waits, because the replicas of an owner that was just killed may still be exiting.
         if not _lock(self._lock_descriptor):
             self.close()
-            raise DirectoryError(f"another cluster uses the folder {self.path}")
+            raise DirectoryError(f"the directory {self.path} is in use by another cluster")
         self._tmpfiles_descriptor = protect_from_tmpfiles(self.path)
 
     def create(self) -> None:
-        """Make a temporary folder. Raises FolderError."""
+        """Create the directory, if it is temporary. Raises DirectoryError."""
         if self.temporary:
             try:
                 self.path.mkdir(mode=0o700)
             except OSError as error:
-                raise DirectoryError(f"cannot make the folder {self.path}: {error.strerror}") from None
+                raise DirectoryError(f"cannot create the directory {self.path}: {error.strerror}") from None
             self._tmpfiles_descriptor = protect_from_tmpfiles(self.path)
 
     def load(self) -> ClusterSettings | None:
-        """Return the settings of an earlier run, or None. Raises FolderError."""
+        """Return the settings of a previous run, or None on the first run. Raises DirectoryError."""
         path = self.path / _SETTINGS_NAME
         try:
             return msgspec.json.decode(path.read_bytes(), type=ClusterSettings)
@@ -104,7 +105,7 @@ class ClusterDirectory:
         os.replace(temp_path, path)
 
     def remove(self) -> None:
-        """Remove a temporary folder; if this fails, the reaper tries again."""
+        """Remove the directory, if it is temporary. If that fails, the reaper retries."""
         if self.temporary:
             shutil.rmtree(self.path, ignore_errors=True)
 
@@ -118,7 +119,7 @@ class ClusterDirectory:
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Write a new file that has a secret: no other user can ever read it. Raises OSError."""
+    """Write a new file that no other user can read at any point. Raises OSError."""
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "wb") as file:
@@ -126,20 +127,20 @@ def write_private(path: Path, content: bytes) -> None:
 
 
 def protect_from_tmpfiles(directory: Path) -> int:
-    """Keep systemd from cleaning a folder; return the descriptor that does so until it is closed.
+    """Protect a directory from systemd-tmpfiles until the returned descriptor is closed.
 
-    In /tmp, systemd removes each file that was not used for ten days: also old files of the log, which a
-    replica still needs. It leaves out folders that are locked, with all that is in them.
+    In /tmp, systemd deletes files that have not been used for ten days, including old log segments that a
+    replica still needs. It skips locked directories and their contents.
     """
     descriptor = -1
-    with contextlib.suppress(OSError):  # not every file system can lock a folder, and many are never cleaned
+    with contextlib.suppress(OSError):  # best effort: not every file system can lock a directory
         descriptor = os.open(directory, os.O_RDONLY)
         _lock(descriptor, shared=True)
     return descriptor
 
 
 def _lock(descriptor: int, *, shared: bool = False) -> bool:
-    """Lock what is open; return False if another process holds a lock on it for longer than LOCK_WAIT_S."""
+    """Lock an open file. Return False if another process still holds the lock after `LOCK_WAIT_S`."""
     deadline = time.monotonic() + LOCK_WAIT_S
     while not try_lock(descriptor, shared=shared):
         if time.monotonic() > deadline:

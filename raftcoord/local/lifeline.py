@@ -1,14 +1,14 @@
-"""Ends the replicas after any end of the process that owns them.
+"""Stops child processes when their owner exits, even if the owner is killed.
 
-There are two pipes, and only the owner has their write ends. Nothing is ever written to the first one: every
-replica inherits its read end and exits at end of file. The second one tells the reaper process which
-processes to kill, for replicas that cannot read the first one (paused, or still starting).
+There are two pipes, and only the owner holds their write ends. Nothing is ever written to the first: each
+replica inherits its read end and exits on EOF. The second tells the reaper process which processes to kill,
+which covers replicas that cannot read the first pipe because they are paused or still starting.
 
 Invariants:
-  1. No other process holds a write end: they are close-on-exec, and a forked child closes them at once.
-     Otherwise a worker that the owner forked would keep the cluster running after the owner's end.
-  2. The reaper knows every process before it runs its command (`watched.py`).
-  3. The reaper runs before the folder exists, so that the folder is removed in any case.
+  1. No other process holds a write end: they are close-on-exec, and a forked child closes them immediately.
+     Otherwise a forked worker would keep the cluster running after the owner has exited.
+  2. Each process registers with the reaper before it runs its command (`watched.py`).
+  3. The reaper starts before the temporary directory is created, so the directory is always removed.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ _open_lifelines: weakref.WeakSet[Lifeline] = weakref.WeakSet()
 
 
 class Lifeline:
-    """The two pipes and the reaper of one cluster.
+    """The two pipes and the reaper process of one cluster.
 
     Args:
-        folder: the reaper removes it at the end; None for none.
-        share: a descriptor that the reaper keeps open until its end, e.g. a lock.
+        directory: a directory for the reaper to remove at the end, or None.
+        shared_fd: a descriptor, such as a lock, that the reaper keeps open until it exits.
     """
 
     def __init__(self, directory: Path | None, *, shared_fd: int | None = None) -> None:
-        # A fork between making a pipe and registering it would leave a copy in the child.
+        # A fork between creating a pipe and registering it would leak the write end into the child.
         with _fork_lock:
             self.read_end, self._write_end = os.pipe()
             commands, self._commands = os.pipe()
@@ -66,22 +66,22 @@ class Lifeline:
     def start(
         self, command: Sequence[str], *, pass_fds: Sequence[int] = (), **options: Any
     ) -> subprocess.Popen[Any]:
-        """Start a command that never outlives the owner, even if that is killed.
+        """Start a command that never outlives the owner, even if the owner is killed.
 
-        A command that cannot be run ends with 126 or 127, as in a shell, and says so on standard error.
+        As in a shell, a command that cannot be run prints an error and exits with code 126 or 127.
 
         Args:
-            options: as for `subprocess.Popen`.
+            options: passed to `subprocess.Popen`.
         """
         starter = [sys.executable, "-I", "-S", str(_WATCHED), str(self._commands)]
         return subprocess.Popen([*starter, *command], pass_fds=(*pass_fds, self._commands), **options)
 
     def forget(self, pid: int) -> None:
-        """Tell the reaper that a process has ended."""
+        """Tell the reaper that a process has exited."""
         self._notify_reaper(f"-{pid}\n")
 
     def close(self) -> None:
-        """End the remaining processes, remove the folder, and return when that is done."""
+        """Kill the remaining processes and remove the directory, and wait until the reaper has finished."""
         self._close_pipes()
         try:
             self._reaper.wait(_REAPER_END_WAIT_S)
@@ -90,13 +90,13 @@ class Lifeline:
             self._reaper.wait()
 
     def abandon(self) -> None:
-        """Drop the pipes in a forked child: the cluster belongs to the parent."""
+        """Close the pipes in a forked child, since the cluster belongs to the parent."""
         self._close_pipes()
-        self._reaper.returncode = 0  # not a child of this process; keeps Popen from complaining
+        self._reaper.returncode = 0  # not our child; suppresses Popen's ResourceWarning
 
     def _notify_reaper(self, line: str) -> None:
         try:
-            os.write(self._commands, line.encode())  # below PIPE_BUF, so never half a line
+            os.write(self._commands, line.encode())  # atomic, since it is shorter than PIPE_BUF
         except BrokenPipeError:
             # The reaper was killed. The replicas still watch their own pipe.
             logger.warning("reaper_gone pid=%d", self._reaper.pid)

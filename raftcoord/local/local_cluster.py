@@ -1,12 +1,12 @@
-"""A cluster on this machine: real replica processes on loopback, for users, demos and tests.
+"""A local cluster of real replica processes on loopback, for development, demos and tests.
 
-This module starts processes, sends them signals and asks for their status. `replica_process.py` runs one
-process; `lifeline.py` cleans up after a killed owner.
+This module starts the processes, signals them and polls their status. `replica_process.py` manages a single
+process, and `lifeline.py` cleans up if the owner is killed.
 
 Invariants:
-  1. After `close`, and after any end of the owner, no process, port or temporary folder remains.
-  2. A replica keeps its ports and its data over `kill`, `stop` and `restart`.
-  3. A process that is forked from the owner cannot control the cluster: `close` does nothing there.
+  1. No process, port or temporary directory remains after `close`, or after the owner exits in any way.
+  2. A replica keeps its ports and data across `kill`, `stop` and `restart`.
+  3. A forked child of the owner cannot control the cluster, and `close` does nothing there.
 """
 
 from __future__ import annotations
@@ -50,28 +50,29 @@ _clusters: set[LocalCluster] = set()
 
 @public("raftcoord")
 class LocalClusterError(RuntimeError):
-    """A replica did not start or ended by itself, or the cluster cannot be used in this way.
+    """A local replica failed to start or exited unexpectedly, or the cluster cannot be used this way.
 
-    Cause: The text says why, and has the last lines of the replica's log.
+    Cause: The message gives the reason, and the last lines of the replica's log.
 
-    Cure: Do what the text says, and make a new `LocalCluster`.
+    Cure: Fix the reported problem, and create a new `LocalCluster`.
     """
 
 
 @public("raftcoord")
 class LocalCluster:
-    """Replica processes on 127.0.0.1 that form one cluster; the constructor returns when it serves.
+    """A cluster of replica processes on 127.0.0.1. The constructor returns once the cluster is ready.
 
     Args:
-        replicas: how many; an odd number from 1 to 9 makes sense.
-        data_dir: the folder that keeps the data between runs; None for a temporary one.
-        port: the client port of the first replica, the others follow; 0 for any.
-        port_preferred: the same, but other ports do as well if these are in use; kept data has its own.
-        options: settings of the server for every replica, e.g. `heartbeat_ms=50`.
+        replicas: the number of replicas, from 1 to 9. An odd number is recommended.
+        data_dir: a directory in which data persists between runs. None uses a temporary directory.
+        port: the client port of the first replica; the others use the following ports. 0 picks free ports.
+        port_preferred: like `port`, but falls back to free ports if these are in use. An existing `data_dir`
+            reuses its previous ports instead.
+        options: server settings for every replica, for example `heartbeat_ms=50`.
 
     Raises:
-        LocalClusterError: the cluster did not start; the message ends with the log of the replica.
-        TypeError, ValueError: an argument is wrong.
+        LocalClusterError: the cluster did not start. The message ends with the replica's log.
+        TypeError, ValueError: an argument is invalid.
     """
 
     def __init__(
@@ -85,9 +86,9 @@ class LocalCluster:
     ) -> None:
         _reject_on_windows()
         if not 1 <= replicas <= REPLICAS_MAX:
-            raise ValueError(f"replicas must be from 1 to {REPLICAS_MAX}, not {replicas}")
+            raise ValueError(f"replicas must be between 1 and {REPLICAS_MAX}, not {replicas}")
         if reserved := _RESERVED_SETTINGS & options.keys():
-            raise TypeError(f"LocalCluster chooses {', '.join(sorted(reserved))} itself: leave it out")
+            raise TypeError(f"cannot set {', '.join(sorted(reserved))}: managed by LocalCluster")
         self._count = replicas
         self._closed = False
         self._lock = threading.RLock()
@@ -124,29 +125,29 @@ class LocalCluster:
 
     @property
     def addresses(self) -> list[str]:
-        """The client address "host:port" of every replica, by index."""
+        """The client address ("host:port") of each replica, by index."""
         return [port.address for port in self._client_ports]
 
     @property
     def address(self) -> str:
-        """All client addresses, separated by commas, for `Client`."""
+        """All client addresses as a comma-separated string, to pass to `Client`."""
         return ",".join(self.addresses)
 
     @property
     def secret(self) -> str:
-        """What the replicas share. `Admin(cluster.address, secret=cluster.secret)` may do everything."""
+        """The cluster secret. `Admin(cluster.address, secret=cluster.secret)` has full permissions."""
         return self._secret
 
     def state(self, index: int) -> ProcessState:
-        """Return whether the process of a replica is running, paused or down."""
+        """Return whether a replica's process is running, paused or down."""
         return self._process(index).state
 
     def pid(self, index: int) -> int | None:
-        """Return the process id of a replica, None while it is down."""
+        """Return a replica's process id, or None while it is down."""
         return self._process(index).pid
 
     def exit_code(self, index: int) -> int | None:
-        """Return the exit code of a replica that ended by itself (negative: a signal), else None."""
+        """Return the exit code of a replica that exited on its own, otherwise None. -N means signal N."""
         return self._process(index).exit_code
 
     def logs(self, index: int, lines: int = 50) -> str:
@@ -154,11 +155,13 @@ class LocalCluster:
         return self._process(index).log_tail(lines)
 
     def status(self, index: int, timeout: float = OBSERVE_TIMEOUT_S) -> dict[str, Any]:
-        """Return the status of one replica. Raises ObserveError (an OSError) if it does not answer."""
+        """Return a replica's status. Raises ObserveError (an OSError) if the replica does not respond."""
         self._process(index)
         status = self._fetch_status(index, timeout)
         if status.get("peer_address") != self._peer_ports[index].address:
-            raise ObserveError(f"{self.addresses[index]}: a replica of another cluster answers there")
+            raise ObserveError(
+                f"{self.addresses[index]}: the replica at this address belongs to another cluster"
+            )
         return status
 
     def _fetch_status(self, index: int, timeout: float) -> dict[str, Any]:
@@ -167,36 +170,36 @@ class LocalCluster:
         except RequestRefused as refusal:
             if refusal.code != Code.UNAUTHENTICATED:
                 raise
-        credential = Credential(SECRET_PRINCIPAL, self._secret.encode())  # the cluster has tokens
+        credential = Credential(SECRET_PRINCIPAL, self._secret.encode())  # authentication is enforced
         return fetch_status(self.addresses[index], timeout, credential=credential)
 
     def statuses(self) -> dict[int, dict[str, Any]]:
-        """Return the status of every running replica that answers."""
+        """Return the status of every running replica that responds, by index."""
         return dict(self._iter_statuses())
 
     def leader(self, timeout: float = 10.0) -> int:
-        """Return the index of the replica that leads and serves; wait up to `timeout` seconds for one.
+        """Return the index of the leader, waiting up to `timeout` seconds for one that is ready to serve.
 
         Raises:
-            LocalClusterError: that timed out.
+            LocalClusterError: there was no leader in time.
         """
         return self._poll(lambda: find_leader(self.statuses()), timeout, "no leader")
 
     def wait_ready(self, timeout: float = READY_WAIT_S) -> None:
-        """Wait until one replica leads and every running one follows it.
+        """Wait until there is a leader and every running replica follows it.
 
         Raises:
-            LocalClusterError: that took longer than `timeout` seconds, or a replica ended by itself.
+            LocalClusterError: that took longer than `timeout` seconds, or a replica exited unexpectedly.
         """
         self._poll(self._agreed_leader, timeout, "not ready")
 
     def kill(self, index: int) -> None:
-        """Kill a replica (SIGKILL), and return when it has ended. Its data stays."""
+        """Kill a replica with SIGKILL, and wait for it to exit. Its data is kept."""
         with self._lock:
             self._process(index).kill()
 
     def stop(self, index: int, timeout: float = STOP_WAIT_S) -> None:
-        """Ask a replica to stop (SIGTERM), and return when it has ended; kill it after `timeout` seconds."""
+        """Stop a replica with SIGTERM, and wait for it to exit. Kill it after `timeout` seconds."""
         with self._lock:
             process = self._process(index)
             process.terminate()
@@ -204,35 +207,35 @@ class LocalCluster:
                 logger.warning("replica_killed name=%s stop_timeout_s=%g", process.name, timeout)
 
     def pause(self, index: int) -> None:
-        """Pause a replica (SIGSTOP) until `resume`; its connections stay open and silent."""
+        """Pause a replica with SIGSTOP until `resume`. Its connections stay open, but it does not respond."""
         with self._lock:
             self._process(index).pause()
 
     def resume(self, index: int) -> None:
-        """Resume a paused replica (SIGCONT)."""
+        """Resume a paused replica with SIGCONT."""
         with self._lock:
             self._process(index).resume()
 
     def restart(self, index: int, *, wait: bool = True) -> None:
-        """Start a replica again on its data and ports; stop it first if it runs.
+        """Restart a replica with the same data and ports. If it is running, stop it first.
 
         Args:
-            wait: whether to return only when it answers.
+            wait: whether to wait until the replica responds.
 
         Raises:
-            LocalClusterError: it ended by itself or does not answer.
+            LocalClusterError: the replica exited unexpectedly, or did not respond in time.
         """
         with self._lock:
             self.stop(index)
             self._process(index).start()
         if wait:
-            self._poll(lambda: self._try_status(index), READY_WAIT_S, f"replica {index} does not answer")
+            self._poll(lambda: self._try_status(index), READY_WAIT_S, f"replica {index} did not respond")
 
     def heal(self) -> None:
-        """Resume paused replicas, restart those that are down, and wait until all follow one leader.
+        """Resume paused replicas, restart replicas that are down, and wait until all follow one leader.
 
         Raises:
-            LocalClusterError: that did not happen in time.
+            LocalClusterError: the cluster did not recover in time.
         """
         with self._lock:
             for index in range(self._count):
@@ -242,9 +245,9 @@ class LocalCluster:
         self.wait_ready()
 
     def close(self) -> None:
-        """End all replicas, and free the ports and the temporary folder. May be called more than once.
+        """Stop all replicas, release the ports and remove the temporary directory. Safe to call repeatedly.
 
-        Ctrl-C ends only the wait for replicas that stop in an orderly way: they are killed then.
+        Ctrl-C skips the graceful shutdown: the replicas are killed, and cleanup continues.
         """
         with self._lock:
             if self not in _clusters:
@@ -265,7 +268,8 @@ class LocalCluster:
         saved = None if self._directory.temporary else self._directory.load()
         if saved and len(saved.client_ports) != self._count:
             raise DirectoryError(
-                f"{self._directory.path} holds {len(saved.client_ports)} replicas, not {self._count}"
+                f"{self._directory.path} contains a cluster of {len(saved.client_ports)} replicas, "
+                f"not {self._count}"
             )
         self._secret = secret = saved.secret if saved else secrets.token_hex(16)
         any_ports = [0] * self._count
@@ -297,18 +301,18 @@ class LocalCluster:
             process.start()
 
     def _reserve(self, preferred: list[int], others: list[int]) -> list[ReservedPort]:
-        """Reserve the preferred ports, or others if one of them is in use."""
+        """Reserve the `preferred` ports, or `others` if any preferred port is in use."""
         try:
             return reserve(preferred)
         except OSError:
-            logger.info("ports_changed reason=%s", "in use by others")
+            logger.info("ports_changed reason=%s", "already in use")
             return reserve(others)
 
     def _process(self, index: int) -> ReplicaProcess:
         if self._closed:
             raise LocalClusterError("this cluster is closed, or belongs to another process")
         if not 0 <= index < self._count:
-            raise IndexError(f"there is no replica {index}: the {self._count} replicas count from 0")
+            raise IndexError(f"there is no replica {index}: valid indexes are 0 to {self._count - 1}")
         return self._processes[index]
 
     def _iter_statuses(self) -> Iterator[tuple[int, dict[str, Any]]]:
@@ -340,7 +344,7 @@ class LocalCluster:
         for index, process in enumerate(self._processes):
             if process.exit_code is not None:
                 raise LocalClusterError(
-                    f"replica {index} ended with exit code {process.exit_code}{self._tail(index)}"
+                    f"replica {index} exited with code {process.exit_code}{self._tail(index)}"
                 )
 
     def _poll(self, attempt: Callable[[], _T | None], timeout_s: float, failure: str) -> _T:
@@ -355,10 +359,10 @@ class LocalCluster:
     def _tail(self, index: int) -> str:
         process = self._processes[index]
         text = process.log_tail(LOG_TAIL_LINES) or "(nothing)"
-        return f"\n--- {process.name} is {process.state.value} and wrote last:\n{text}"
+        return f"\n--- {process.name} is {process.state.value}; end of its log:\n{text}"
 
     def _stop_processes(self) -> None:
-        # Data in a temporary folder is lost anyway; only kept data needs an orderly end.
+        # Only persistent data needs a graceful shutdown. A temporary directory is deleted anyway.
         if not self._directory.temporary:
             for process in self._processes:
                 process.terminate()
@@ -367,7 +371,9 @@ class LocalCluster:
                 process.wait_stopped(max(0.0, deadline - time.monotonic()))
 
     def _release(self) -> None:
-        """Kill what still runs and free everything. If that is interrupted, the next `close` repeats it."""
+        """Kill the remaining processes and release all resources. If interrupted, the next `close`
+        retries.
+        """
         for process in self._processes:
             process.kill()
         self._directory.remove()
@@ -392,8 +398,8 @@ class LocalCluster:
 def _reject_on_windows() -> None:
     if sys.platform == "win32":
         raise LocalClusterError(
-            "replicas run on Linux and macOS: start them there, or in WSL or Docker, and connect with "
-            "Client('HOST:PORT') or RAFTCOORD_ADDRESS"
+            "replicas run only on Linux and macOS: start them there, or in WSL or Docker, and "
+            "connect with Client('HOST:PORT') or RAFTCOORD_ADDRESS"
         )
 
 

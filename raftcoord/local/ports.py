@@ -1,15 +1,15 @@
-"""Loopback ports that stay reserved while the process that listens on them is down.
+"""Loopback port reservations, which keep a replica's ports while its process is down.
 
-If a socket is bound and does not listen, the kernel gives its port to no process that asks for any free port,
-and does not use it as a source port. A server that sets SO_REUSEADDR, as asyncio and uvloop do, can still
-listen on it. While none does, connections are refused at once.
+While a socket is bound but not listening, the kernel does not assign its port as an ephemeral or source port.
+A server that sets SO_REUSEADDR, as asyncio and uvloop do, can still listen on the port. Until one does,
+connections are refused immediately.
 
 Invariants:
-  1. The reservation never listens, so no connection can hang in its backlog.
-  2. A port stays reserved from its choice until the end of its owner; on macOS only until it is used.
-  3. On Linux, a port has one owner: as long as none listens, several sockets can be bound to it. So the owner
-     also holds a name that belongs to the port. Names without a file are known wherever the port is, to all
-     users, and end with the process.
+  1. A reservation never listens, so no connection can hang in its backlog.
+  2. A port stays reserved until its owner exits. On macOS, it is reserved only until it is used.
+  3. On Linux, a port has one owner. Several sockets can bind to a port while none listens, so the owner also
+     binds an abstract Unix socket named after the port. Such a name is visible to all users in the same
+     network namespace, and disappears with its process.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ import sys
 from collections.abc import Iterable
 
 LOOPBACK = "127.0.0.1"
-_TCP_LISTEN = "0A"  # in the tables of the kernel
+_TCP_LISTEN = "0A"  # the socket state in /proc/net/tcp
 
 
 class ReservedPort:
-    """One port of 127.0.0.1, or with 0 any free one, reserved until `close`. Raises OSError."""
+    """Reserves a port on 127.0.0.1 until `close`. Port 0 picks a free port. Raises OSError."""
 
     __slots__ = ("_lock_socket", "_socket", "port")
 
@@ -52,10 +52,10 @@ class ReservedPort:
 
 
 def _bind_lock_socket(port: int) -> socket.socket | None:
-    """Return a socket with the name that the owner of a port has; None where there are no such names.
+    """Bind the abstract Unix socket that marks ownership of `port`. Return None where that is unsupported.
 
     Raises:
-        OSError: the port has an owner.
+        OSError: the port already has an owner.
     """
     if sys.platform != "linux":
         return None
@@ -65,13 +65,15 @@ def _bind_lock_socket(port: int) -> socket.socket | None:
     except OSError as error:
         name.close()
         if error.errno != errno.EADDRINUSE:
-            return None  # the system permits no such names
+            return None  # the system does not permit abstract sockets
         raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE)) from None
     return name
 
 
 def reserve(ports: Iterable[int]) -> list[ReservedPort]:
-    """Reserve all the given ports (0 stands for any), or none. Raises OSError, which names the port."""
+    """Reserve all the given ports or none. Port 0 picks a free port. Raises an OSError that names the
+    port.
+    """
     with contextlib.ExitStack() as undo:
         reserved: list[ReservedPort] = []
         for port in ports:
@@ -79,26 +81,26 @@ def reserve(ports: Iterable[int]) -> list[ReservedPort]:
                 reserved.append(ReservedPort(port))
             except OSError as error:
                 raise OSError(
-                    error.errno, f"cannot use port {port} of {LOOPBACK}: {error.strerror}"
+                    error.errno, f"cannot use port {port} on {LOOPBACK}: {error.strerror}"
                 ) from None
             undo.callback(reserved[-1].close)
         undo.pop_all()
-        if sys.platform == "darwin":  # where no other socket can listen on a port that is bound
+        if sys.platform == "darwin":  # on macOS, a bound socket keeps others from listening on its port
             for reservation in reserved:
                 reservation.close()
         return reserved
 
 
 def listener_uids(port: int) -> set[int]:
-    """Return the ids of the users who listen on a port of this machine; empty if that is unknown."""
+    """Return the ids of the users that listen on a local port. The set is empty if that is unknown."""
     owners = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(OSError), open(table, encoding="ascii") as lines:
-            next(lines, None)  # the heading
+            next(lines, None)  # skip the header
             for line in lines:
                 _, local, _, state, _, _, _, user, *_ = line.split()
                 if state != _TCP_LISTEN:
-                    break  # the kernel lists the thousands of connections after those who listen
+                    break  # listeners come first, followed by possibly thousands of connections
                 if int(local.rpartition(":")[2], 16) == port:
                     owners.add(int(user))
     return owners

@@ -1,18 +1,18 @@
-"""The process that cleans up after a LocalCluster whose owner was killed.
+"""The reaper: a helper process that cleans up after a `LocalCluster` whose owner was killed.
 
-Run as `python reaper.py FOLDER`. Standard input is a pipe whose other end only the owner keeps open. Each
-process that the owner starts first writes `+PID`, and the owner writes `-PID` after the process has ended. At
-end of file the owner has ended. The reaper then kills the remaining processes (SIGKILL also ends a stopped
-process), and removes FOLDER unless it is "".
+Run as `python reaper.py DIRECTORY`. Standard input is a pipe whose write end only the owner keeps open. Each
+process that the owner starts first writes `+PID`, and the owner writes `-PID` after that process has exited.
+EOF means that the owner has exited. The reaper then kills the remaining processes (SIGKILL also ends a
+stopped process), and removes DIRECTORY unless it is "".
 
-Standard library only, and no import of raftcoord: it must start in milliseconds and depend on nothing.
+This script imports only the standard library, because it must start in milliseconds and depend on nothing.
 
 Invariants:
-  1. Only processes that wrote their PID are killed. No other one gets the number before the owner has seen
-     the end, or has ended itself. For what happens in that moment, the reaper remembers when each process
-     began, if there is a /proc: macOS has none. (A pidfd would say so, too. But some kernels, containers and
-     builds of Python have none, and a command would go on without its lock.)
-  2. FOLDER is removed only after these processes have ended, so that none can still write into it.
+  1. Only processes that wrote their PID are killed. A PID cannot be reused until the owner has reaped the
+     process or has exited itself. To cover that window, the reaper compares start times from /proc, which
+     macOS lacks. (A pidfd would also work, but some kernels, containers and Python builds lack it, and a
+     command would then keep running without its lock.)
+  2. DIRECTORY is removed only after these processes have exited, so that none can still write to it.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ import signal
 import sys
 import time
 
-assert sys.platform != "win32"  # which runs no replicas, and no commands under a lock
+assert sys.platform != "win32"  # Windows runs neither replicas nor commands under a lock
 
 END_WAIT_S = 10.0
-POLL_S = 0.002  # only a parent is told of the end of a process
+POLL_S = 0.002  # the reaper must poll, because only a parent is notified when a process exits
 REMOVE_TRIES = 20
 
 
 def read_proc_stat(pid: int) -> list[bytes]:
-    """Return what /proc tells about a process, from its state on; nothing if there is no /proc or process."""
+    """Return the fields of /proc/PID/stat from the state onwards, or [] without /proc or such a process."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
-            return file.read().rpartition(b")")[2].split()  # the name before may have any character
+            return file.read().rpartition(b")")[2].split()  # the preceding name may contain any character
     except OSError:
         return []
 
 
 def read_start_time(pid: int) -> bytes | None:
-    """Return when a process began, in ticks of the kernel, or b"" without /proc; None if it has ended."""
+    """Return a process's start time in clock ticks, b"" without /proc, or None if the process has exited."""
     fields = read_proc_stat(pid)
     if not fields:
         return b"" if is_running(pid) and not read_proc_stat(os.getpid()) else None
@@ -49,7 +49,7 @@ def read_start_time(pid: int) -> bytes | None:
 
 
 def is_running(pid: int) -> bool:
-    """Return whether there is a process with this number."""
+    """Return whether a process with this PID exists."""
     try:
         os.kill(pid, 0)
     except OSError as error:
@@ -58,7 +58,7 @@ def is_running(pid: int) -> bool:
 
 
 def track_processes(source: int) -> dict[int, bytes]:
-    """Read until the owner has ended; return when each remaining process began, by pid."""
+    """Read registrations until the owner exits. Return the start times of the remaining processes, by PID."""
     remaining: dict[int, bytes] = {}
     pending = b""
     while data := os.read(source, 4096):
@@ -74,12 +74,12 @@ def track_processes(source: int) -> dict[int, bytes]:
 
 
 def kill_group(pid: int, start_time: bytes) -> None:
-    """Kill a process, and the process group that it leads, if any."""
+    """Kill a process, and its process group if it is the group leader."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         if read_start_time(pid) != start_time:
             return
-        os.kill(pid, signal.SIGSTOP)  # a stopped process keeps its number
-        if read_start_time(pid) != start_time:  # it ended just before, and this is another one
+        os.kill(pid, signal.SIGSTOP)  # a stopped process cannot exit, so its PID cannot be reused
+        if read_start_time(pid) != start_time:  # it had just exited, and the PID was reused
             os.kill(pid, signal.SIGCONT)
             return
         if os.getpgid(pid) == pid:
@@ -88,7 +88,7 @@ def kill_group(pid: int, start_time: bytes) -> None:
 
 
 def kill(remaining: dict[int, bytes]) -> None:
-    """Kill the processes and wait until they have ended, for a bounded time."""
+    """Kill the processes, and wait up to `END_WAIT_S` for them to exit."""
     for pid, start_time in remaining.items():
         kill_group(pid, start_time)
     deadline = time.monotonic() + END_WAIT_S
@@ -100,7 +100,7 @@ def kill(remaining: dict[int, bytes]) -> None:
 
 
 def remove(directory: str) -> None:
-    """Remove the folder. Files may still disappear from it meanwhile, so try more than once."""
+    """Remove the directory, with retries, since files may be deleted concurrently."""
     for _ in range(REMOVE_TRIES):
         shutil.rmtree(directory, ignore_errors=True)
         if not os.path.lexists(directory):
@@ -110,7 +110,7 @@ def remove(directory: str) -> None:
 
 def main() -> None:
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(signum, signal.SIG_IGN)  # it must end after its owner, and not before
+        signal.signal(signum, signal.SIG_IGN)  # the reaper must outlive its owner
     kill(track_processes(sys.stdin.fileno()))
     if sys.argv[1]:
         remove(sys.argv[1])

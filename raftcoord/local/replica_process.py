@@ -1,10 +1,10 @@
-"""One replica of a LocalCluster as a process: start, signals, log.
+"""Manages one replica process of a `LocalCluster`: startup, signals and its log file.
 
-This module does not know the other replicas.
+This module knows nothing about the other replicas.
 
 Invariants:
-  1. `kill` and `wait_stopped` return only after the process has ended, so its port is free.
-  2. The lifeline watches a process from its start to its end.
+  1. `kill` and `wait_stopped` return only after the process has exited, so its port is free.
+  2. The lifeline tracks the process from start to exit.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ProcessState(Enum):
 
 
 class ReplicaProcess:
-    """One replica: its folder, its config file and, while it runs, its process."""
+    """One replica's directory, configuration file and, while it runs, process."""
 
     def __init__(self, name: str, directory: Path, config_text: str, lifeline: Lifeline) -> None:
         self.name = name
@@ -51,12 +51,12 @@ class ReplicaProcess:
 
     @property
     def pid(self) -> int | None:
-        """The process id, or None while it is down."""
+        """The process id, or None while the replica is down."""
         return None if self._process is None else self._process.pid
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code of a process that ended by itself (negative: a signal), else None."""
+        """The exit code if the process exited on its own, otherwise None. -N means signal N."""
         return None if self._process is None else self._process.poll()
 
     @property
@@ -66,7 +66,7 @@ class ReplicaProcess:
         return ProcessState.PAUSED if self._paused else ProcessState.RUNNING
 
     def start(self) -> None:
-        """Start the process and return at once; it serves a little later. Raises OSError."""
+        """Start the process, without waiting until it is ready. Raises OSError."""
         self._forget_if_exited()
         with self._open_log() as log:
             self._process = self._lifeline.start(
@@ -82,20 +82,20 @@ class ReplicaProcess:
         self._paused = False
 
     def kill(self) -> None:
-        """End the process with SIGKILL."""
+        """Kill the process with SIGKILL, and wait for it to exit."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
             self._forget_if_exited()
 
     def terminate(self) -> None:
-        """Ask the process to stop (SIGTERM), and resume it if it is paused; do not wait."""
+        """Send SIGTERM, and resume the process if it is paused. Does not wait."""
         if self._process is not None:
             self._process.send_signal(signal.SIGTERM)
             self.resume()
 
     def wait_stopped(self, wait_s: float = STOP_WAIT_S) -> bool:
-        """Wait for the end of the process; kill it after `wait_s`. Return whether it ended by itself."""
+        """Wait for the process to exit. Return False if it had to be killed after `wait_s`."""
         if self._process is None:
             return True
         try:
@@ -107,11 +107,11 @@ class ReplicaProcess:
         return True
 
     def pause(self) -> None:
-        """Pause the process with SIGSTOP, and return when it has stopped running."""
+        """Pause the process with SIGSTOP, and wait until it has stopped."""
         if sys.platform != "win32" and self.state is ProcessState.RUNNING and self._process is not None:
             self._process.send_signal(signal.SIGSTOP)
-            # The signal takes effect a moment later; until then the replica could still answer.
-            if hasattr(os, "waitid"):  # on macOS not before Python 3.13
+            # The signal is asynchronous: until it takes effect, the replica could still respond.
+            if hasattr(os, "waitid"):  # macOS has it only from Python 3.13
                 os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             self._paused = True
 
@@ -122,7 +122,7 @@ class ReplicaProcess:
             self._paused = False
 
     def abandon(self) -> None:
-        """Forget the process in a forked child: it is a child of the parent."""
+        """Forget the process in a forked child, since it belongs to the parent."""
         if self._process is not None:
             self._process.returncode = 0  # so that Popen does not warn about a running process
             self._process = None
@@ -139,7 +139,8 @@ class ReplicaProcess:
 
     def _command(self) -> list[str]:
         server = [sys.executable, "-m", "raftcoord.server", "--config", str(self._config_path)]
-        # An earlier cluster may have had the same ports: what its clients remember must not be valid here.
+        # An earlier cluster may have used the same ports. Counting from the clock keeps the fencing tokens,
+        # revisions and offsets that its clients remember from being valid here.
         return [*server, "--lifeline", str(self._lifeline.read_end), "--count-from-clock"]
 
     def _open_log(self) -> BinaryIO:
@@ -154,7 +155,9 @@ class ReplicaProcess:
 
 
 def _environment(inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a replica, without settings for other servers and clients."""
+    """Return a replica's environment, without the RAFTCOORD_ variables meant for other servers and
+    clients.
+    """
     environment = {name: value for name, value in inherited.items() if not name.startswith("RAFTCOORD_")}
     if not {"site-packages", "dist-packages"} & set(_PACKAGE_PARENT.parts):
         # The owner runs from a checkout; the replicas must run the same code.

@@ -1,12 +1,14 @@
-"""The cluster of clients that were given no address, so that the programs of one user meet in it.
+"""Finds or starts the local cluster for clients that were given no address.
 
-A process that starts such a cluster names it in a file, on which it holds a lock for as long as it lives. Its
-descendants find the cluster there. That of `raftcoord up` is found by all processes of the user.
+A process that starts such a cluster writes the address to a file, and holds a lock on that file while it
+lives. Its descendants find the cluster through the file. All processes of the user can find the cluster of
+`raftcoord up`.
 
 Invariants:
-  1. No port is ever probed: a foreign or old cluster may listen there. A file counts while its lock is held.
-  2. A file has its lock and its content before it has its name.
-  3. A file counts only if this user wrote it, in a folder in which no other user can write.
+  1. No port is ever probed, because an unrelated or outdated cluster may listen there. A file is valid only
+     while its lock is held.
+  2. A file is locked and written before it is renamed into place.
+  3. A file is valid only if this user wrote it, in a directory that no other user can write to.
 """
 
 from __future__ import annotations
@@ -27,18 +29,20 @@ from raftcoord.local.local_cluster import LocalCluster
 from raftcoord.local.ports import listener_uids
 from raftcoord.runtime.file_lock import try_lock
 
-UP: Final = "up"  # the name of the file of `raftcoord up`
-_PROCESS_PREFIX: Final = "process-"  # how the names of all others begin
+UP: Final = "up"  # the file name for `raftcoord up`
+_PROCESS_PREFIX: Final = "process-"  # the prefix of all other file names
 
 
 class _OwnCluster:
-    """The cluster that this process has started for its clients, if any."""
+    """The private cluster that this process has started for its clients, if any."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        """Forget the cluster: in a child process it is the parent's, which a thread of it may have locked."""
+        """Reset the state. In a forked child, the cluster is the parent's, and a parent thread may hold the
+        lock.
+        """
         self.lock = threading.Lock()
         self.address: str | None = None
 
@@ -49,10 +53,11 @@ if hasattr(os, "register_at_fork"):
 
 
 def cluster_address() -> str:
-    """Return the address of the cluster for a client without one; start it if there is none. Blocks.
+    """Return the address of the local cluster, starting a private cluster if there is none. Blocks.
 
     Raises:
-        RuntimeError: a worker of `multiprocessing` found none. If each started its own, they would not meet.
+        RuntimeError: a `multiprocessing` worker found no cluster. If each worker started its own, they would
+            share nothing.
         LocalClusterError: the cluster did not start.
     """
     with _own_cluster.lock:
@@ -61,17 +66,19 @@ def cluster_address() -> str:
             return found
         if multiprocessing.parent_process() is not None:
             raise RuntimeError(
-                "this worker of multiprocessing has no cluster to connect to: create a Client in the main "
-                "process before it starts workers, run `raftcoord up`, or set RAFTCOORD_ADDRESS=host:port,…"
+                "this multiprocessing worker has no cluster to connect to: create a Client in the "
+                "main process before starting workers, run `raftcoord up`, or set "
+                "RAFTCOORD_ADDRESS=host:port,…"
             )
-        cluster = LocalCluster()  # ends with this process
+        cluster = LocalCluster()  # stops when this process exits
         _own_cluster.address = cluster.address
         own_process = _inspect_process(os.getpid())
         if own_process is not None:
             register_cluster(own_process[0], cluster.address)
         print(
-            f"raftcoord: started {cluster.replicas} replicas, which end with this process. "
-            f"Its child processes find them; others need RAFTCOORD_ADDRESS={cluster.address}",
+            f"raftcoord: started {cluster.replicas} replicas as a private cluster, which stops when "
+            "this process exits. Child processes find it automatically; other processes need "
+            f"RAFTCOORD_ADDRESS={cluster.address}",
             file=sys.stderr,
             flush=True,
         )
@@ -79,7 +86,9 @@ def cluster_address() -> str:
 
 
 def find_cluster() -> str | None:
-    """Return the address of this process's own cluster, or of its ancestors', or of `raftcoord up`."""
+    """Return the address of this process's cluster, an ancestor's, or that started by `raftcoord up`, or
+    None.
+    """
     if _own_cluster.address is not None:
         return _own_cluster.address
     for name in (*_ancestor_file_names(), UP):
@@ -90,22 +99,24 @@ def find_cluster() -> str | None:
 
 
 def address_of_up() -> str | None:
-    """Return the address of `raftcoord up`, which all processes of this user find."""
+    """Return the address of this user's `raftcoord up` cluster, or None if it is not running."""
     return _read_address(UP)
 
 
 def is_port_of_other_user(port: int) -> bool:
-    """Whether another user listens on a port of this machine.
+    """Whether another user listens on a local port.
 
-    The cluster that a client has found may have ended since, and that of another user may have its ports.
+    The cluster that a client found may have stopped since, and another user's cluster may have taken its
+    ports.
     """
     return sys.platform != "win32" and bool(listener_uids(port) - {os.getuid()})
 
 
 def register_cluster(name: str, address: str) -> bool:
-    """Name a cluster to other processes until this one ends; return False if another one has the name.
+    """Publish a cluster's address under `name` until this process exits.
 
-    If that is impossible, for example because the disk is full, others need the address.
+    Return False if the name is taken or the file cannot be written, for example on a full disk. Other
+    processes then need an explicit address.
     """
     directory = _registry_directory()
     if directory is None or _read_address(name) is not None:
@@ -119,16 +130,16 @@ def register_cluster(name: str, address: str) -> bool:
         try_lock(descriptor)
         os.write(descriptor, address.encode())
         os.rename(temp_path, directory / name)
-        protect_from_tmpfiles(directory)  # until this process ends
+        protect_from_tmpfiles(directory)  # until this process exits
     except OSError:
         os.close(descriptor)
         os.unlink(temp_path)
         return False
-    return True  # the file stays open, and with it the lock
+    return True  # the descriptor stays open to hold the lock
 
 
 def _read_address(name: str) -> str | None:
-    """Return the address in a file, if the process that wrote it lives."""
+    """Return the address in a file, or None if the file is missing or its writer has exited."""
     directory = _registry_directory()
     if directory is None:
         return None
@@ -140,15 +151,15 @@ def _read_address(name: str) -> str | None:
 
 
 def _remove_stale_files(directory: Path) -> None:
-    """Remove the files of processes that have ended. Their names are not used again, unlike that of `up`."""
+    """Remove the files of exited processes. Unlike `UP`, their names are never reused."""
     for path in directory.glob(f"{_PROCESS_PREFIX}*"):
         if _read_address(path.name) is None:
             path.unlink(missing_ok=True)
 
 
 def _registry_directory() -> Path | None:
-    """Return the folder for the files of this user; None if others can write there."""
-    if sys.platform == "win32":  # where no cluster runs
+    """Return this user's directory of address files, or None if it is unavailable or writable by others."""
+    if sys.platform == "win32":  # no cluster runs on Windows
         return None
     path = Path(tempfile.gettempdir()) / f"raftcoord-user-{os.getuid()}"
     try:
@@ -161,7 +172,7 @@ def _registry_directory() -> Path | None:
 
 
 def _ancestor_file_names() -> Iterator[str]:
-    """Yield the names of the files of the parent process, of its parent, and so on."""
+    """Yield the address file names of this process's ancestors, nearest first."""
     pid = os.getppid()
     while pid > 0 and (process := _inspect_process(pid)) is not None:
         name, pid = process
@@ -169,9 +180,9 @@ def _ancestor_file_names() -> Iterator[str]:
 
 
 def _inspect_process(pid: int) -> tuple[str, int] | None:
-    """Return the name of the file of a process, and the id of its parent; None if that cannot be told.
+    """Return a process's address file name and its parent's PID, or None if they cannot be determined.
 
-    The name has the time of its start, because another process may get its id later.
+    The name includes the start time, because PIDs are reused.
     """
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -181,7 +192,7 @@ def _inspect_process(pid: int) -> tuple[str, int] | None:
 
 
 def _inspect_process_with_ps(pid: int) -> tuple[str, int] | None:
-    """Do the same on macOS, which has no `/proc`."""
+    """Implement `_inspect_process` for macOS, which has no `/proc`."""
     try:
         command = ["ps", "-o", "ppid=,lstart=", "-p", str(pid)]
         found = subprocess.run(command, capture_output=True, text=True, check=True, env={"LC_ALL": "C"})

@@ -1,4 +1,4 @@
-"""Settings as TOML, for config files that a program writes. The standard library only reads it."""
+"""A minimal TOML writer for generated configuration files. The standard library can only read TOML."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 
 def toml_text(settings: Mapping[str, Any]) -> str:
-    """Return settings as TOML text: scalars and lists first, then tables.
+    """Serialize settings as TOML: scalars and lists first, then tables.
 
     Raises:
-        TypeError: a value is of a type that settings do not have.
+        TypeError: a value has an unsupported type.
     """
     tables = {key: value for key, value in settings.items() if isinstance(value, Mapping)}
     lines = [f"{key} = {_value(value)}" for key, value in settings.items() if key not in tables]
@@ -22,6 +22,6 @@ def toml_text(settings: Mapping[str, Any]) -> str:
 
 def _value(value: Any) -> str:
     if value is None:
-        raise TypeError("a setting cannot be of type NoneType")
-    # What JSON writes is TOML, too. Only DEL is not escaped there, as TOML requires.
+        raise TypeError("a setting cannot be None")
+    # These JSON values are valid TOML, except that TOML also requires DEL to be escaped.
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,9 +1,9 @@
 """Runs a command that must not outlive its owner: `python watched.py DESCRIPTOR COMMAND…`.
 
-This process sends its id to the reaper through the inherited pipe, and only then becomes the command. If the
-owner sent the id instead, it could be killed before that, and the command would stay behind.
+This process writes its PID to the reaper's pipe, and only then execs the command. If the owner wrote the PID
+instead, it could be killed before doing so, and the command would be orphaned.
 
-Standard library only, and no import of raftcoord: it starts with every command.
+This script imports only the standard library, because it runs before every command.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import os
 import signal
 import sys
 
-assert sys.platform != "win32"  # which runs no replicas, and no commands under a lock
+assert sys.platform != "win32"  # Windows runs neither replicas nor commands under a lock
 
 NOT_FOUND = 127
 CANNOT_RUN = 126
@@ -24,7 +24,7 @@ def main(descriptor: int, command: list[str]) -> int:
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # an early Ctrl-C must end this process
     with contextlib.suppress(BrokenPipeError):  # the reaper was killed; the command must run anyway
         os.write(descriptor, f"+{os.getpid()}\n".encode())
-    # Closed when the command starts: only the owner may keep the reaper's pipe open.
+    # Close on exec: only the owner may keep the reaper's pipe open.
     os.set_inheritable(descriptor, False)
     for signum in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(signum, signal.SIG_DFL)  # Python ignores both, and the command would inherit that

@@ -1,14 +1,14 @@
-"""The end of a `with` block, which also comes if Python never gets to the code of `__exit__`.
+"""Interrupt-safe `with` blocks: releases the grant even if the body of `__exit__` never runs.
 
-A thread can be interrupted at the very beginning of a function, where the function cannot notice it. If that
-happens in `__exit__`, the lock would stay held. But `with` keeps what it calls at the end of the block, and
-drops it then, called or not.
+A thread can be interrupted, for example by KeyboardInterrupt, on entry to a function, before any `try` takes
+effect. In `__exit__`, that would leave the lock held. But `with` keeps a reference to the bound `__exit__`,
+and drops it at the end of the block whether or not it ran. A weak reference detects that.
 
 Invariants:
-  1. When that object is dropped, and the block still holds its grant, the loop thread gives the grant back.
-     No Python code runs in between, so nothing can interrupt that.
-  2. The end of a block gives back what its beginning has acquired, also if another thread runs it.
-  3. Only `with` begins a block: whoever else looks at `__exit__`, such as a debugger, gives nothing back.
+  1. If the bound `__exit__` is dropped while the block still holds its grant, the loop thread releases the
+     grant. No Python code runs in between, so this cannot be interrupted.
+  2. Exiting a block releases the grant that entering it acquired, even if another thread runs the exit.
+  3. Only a `with` statement arms this. Other lookups of `__exit__`, such as a debugger's, release nothing.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ _ATTRIBUTE_OPCODES: Final = (
     "LOAD_METHOD",
     "CALL",
     "PRECALL",
-)  # `with` has an instruction of its own
+)  # `with` uses a different opcode
 
 
 class _AsyncBlock(Protocol):
-    """An asyncio object whose `async with` block does the work."""
+    """The async context manager behind a synchronous one."""
 
     def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -44,12 +44,12 @@ class _AsyncBlock(Protocol):
 
 
 class _Block(Protocol):
-    """What begins a `with` block."""
+    """A synchronous context manager that holds a grant."""
 
     def _entered(self) -> _AsyncBlock: ...
 
     def _still_holds(self) -> Callable[[], bool]:
-        """Return what tells later whether a block that begins now still holds its grant."""
+        """Return a function that checks later whether the block that starts now still holds its grant."""
 
 
 _B = TypeVar("_B", bound=_Block)
@@ -59,16 +59,18 @@ _Exit: TypeAlias = Callable[
 
 
 class _ExitFinalizer(weakref.ref[Any]):
-    """Refers to what `with` has kept; called on the loop thread after that was dropped."""
+    """A weak reference to the bound `__exit__`. It is called on the loop thread once the referent is
+    dropped.
+    """
 
-    release: Callable[[], object] = bool  # nothing, unless the block was about to begin
+    release: Callable[[], object] = bool  # a no-op until the block is about to start
 
     def __call__(self) -> None:
         self.release()
 
 
 class ends_block:  # noqa: N801  # a decorator
-    """Make a method the `__exit__` of its class."""
+    """Decorate `__exit__` to make it interrupt-safe."""
 
     def __init__(self, method: _Exit[Any]) -> None:
         self._method: Final = method
@@ -86,7 +88,7 @@ class ends_block:  # noqa: N801  # a decorator
             finalizer = _ExitFinalizer(end, loop_thread().loop.call_soon_threadsafe)
             finalizer.release = functools.partial(_release_abandoned, block, block._still_holds(), owner)
             finalizers.append(finalizer)
-        except BaseException:  # `with lock.acquire(timeout=1)` holds the lock before the block begins
+        except BaseException:  # `with lock.acquire(timeout=1)` holds the lock before the block starts
             if not finalizers:
                 still_holds, owner = block._still_holds(), threading.current_thread()
                 loop_thread().loop.call_soon_threadsafe(_release_abandoned, block, still_holds, owner)
@@ -98,25 +100,26 @@ class ends_block:  # noqa: N801  # a decorator
     ) -> None:
         if owner is threading.current_thread():
             self._method(block, *error)
-        else:  # FastAPI, for example, runs the two ends of a generator in two threads
+        else:  # FastAPI, for example, enters and exits a generator dependency on different threads
             contextvars.copy_context().run(self._exit_as, owner, block, *error)
-        finalizers.clear()  # without this reference, nothing is called
+        finalizers.clear()  # dropping the weak reference disarms it
 
     def _exit_as(self, owner: threading.Thread, block: _Block, *error: Any) -> None:
-        set_caller(owner)  # in a context of its own: an interrupt must not leave it in that of this thread
+        set_caller(owner)  # runs in a copied context, so an interrupt cannot leak the owner into this thread
         self._method(block, *error)
 
 
 def _is_with(frame: FrameType) -> bool:
-    """Whether a frame is at the beginning of a `with` block, and does not just read an attribute."""
+    """Whether `frame` is entering a `with` block, rather than just reading an attribute."""
     return not opname[frame.f_code.co_code[frame.f_lasti]].startswith(_ATTRIBUTE_OPCODES)
 
 
 def _release_abandoned(block: _Block, still_holds: Callable[[], bool], owner: threading.Thread) -> None:
-    if any(call.caller is owner for call in loop_thread().cancelled):  # it may give the grant back itself
+    # a cancelled call may still release the grant
+    if any(call.caller is owner for call in loop_thread().cancelled):
         asyncio.get_running_loop().call_soon(_release_abandoned, block, still_holds, owner)
     elif still_holds() and not is_exiting():
         interrupt = asyncio.CancelledError()
         with on_behalf_of(owner):
             exit_call = block._entered().__aexit__(type(interrupt), interrupt, None)
-            asyncio.ensure_future(exit_call)  # noqa: RUF006  # the client has it
+            asyncio.ensure_future(exit_call)  # noqa: RUF006  # the client keeps it alive

@@ -1,9 +1,10 @@
-"""Calls that threads make, and the event loop that carries them out for them.
+"""Runs the calls of application threads as tasks on an event loop.
 
 Invariants:
-  1. A call that is interrupted is cancelled, and all that it has brought is undone; what gives something back
-     is sent in any case.
-  2. What a thread has accepted stays its own: the loop settles that with the next call, or a little later.
+  1. An interrupted call is cancelled, and every grant that it acquired is undone. A release is sent
+     regardless.
+  2. A thread keeps the grants that it has accepted. The loop confirms them with the next call, or shortly
+     after.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from raftcoord.client.ownership import set_caller, set_task_owner
 from raftcoord.client.session.grant_handoff import Receipt, set_receipt
 
 _T = TypeVar("_T")
-# Methods that begin even if their thread was interrupted before: else a lock would stay held.
+# These methods start even if their thread was already interrupted. Otherwise a lock would stay held.
 _RELEASE_METHODS: Final = (".release", ".resign", ".leave", ".ack", ".nack", ".__aexit__", "Client.close")
-_SETTLE_AFTER_S: Final = 0.005  # unless another call comes before
+_SETTLE_AFTER_S: Final = 0.005  # unless another call comes first
 
 
 def name_of(coroutine: Coroutine[Any, Any, Any]) -> str:
@@ -32,10 +33,11 @@ def name_of(coroutine: Coroutine[Any, Any, Any]) -> str:
 
 
 def _is_user_coroutine(coroutine: Coroutine[Any, Any, Any]) -> bool:
-    """Whether a coroutine was not written in this package.
+    """Whether a coroutine is defined outside this package.
 
-    It has a grant as soon as its own `await` returns. If the thread accepted them all at its end, a long one
-    would never confirm its items, and it would stop once too many calls are open.
+    A user coroutine accepts each grant as soon as its own `await` returns. If the thread accepted them all at
+    the end, a long-running coroutine would never confirm its items, and would stall once too many calls are
+    open.
     """
     frame: FrameType | None = getattr(coroutine, "cr_frame", None)
     return frame is None or not frame.f_globals.get("__name__", "").startswith("raftcoord.")
@@ -47,9 +49,9 @@ def _until_next_step() -> Generator[None]:
 
 
 class Call(Generic[_T]):
-    """A coroutine that a thread waits for.
+    """A coroutine that runs on the loop while a thread waits for its result.
 
-    `asyncio.run_coroutine_threadsafe` does the same, and takes a tenth more of the time of a whole call.
+    `asyncio.run_coroutine_threadsafe` does the same job, but makes a call about 10% slower.
     """
 
     __slots__ = (
@@ -68,21 +70,21 @@ class Call(Generic[_T]):
         self._coroutine = coroutine
         self._context = contextvars.copy_context()
         self.caller = threading.current_thread()
-        self.thread: CallLoop | None = None  # to which it was given
+        self.thread: CallLoop | None = None  # the loop that the call was submitted to
         self.receipt = Receipt()
         self.task: asyncio.Task[None] | None = None
         self._result: _T
         self._error: BaseException | None = None
-        self.ended = threading.Lock()  # released at the end of the coroutine
+        self.ended = threading.Lock()  # released when the coroutine finishes
         self.ended.acquire()
 
     @property
     def gives_back(self) -> bool:
-        """Whether the coroutine releases something."""
+        """Whether the coroutine releases a grant."""
         return name_of(self._coroutine).endswith(_RELEASE_METHODS)
 
     def start(self) -> None:
-        """Start the coroutine, unless that was done, or the thread was interrupted before."""
+        """Start the coroutine, unless it has started already, or was interrupted and is not a release."""
         is_interrupted = self.receipt.is_accepted is False
         if self.task is None and (not is_interrupted or self.gives_back):
             self.task = self._context.run(self._create_task)
@@ -96,19 +98,19 @@ class Call(Generic[_T]):
             set_caller(self.caller)
         assert self.thread is not None
         work = self._run()
-        work.send(None)  # now it reaches its end even if the task is cancelled before its first step
+        work.send(None)  # enter its `try` now, in case the task is cancelled before its first step
         task = self.thread.loop.create_task(work, context=self._context)
-        if is_user_code:  # its tasks must not share a lock as if they were one
+        if is_user_code:  # its child tasks must be separate owners, or they would share a lock
             set_task_owner(task, self.caller)
         return task
 
     async def _run(self) -> None:
-        """Run the coroutine, and wake the thread. A callback of the task would do that a step later."""
+        """Run the coroutine and wake the thread. A done callback would take one more loop iteration."""
         try:
             await _until_next_step()
             self._result = await self._coroutine
         except BaseException as error:
-            self._coroutine.close()  # it may not have begun
+            self._coroutine.close()  # it may not have started
             self._error = error
         assert self.thread is not None
         if not self.receipt.settle():
@@ -117,28 +119,28 @@ class Call(Generic[_T]):
         self.ended.release()
 
     def result(self) -> _T:
-        """Return the result of the coroutine, which has ended, or raise its error."""
+        """Return the finished coroutine's result, or raise its exception."""
         if self._error is not None:
             raise self._error
         return self._result
 
     def cancel(self) -> None:
-        """The thread was interrupted: cancel the coroutine, and undo what it has brought."""
+        """Cancel the coroutine and undo its grants, because the calling thread was interrupted."""
         if self.task is None:
             self.start()
             if self.task is None:
                 self._coroutine.close()
         elif self.task.done():
             self.receipt.settle()
-        else:  # after its first step: what gives something back must at least be sent
+        else:  # cancel after the task's first step, so that a release is still sent
             assert self.thread is not None
-            if not _is_user_coroutine(self._coroutine):  # which may take long to end
+            if not _is_user_coroutine(self._coroutine):  # user code may take long to finish
                 self.thread.cancelled.add(self)
             asyncio.get_running_loop().call_soon(self.task.cancel)
 
 
 class Submitted(Generic[_T]):
-    """A coroutine for which no thread needs to wait."""
+    """A coroutine that runs on the loop without a waiting thread. Its result goes to `future`."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, _T]) -> None:
         self._coroutine = coroutine
@@ -169,42 +171,44 @@ class Submitted(Generic[_T]):
 
 
 class CallLoop:
-    """Carries out the calls of threads on an event loop.
+    """Executes calls from other threads on an event loop.
 
     Args:
-        thread: runs the loop.
+        thread: the thread that runs the loop.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
         self.loop, self.thread = loop, thread
         self._inbox: deque[Call[Any] | Submitted[Any]] = deque()
         self._context = contextvars.Context()
-        self.cancelled: set[Call[Any]] = set()  # which have not ended yet; not those of the user
+        self.cancelled: set[Call[Any]] = set()  # cancelled but unfinished, excluding user coroutines
         self._undecided: list[Receipt] = []
         self._settle_timer: asyncio.TimerHandle | None = None
 
     def enqueue(self, call: Call[Any] | Submitted[Any]) -> bool:
-        """Start a call soon; from any thread. Returns False if the loop has ended."""
+        """Schedule a call from any thread. Return False if the loop is closed."""
         self._inbox.append(call)
         try:
             self.loop.call_soon_threadsafe(self.start_calls, context=self._context)
-        except RuntimeError:  # it is closed
+        except RuntimeError:  # the loop is closed
             try:
                 self._inbox.remove(call)
             except ValueError:
-                return True  # `_run` has given it to another thread
+                return True  # `LoopThread._run` has passed it to a new loop thread
             return False
         return True
 
     def start_calls(self) -> None:
-        """Start what was given, and act on what threads have decided: what is confirmed travels on a call."""
+        """Start the queued calls and settle receipts, so that confirmations can be piggybacked on those
+        calls.
+        """
         while self._inbox:
             self._inbox.popleft().start()
         if self._undecided:
             self._settle()
 
     def settle_later(self, receipt: Receipt) -> None:
-        """Act on the decision of a thread that is about to get its result."""
+        """Settle a receipt shortly, once its thread has accepted or abandoned the result."""
         self._undecided.append(receipt)
         if self._settle_timer is None:
             self._settle_timer = self.loop.call_later(_SETTLE_AFTER_S, self._on_settle_timer)

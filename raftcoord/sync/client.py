@@ -1,7 +1,7 @@
-"""The synchronous client: a facade over the asyncio one, which runs on the process's loop thread.
+"""The base class of the synchronous client: a facade over an asyncio client that runs on the loop thread.
 
 Invariants:
-  1. Every method can be called from any thread, and in a forked child: there the client goes on with a new
+  1. Every method is safe to call from any thread, and in a forked child. In a child, the client opens a new
      session and never touches its parent's connection.
 """
 
@@ -30,7 +30,7 @@ Listener = Callable[[ClientState], object]
 
 
 class Client:
-    """What objects need of `raftcoord.Client`, which extends this, and describes the arguments."""
+    """The part of `raftcoord.Client` that handles depend on. That subclass documents the arguments."""
 
     _AIO: ClassVar[type[aio_client.Client]] = aio_client.Client
 
@@ -78,12 +78,12 @@ class Client:
 
     @property
     def addresses(self) -> Addresses | None:
-        """The addresses that the client was given."""
+        """The seed addresses that the client was created with."""
         return self._aio.addresses
 
     @property
     def address(self) -> str:
-        """All known addresses as one text, for another client: also those that replicas have told since."""
+        """All known replica addresses, including advertised ones, as a string to pass to another client."""
         return self._aio.address
 
     @property
@@ -92,7 +92,7 @@ class Client:
 
     @property
     def session_id(self) -> int | None:
-        """The number of the present session, or None if there is none."""
+        """The id of the current session, or None if there is no session."""
         return self._aio.session_id
 
     @property
@@ -101,11 +101,11 @@ class Client:
 
     @property
     def aio(self) -> aio_client.Client:
-        """The asyncio client behind this one; it runs on the loop thread only."""
+        """The underlying asyncio client. Use it only on the loop thread, for example through `run`."""
         return self._aio
 
     def add_listener(self, listener: Listener) -> None:
-        """Call `listener(state)` on every change of state, in order, on a thread for callbacks."""
+        """Call `listener(state)` on every state change, in order, on a dedicated callback thread."""
         check_function(listener, "add_listener")
 
         def notify(state: ClientState) -> None:
@@ -116,16 +116,16 @@ class Client:
             self._aio.add_listener(notify)
 
     def remove_listener(self, listener: Listener) -> None:
-        """Undo `add_listener`; an unknown listener is ignored."""
+        """Remove a listener that was added with `add_listener`. An unknown listener is ignored."""
         notify = self._listeners.pop(listener, None)
         if notify is not None:
             self._aio.remove_listener(notify)
 
     def connect(self, timeout: Timeout = None) -> None:
-        """Return once a session is open.
+        """Connect to the cluster, and wait until a session is open.
 
         Args:
-            timeout: bound; None takes the client's own.
+            timeout: how long to wait. None uses the client's default timeout.
 
         Raises:
             NotConnected: no replica accepted the session in time.
@@ -134,9 +134,9 @@ class Client:
         self.run(self._aio.connect(timeout))
 
     def close(self) -> None:
-        """End the session, which releases its locks, and close the connection. Takes about a second at most.
+        """End the session, which releases its locks, and disconnect. Takes at most about a second.
 
-        Calls under way fail. Closing again does nothing.
+        Calls in progress fail. Closing a closed client does nothing.
         """
         if self.closed:
             return
@@ -166,29 +166,35 @@ class Client:
     @overload
     def run(self, coroutine: Coroutine[Any, Any, _T], finish: Callable[[_T], _R] | None) -> _R: ...
     def run(self, coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | None = None) -> Any:
-        """Run a coroutine of the asyncio objects on the loop thread and return its result; see `call`."""
+        """Run a coroutine that uses asyncio objects on the loop thread, and return its result.
+
+        If the calling thread is interrupted, the coroutine is cancelled.
+
+        Args:
+            finish: transforms the result, in the calling thread.
+        """
         candidate: Any = coroutine
         if type(candidate) is not CoroutineType and not asyncio.iscoroutine(
             candidate
-        ):  # the loop could tell nobody
+        ):  # on the loop, this error would not reach the caller
             kind = type(candidate).__qualname__
-            raise TypeError(f"run takes a coroutine, not {kind}: call an `async def`, as in run(work())")
+            raise TypeError(f"run() requires a coroutine, not {kind}: call an `async def`, as in run(work())")
         return call(coroutine, finish)
 
 
-# Not the ones of this file: when a program has dropped one, its session and its locks live on.
+# Tracks the asyncio clients, not their facades: a session and its locks outlive a garbage-collected facade.
 _clients: weakref.WeakSet[aio_client.Client] = weakref.WeakSet()
 
 
 def clients_in_use() -> list[aio_client.Client]:
-    """Return those behind the synchronous clients of this process that have a session, or search for one."""
+    """Return the asyncio clients behind the synchronous clients that have a session or are opening one."""
     return [client for client in list(_clients) if client._is_in_use]
 
 
 def _close_all() -> None:
-    """End all sessions when the process ends, so that their locks are released at once.
+    """End all sessions at process exit, so that their locks are released immediately.
 
-    They end together: if the replicas are silent, each one takes a second.
+    The clients close concurrently, because each takes a second if the cluster is unreachable.
     """
     mark_exiting()
     clients = clients_in_use()
@@ -206,7 +212,7 @@ call_at_exit(_close_all)
 
 
 def _new_client(addresses: Addresses, namespace: str | None) -> Client:
-    """Make one for an object that has none. Its class stands above the objects: find it as `pickle` does."""
+    """Create a shared client. The public class is in a higher layer, so it is resolved by name."""
     kind: type[Client] = pkgutil.resolve_name("raftcoord:Client")
     return kind(addresses, namespace=namespace, set_as_default=False)
 
@@ -216,21 +222,21 @@ registry: Registry[Client] = Registry(
     lambda *client_args: client_for_address(*client_args),
     "sync",
     "a Client()",
-    "An aio.Client() serves only the objects of raftcoord.aio",
+    "An aio.Client() serves only raftcoord.aio objects",
 )
 
 
 def get_client() -> Client:
-    """Return the current client of this process. Raises RuntimeError when there is none."""
+    """Return the current synchronous client. Raises RuntimeError if there is none."""
     if is_abandoned_at_exit():
-        raise SystemExit  # as `call` does
+        raise SystemExit  # end this thread silently, as `call` does
     return registry.current()
 
 
 def client_for_address(
     address: str, namespace: str | None = None, learned: Learned = NOTHING_LEARNED
 ) -> Client:
-    """Return this process's client for an address (how clients and handles are unpickled)."""
+    """Return this process's synchronous client for `address`. Used to unpickle clients and handles."""
     client = registry.for_addresses(parse_addresses(address), namespace=namespace)
     client.aio.replicas.add(learned)
     return client

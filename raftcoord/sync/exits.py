@@ -1,13 +1,12 @@
-"""Functions that run when this process ends in an orderly way.
+"""Exit handlers that also run in `multiprocessing` workers.
 
-The interpreter runs its exit handlers for that. But a worker of `multiprocessing` that was forked, from its
-parent or from the fork server, ends without them. It runs the finalizers of `multiprocessing.util`. After
-`os._exit`, and after a signal that ends the process, nothing runs.
+A worker that was forked, from its parent or from the fork server, skips `atexit` handlers and runs only the
+finalizers in `multiprocessing.util`. Nothing runs after `os._exit` or a fatal signal.
 
 Invariants:
-  1. The last function runs first, and all run after the threads of the program have ended, daemon threads
-     aside.
-  2. `multiprocessing` is used only where it is loaded: to load it takes time, and few programs need it.
+  1. Handlers run in reverse order of registration, after all non-daemon threads have finished.
+  2. `multiprocessing` is used only if it is already imported: importing it is slow, and few applications need
+     it.
 """
 
 from __future__ import annotations
@@ -21,35 +20,37 @@ from typing import Any, Final
 
 from raftcoord.client import forking
 
-# After the finalizers of `multiprocessing` itself, which wait for its queues and the worker's own children.
+# Run after the finalizers of `multiprocessing` itself, which wait for its queues and the worker's children.
 _PRIORITY: Final = -1000
 
 _functions: Final[list[Callable[[], object]]] = []  # in the order of registration
 
 
 class _Workers:
-    """Whether `multiprocessing` calls us in the workers that it starts."""
+    """Tracks whether our after-fork hook is registered with `multiprocessing`."""
 
     is_watching = False
 
 
 def call_at_exit(function: Callable[[], object]) -> None:
-    """Run a function when the process ends, while its clients are open and its own cluster runs."""
+    """Run `function` at process exit, while the process's clients are open and its private cluster is
+    running.
+    """
     _functions.append(function)
     atexit.register(function)
 
 
 def run_before_cluster_ends() -> None:
-    """Have the functions of `call_at_exit` run before the cluster that this process has just started ends."""
+    """Re-register the exit handlers, so that they run before a newly started private cluster is stopped."""
     for function in _functions:
         atexit.unregister(function)
         atexit.register(function)
 
 
 def _watch_workers() -> None:
-    """Have the functions run at the end of this process if it is, or becomes, a worker of `multiprocessing`.
+    """Arrange for the handlers to run at exit if this process is, or becomes, a `multiprocessing` worker.
 
-    One that has just been forked becomes a worker a moment later, and forgets all finalizers then.
+    A newly forked process becomes a worker a moment later, which clears all finalizers.
     """
     util: Any = sys.modules.get("multiprocessing.util")
     if util is None:
@@ -63,12 +64,12 @@ def _watch_workers() -> None:
 
 def _finalize_worker(_: object = None) -> None:
     multiprocessing: Any = sys.modules["multiprocessing"]
-    if multiprocessing.get_start_method() != "spawn":  # else the exit handlers run, and later
+    if multiprocessing.get_start_method() != "spawn":  # spawned workers run `atexit` handlers instead
         multiprocessing.util.Finalize(None, _end_worker, exitpriority=_PRIORITY)
 
 
 def _end_worker() -> None:
-    """Run the functions, now or when all threads have ended, for which `multiprocessing` waits after this."""
+    """Run the handlers now, or after the remaining threads: `multiprocessing` joins them only later."""
     if _running_threads():
         threading.Thread(target=_run_after_threads, name="raftcoord-exit", daemon=False).start()
     else:
@@ -83,13 +84,13 @@ def _run_after_threads() -> None:
 
 
 def _running_threads() -> list[threading.Thread]:
-    """Return the threads that keep this process from ending, besides the main thread and this one."""
+    """Return the non-daemon threads, except the main thread and the current thread."""
     excluded = threading.main_thread(), threading.current_thread()
     return [thread for thread in threading.enumerate() if not thread.daemon and thread not in excluded]
 
 
 def _run() -> None:
-    with contextlib.ExitStack() as stack:  # which runs all, also if one fails
+    with contextlib.ExitStack() as stack:  # runs every handler, even if one fails
         for function in _functions:
             stack.callback(function)
 

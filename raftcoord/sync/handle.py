@@ -1,12 +1,12 @@
-"""The common parts of the synchronous objects: each wraps an asyncio object, which does the work.
+"""Base classes of synchronous handles. Each wraps an asyncio handle, which does the work.
 
-`make generate` writes their classes from those of the asyncio objects.
+`make generate` derives the concrete classes from the asyncio ones.
 
 Invariants:
-  1. Methods that wait run on the loop thread, so that an interrupted caller loses no grant.
-  2. All other methods run in the caller's thread, and on its behalf: a thread sees its own grants.
-  3. No code of a user runs on the loop thread: callbacks have a thread of their own, and the caller's thread
-     reads iterables, and makes values of the type that the user has named.
+  1. Blocking methods run on the loop thread, so that an interrupted caller leaks no grant.
+  2. All other methods run in the calling thread and on its behalf, so that a thread sees its own grants.
+  3. No user code runs on the loop thread. Callbacks have their own thread, and the calling thread consumes
+     iterables and converts typed values.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _P = ParamSpec("_P")
 
 
 class SyncHandle:
-    """One named object in the store, usable from any thread.
+    """A thread-safe reference to one named object in the cluster.
 
     Args:
         client: the client to use.
-        aio: the asyncio object behind this one.
+        aio: the underlying asyncio handle.
     """
 
     _aio: Handle
@@ -41,7 +41,7 @@ class SyncHandle:
         self._aio = aio
 
     def _awaited(self) -> Self:
-        """Wait for the asyncio object, as users of asyncio do with `await`."""
+        """Await the underlying asyncio handle, and return this handle."""
         return self._client.run(_wait_for(self._aio), lambda _: self)
 
     @property
@@ -49,13 +49,13 @@ class SyncHandle:
         return self._aio.name
 
     @property
-    def client(self) -> Any:  # a `raftcoord.Client`, which stands above the objects
+    def client(self) -> Any:  # a `raftcoord.Client`, which this layer cannot import
         return self._client
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} {self._client!r}>"
 
-    if not TYPE_CHECKING:  # a checker would take any name for one of these
+    if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute
 
         def __getattr__(self, name: str) -> Any:
             raise missing_attribute_error(self, name)
@@ -74,17 +74,17 @@ def _restore(kind: Any, options: dict[str, Any], *client_args: Any) -> Any:
 
 
 def given_or_current(client: Client | None) -> Client:
-    """Return the client for a new object. Raises TypeError, or RuntimeError if there is none."""
+    """Return `client`, or the current client for None. Raises TypeError, or RuntimeError if there is none."""
     if client is not None and not isinstance(client, Client):
-        raise TypeError(f"client= takes a raftcoord.Client, not {full_name(client)}")
+        raise TypeError(f"client must be a raftcoord.Client, not {full_name(client)}")
     return client if client is not None else get_client()
 
 
 def on_callback_thread(function: Callable[_P, object] | None) -> Callable[_P, None] | None:
-    """Wrap a user's function so that it runs on the thread for callbacks, where it may block."""
+    """Wrap a user callback so that it runs on the callback thread, where it may block."""
     if function is None:
         return None
-    check_function(function, "a callback such as on_lost")
+    check_function(function, "a callback argument such as on_lost")
 
     def call(*args: _P.args, **kwargs: _P.kwargs) -> None:
         loop_thread().run_callback(functools.partial(function, *args, **kwargs))
@@ -93,10 +93,10 @@ def on_callback_thread(function: Callable[_P, object] | None) -> Callable[_P, No
 
 
 class SyncTypedHandle(SyncHandle):
-    """One named object in the store whose values have a type.
+    """A thread-safe reference to one named object, whose values can have a declared type.
 
     Attributes:
-        _value: makes the result of a call from that of the asyncio object; None if there is nothing to do.
+        _value: converts the asyncio handle's result to the declared type; None if no type was declared.
     """
 
     _aio: TypedHandle[Any]
@@ -107,11 +107,11 @@ class SyncTypedHandle(SyncHandle):
         self._value: Callable[[Any], Any] | None = None if self._converters is None else self._converted
 
     def _stored(self, value: Any) -> Any:
-        """Return an argument for the asyncio object."""
+        """Serialize a typed argument in the calling thread. An untyped argument is passed through."""
         return value if self._converters is None else Stored(self._converters[0](value))
 
     def _converted(self, result: Any) -> Any:
-        """Return the result of a call, in which the asyncio object has left values as they are stored."""
+        """Deserialize a `Stored` result in the calling thread. Other results are passed through."""
         return self._read(result.blob) if isinstance(result, Stored) else result
 
     def _read(self, blob: bytes) -> Any:

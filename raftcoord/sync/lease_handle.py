@@ -1,4 +1,4 @@
-"""The common parts of the synchronous objects that hold grants."""
+"""Base classes for synchronous handles that hold grants."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _T = TypeVar("_T")
 
 
 def make_held_check(aio: LeaseHandle, *, already_held: int = 0) -> Callable[[], bool]:
-    """Return what tells later whether this thread holds more of a handle than before a block that begins now.
+    """Return a function that checks later whether this thread has more holds than before the block started.
 
     Args:
-        begun: how many grants of the block the thread has already.
+        already_held: how many of the thread's current holds belong to the block.
     """
     hold_count, owner = aio._hold_count, threading.current_thread()
     baseline = hold_count(owner) - already_held
@@ -30,20 +30,20 @@ def make_held_check(aio: LeaseHandle, *, already_held: int = 0) -> Callable[[], 
 
 
 class SyncLeaseHandle(SyncHandle):
-    """A handle of grants that last as long as the client's session."""
+    """A handle whose grants last until they are released or the client's session ends."""
 
     _aio: LeaseHandle
 
     @property
     def fence(self) -> int:
-        """The number of the grant: larger than that of every earlier grant of anything in the store.
+        """The grant's fencing token, which is greater than the token of every earlier grant in the cluster.
 
-        If this thread holds several grants, it is that of the last one. Send it to the resource that the lock
-        protects. The resource can then refuse the smaller number of a client that has lost its grant.
+        Send it with each request to the protected resource, which can then reject the lower token of a client
+        that has lost its grant. If this thread holds several grants, this is the token of the newest.
 
         Raises:
-            NotHolder: this thread holds no grant of this handle.
-            LockLost: this thread lost its grant.
+            NotHolder: this thread holds no grant through this handle.
+            LockLost: this thread has lost its grant.
         """
         with on_behalf_of_this_thread():
             return self._aio.fence
@@ -52,10 +52,10 @@ class SyncLeaseHandle(SyncHandle):
         return self._aio
 
     def _still_holds(self) -> Callable[[], bool]:
-        return lambda: any(self._aio._holdings)  # of a claim, which has one grant
+        return lambda: any(self._aio._holdings)  # for a claim, which has a single grant
 
     def _acquired(self, granted: bool) -> bool:
-        """Return what `acquire` returns."""
+        """Wrap the outcome of `acquire`, so that it also works as a context manager."""
         result = cast(SyncAcquired, SyncAcquired.by(self._aio, granted))
         result._owner = self
         return cast(bool, result)
@@ -65,7 +65,7 @@ _S = TypeVar("_S", bound=SyncLeaseHandle)
 
 
 class SyncAcquired(Acquired):
-    """True or False, as `acquire` returns it: `with lock.acquire(timeout=1)` releases the lock."""
+    """The result of `acquire`: acts as a bool, and supports `with lock.acquire(timeout=1)`."""
 
     _owner: SyncLeaseHandle
 
@@ -85,10 +85,10 @@ class SyncAcquired(Acquired):
 
 
 class SyncBlock(Generic[_S]):
-    """Holds a grant for one `with` block, or for each call of a function that it decorates.
+    """A single-use context manager that holds a grant. It also works as a decorator.
 
     Args:
-        aio: the asyncio object behind this one.
+        aio: the underlying async context manager.
     """
 
     def __init__(self, handle: _S, aio: Block[Any]) -> None:
@@ -113,14 +113,15 @@ class SyncBlock(Generic[_S]):
         self._handle._client.run(self._aio.__aexit__(*error))
 
     def __call__(self, function: Callable[_P, _T]) -> Callable[_P, _T]:
-        """Decorate a function: each call acquires the grant, and releases it at its end."""
-        # These would release the grant before they begin to run.
+        """Decorate a function, so that each call runs while holding the grant."""
+        # Calling these only creates a coroutine or generator, so the grant would be released before the body
+        # runs.
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(
-                f"{self._handle!r} cannot decorate an `async def`; use the object of raftcoord.aio"
+                f"{self._handle!r} cannot decorate an `async def`; use its raftcoord.aio equivalent"
             )
         if inspect.isgeneratorfunction(function):
-            raise TypeError(f"{self._handle!r} cannot decorate a generator; use `with` inside of it")
+            raise TypeError(f"{self._handle!r} cannot decorate a generator; use `with` inside the generator")
 
         @functools.wraps(function)
         def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -131,7 +132,7 @@ class SyncBlock(Generic[_S]):
 
 
 class SyncLeaseBlock(SyncLeaseHandle):
-    """A handle that `with` acquires and releases."""
+    """A handle that is a context manager: it acquires on entry and releases on exit."""
 
     _aio: LeaseBlock
 
@@ -147,9 +148,11 @@ class SyncLeaseBlock(SyncLeaseHandle):
         self._client.run(self._aio.__aexit__(*error))
 
     def hold(self, timeout: Timeout = None) -> SyncBlock[Self]:
-        """Hold it for a `with` block, or for each call of a function that this decorates.
+        """Return a context manager that acquires on entry and releases on exit.
+
+        Use it in `with`, or as a decorator that holds the grant during each call of a function.
 
         Args:
-            timeout: how long to wait for the grant; after that, the block raises `CallTimeout`.
+            timeout: how long to wait for the grant before raising `CallTimeout`. None waits indefinitely.
         """
         return SyncBlock(self, self._aio.hold(timeout))

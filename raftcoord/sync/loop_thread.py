@@ -1,16 +1,16 @@
-"""The one thread per process on which the synchronous objects run their event loop.
+"""The loop thread: one background event loop per process, which runs all synchronous calls.
 
 Invariants:
-  1. There is at most one loop thread in a process; a forked child starts its own. An idle loop thread can be
-     stopped without losing a call: the next call starts a new thread.
-  2. A call that is interrupted, by whatever and at whatever moment, is cancelled, and all that it has brought
-     is undone. `call` accepts a result with an assignment, and then only returns. Python interrupts a thread
-     only where a function begins, after a call into C, and in loops.
-  3. No lock is held while a call is made: a signal handler, a log handler or `__del__` may make another call
-     in the middle of it.
-  4. Nothing of the user runs on the loop thread. Callbacks run on a second thread, in order, so that they may
-     block and use the objects.
-  5. When the interpreter exits, threads that still wait for a call end silently.
+  1. A process has at most one loop thread, and a forked child starts its own. An idle loop thread can be
+     stopped without losing a call: the next call starts a new one.
+  2. A call that is interrupted, by any exception and at any point, is cancelled, and its grants are undone.
+     `call` accepts a result with one assignment, and then only returns. Python interrupts a thread only on
+     function entry, after a call into C, and in loops.
+  3. No lock is held during a call, because a signal handler, a log handler or `__del__` may make a nested
+     call.
+  4. No user code runs on the loop thread. Callbacks run in order on a second thread, so they may block and
+     use handles.
+  5. At interpreter exit, threads that are still waiting for a call end silently.
 """
 
 from __future__ import annotations
@@ -37,21 +37,21 @@ else:
     from uvloop import new_event_loop
 
 logger = get_logger(__name__)
-get_logger("asyncio")  # it reports what fails on an event loop
+get_logger("asyncio")  # defer its handlers too: it logs failures on the event loop
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
-_Callback: TypeAlias = tuple[Callable[[], object], Callable[..., None]]  # of the user, and what runs it
-_INTERRUPT_S: Final = 0.1  # Windows tells a thread of Ctrl-C only when it does not wait
+_Callback: TypeAlias = tuple[Callable[[], object], Callable[..., None]]  # the user's callback, and its runner
+_INTERRUPT_S: Final = 0.1  # Windows does not deliver Ctrl-C to a thread that is blocked on a lock
 
 
 class LoopThread(CallLoop):
-    """An event loop on a daemon thread of its own."""
+    """An event loop that runs on its own daemon thread."""
 
     def __init__(self) -> None:
         thread = threading.Thread(target=self._run, name="raftcoord-loop", daemon=True)
         super().__init__(new_event_loop(), thread)
-        if sys.platform != "win32":  # which does not fork
+        if sys.platform != "win32":  # Windows has no fork
             poll_set: Callable[[], int] = getattr(self.loop, "_get_backend_id")  # noqa: B009  # not in the stubs
             forking.watch(self, poll_set())
         self._callbacks: queue.SimpleQueue[_Callback | None] | None = None
@@ -66,11 +66,11 @@ class LoopThread(CallLoop):
             self._callbacks.put(None)
         forking.unwatch(self)
         self.loop.close()
-        while self._inbox:  # calls that came while it stopped
+        while self._inbox:  # calls that arrived while the loop was stopping
             enqueue_call(self._inbox.popleft())
 
     def stop(self) -> bool:
-        """End the loop and its threads unless it has work; return whether it ended."""
+        """Stop the loop and its threads if the loop is idle. Return whether it stopped."""
         stopped: concurrent.futures.Future[bool] = concurrent.futures.Future()
         self.loop.call_soon_threadsafe(self._stop_if_idle, stopped)
         if stopped.result():
@@ -86,10 +86,10 @@ class LoopThread(CallLoop):
         stopped.set_result(is_idle)
 
     def run_callback(self, function: Callable[[], object]) -> None:
-        """Run a function of the user soon, on the thread for callbacks; not when the interpreter exits.
+        """Schedule a user callback on the callback thread, unless the interpreter is exiting.
 
-        Then all locks that are still held are released. An `on_lost` that ends the program would make its end
-        look like a failure.
+        Exiting releases all remaining locks. An `on_lost` callback that aborts the application would then
+        make a normal exit look like a failure.
         """
         if is_exiting():
             return
@@ -106,7 +106,7 @@ def _run_callbacks(callbacks: queue.SimpleQueue[_Callback | None]) -> None:
         function, run = entry
         try:
             run(function)
-        except SystemExit:  # as in any thread but the main one, this does not end the program
+        except SystemExit:  # as in any thread but the main thread, this does not end the process
             if is_abandoned_at_exit():
                 return
             logger.error("callback_exited function=%r", function)
@@ -121,12 +121,13 @@ def _run_callback(function: Callable[[], object]) -> None:
 
 
 class _ProcessState:
-    """The loop thread of this process, once there is one."""
+    """Process-wide state: the loop thread, and whether the interpreter is exiting."""
 
     def __init__(self) -> None:
         self.stopping = threading.Lock()
-        self.threads: dict[str, LoopThread] = {}  # at most one: a dict decides at once which of two is first
-        self.exiting_thread: threading.Thread | None = None  # runs the exit handlers of the interpreter
+        # at most one entry; `setdefault` settles a race without a lock
+        self.threads: dict[str, LoopThread] = {}
+        self.exiting_thread: threading.Thread | None = None  # the thread that runs the exit handlers
 
     def forget(self, thread: LoopThread) -> None:
         if self.threads.get("loop") is thread:
@@ -137,23 +138,23 @@ _process_state: Final = _ProcessState()
 
 
 def loop_thread() -> LoopThread:
-    """Return the loop thread of this process; start it if needed.
+    """Return this process's loop thread, starting it if necessary.
 
     Raises:
-        RuntimeError: gevent or eventlet has replaced the threads of this process.
+        RuntimeError: gevent or eventlet has monkey-patched threading.
     """
     thread = _process_state.threads.get("loop")
     if thread is None:
         _reject_green_threads()
         new = LoopThread()
         thread = _process_state.threads.setdefault("loop", new)
-        if thread is not new:  # another thread, or a signal handler of this one, was quicker
+        if thread is not new:  # another thread or a signal handler won the race
             new.stop()
     return thread
 
 
 def _reject_green_threads() -> None:
-    """Refuse to start an event loop that would block all others: with green threads there is only one."""
+    """Raise RuntimeError under gevent or eventlet, where our event loop would block all green threads."""
     gevent, eventlet = (sys.modules.get(name) for name in ("gevent.monkey", "eventlet.patcher"))
     if gevent is not None and gevent.is_module_patched("threading"):
         name = "gevent"
@@ -162,13 +163,13 @@ def _reject_green_threads() -> None:
     else:
         return
     raise RuntimeError(
-        f"raftcoord needs real threads, and {name} has replaced them: use workers with threads instead "
-        f"of {name}, for example gunicorn -k gthread or celery -P threads"
+        f"raftcoord needs native threads, but {name} has monkey-patched them: use thread-based "
+        f"workers instead of {name}, for example gunicorn -k gthread or celery -P threads"
     )
 
 
 def enqueue_call(call: Call[Any] | Submitted[Any]) -> LoopThread:
-    """Start a call soon on this process's loop thread, which is returned."""
+    """Schedule a call on this process's loop thread, and return that thread."""
     while True:
         thread = loop_thread()
         if isinstance(call, Call):
@@ -182,19 +183,18 @@ def call(coroutine: Coroutine[Any, Any, _T], finish: None = None) -> _T: ...
 @overload
 def call(coroutine: Coroutine[Any, Any, _T], finish: Callable[[_T], _R] | None) -> _R: ...
 def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | None = None) -> Any:
-    """Run a coroutine on this process's loop thread and return its result.
+    """Run a coroutine on this process's loop thread, and return its result.
 
-    If this does not return, what the coroutine has acquired is given back; one of the user is cancelled, and
-    does that itself. In `__del__`, which may run on the
-    loop thread, this does not wait, and returns None.
+    If the caller is interrupted, the coroutine's grants are released. A user coroutine is only cancelled, and
+    must clean up itself. From `__del__` on the loop thread, return None without waiting.
 
     Args:
-        finish: makes the result from that of the coroutine, in this thread.
+        finish: transforms the result, in the calling thread.
 
     Raises:
-        SystemExit: the interpreter exits without waiting for this thread.
-        ClientClosed: the interpreter has ended all threads.
-        RuntimeError: this is the loop thread, or there cannot be one.
+        SystemExit: the interpreter is exiting without waiting for this thread.
+        ClientClosed: the interpreter has already stopped all threads.
+        RuntimeError: the caller is the loop thread, or no loop thread can be started.
     """
     pending = Call(coroutine)
     try:
@@ -216,89 +216,91 @@ def call(coroutine: Coroutine[Any, Any, Any], finish: Callable[[Any], Any] | Non
         result = pending.result()
         if finish is not None:
             result = finish(result)
-        if pending.receipt.lends and pending.thread is not None:  # this process may end soon
+        if pending.receipt.lends and pending.thread is not None:  # confirm now: the process may exit
             pending.thread.loop.call_soon_threadsafe(pending.thread.start_calls)
     except RaftcoordError:
-        pending.receipt.is_accepted = True  # the error is the answer
+        pending.receipt.is_accepted = True  # the error is the result
         if is_abandoned_at_exit():
             raise SystemExit from None
         raise
-    except BaseException:  # most likely an interrupt, and another one may follow: first what cannot be lost
+    except BaseException:  # probably an interrupt, and another may follow: record the decision first
         pending.receipt.is_accepted = False
         if pending.thread is not None:
             try:  # noqa: SIM105  # `suppress` is written in Python, and can be interrupted
                 pending.thread.loop.call_soon_threadsafe(pending.cancel)
-            except RuntimeError:  # the loop has just ended, and another one will start the call
+            except RuntimeError:  # the loop has just closed, and a new one will start the call
                 pass
         elif pending.gives_back:
             enqueue_call(pending)
         else:
             coroutine.close()
         raise
-    pending.receipt.is_accepted = True  # from here to the end of the caller's method, nothing can interrupt
+    pending.receipt.is_accepted = True  # invariant 2: no interrupt is possible until the method returns
     return result
 
 
 def _log_failure(future: concurrent.futures.Future[Any]) -> None:
-    """Report what `__del__` could not wait for."""
+    """Log the failure of a call that `__del__` could not wait for."""
     if not future.cancelled() and (error := future.exception()) is not None:
         logger.warning("call_in_destructor_failed error=%r", error)
 
 
 def _is_too_late(coroutine: Coroutine[Any, Any, Any]) -> bool:
-    """Whether there is nothing left to do for a call, because the interpreter exits.
+    """Check a call during interpreter exit. Return True if it is a release that is no longer needed.
 
-    Raises: as `call`.
+    Raises SystemExit or ClientClosed, as documented in `call`.
     """
     if not (sys.is_finalizing() or is_abandoned_at_exit()):
         return False
     coroutine.close()
     if is_abandoned_at_exit():
         raise SystemExit
-    # Daemon threads stand still by now. The end of the sessions has released all locks.
+    # Daemon threads are frozen by now. Ending the sessions has already released all locks.
     if name_of(coroutine).endswith((".release", ".__aexit__")):
         return True
-    raise ClientClosed("the program has ended, and its clients are closed")
+    raise ClientClosed("the interpreter is exiting, and all clients are closed")
 
 
 def _check_finalizer(coroutine: Coroutine[Any, Any, Any], finish: object) -> None:
-    """Refuse a call on the loop thread, unless it comes from `__del__` and needs no answer."""
+    """Reject a call on the loop thread, unless it comes from `__del__` and needs no result."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_name != "__del__":
         frame = frame.f_back
     if frame is None or finish is not None:
         coroutine.close()
         raise RuntimeError(
-            "a synchronous call on the event loop of raftcoord would deadlock; use raftcoord.aio there"
+            "a synchronous call on raftcoord's event loop would deadlock; use raftcoord.aio there"
         )
 
 
 def is_abandoned_at_exit() -> bool:
-    """Whether the interpreter exits without waiting for this thread."""
+    """Whether the interpreter is exiting without waiting for the current thread."""
     return _process_state.exiting_thread not in (None, threading.current_thread())
 
 
 def is_exiting() -> bool:
-    """Whether the interpreter exits; all sessions end now."""
+    """Whether the interpreter is exiting, which ends all sessions."""
     return _process_state.exiting_thread is not None
 
 
 def mark_exiting() -> None:
-    """The interpreter exits: from now on, a failing call ends its thread without a traceback."""
+    """Record that the interpreter is exiting. From now on, a failed call ends its thread without a
+    traceback.
+    """
     _process_state.exiting_thread = threading.current_thread()
 
 
 def submit(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
-    """Run a coroutine on this process's loop thread."""
+    """Schedule a coroutine on this process's loop thread, and return a future for its result."""
     submitted = Submitted(coroutine)
     enqueue_call(submitted)
     return submitted.future
 
 
 def stop_loop_thread() -> bool:
-    """End this process's loop thread if it is idle; return whether there is none any more.
+    """Stop this process's loop thread if it is idle. Return True if no loop thread is left.
 
-    A later call starts another one. Not to be called on the loop thread itself.
+    A later call starts a new one. Do not call this on the loop thread.
     """
     with _process_state.stopping:
         thread = _process_state.threads.get("loop")
@@ -306,7 +308,7 @@ def stop_loop_thread() -> bool:
 
 
 def _after_fork() -> None:
-    # The thread does not exist in the child; its loop must not be closed there (see `forking`).
+    # The thread does not exist in the child, and its loop must not be closed there (see `forking.py`).
     forking.leak(_process_state.threads.pop("loop", None))
     _process_state.exiting_thread = None
     _process_state.stopping = threading.Lock()

@@ -1,14 +1,14 @@
-"""The client that an object uses if none is given: the current one, or one per address.
+"""The client registry: selects the default client for a handle, and shares one client per address.
 
 Invariants:
-  1. The current client is the newest open one of the innermost scope around the caller (see `scopes`), else
-     the newest of the whole program: of those that were made without a `with` block, or opened by the main
-     program. If there is none either, the oldest scope serves whoever is in no scope: most likely it is that
-     of a server around its requests.
-  2. Handles that are unpickled share one client per address, namespace and process. So do the objects of a
-     worker of `multiprocessing` that has no client of its own.
-  3. A signal handler may use the registry in the middle of a call of its own thread. So the lock is
-     re-entrant, and a tuple is replaced where a list would change.
+  1. The current client is the newest open client in the caller's innermost scope (see `scopes.py`). Failing
+     that, it is the newest global client: one that was created without a `with` block, or entered by the main
+     program. Failing that, the oldest scope supplies it, since that scope most likely wraps a server's
+     request loop.
+  2. Unpickled handles share one client per address, namespace and process. So do the handles in a
+     `multiprocessing` worker that has no client of its own.
+  3. A signal handler may use the registry while its own thread is inside a registry call. So the lock is
+     reentrant, and tuples are replaced instead of mutating lists.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from raftcoord.client.addresses import (
 from raftcoord.client.current.scopes import Scope, current_scopes, is_main_program, open_scope
 from raftcoord.client.current.spawn import ClientTarget, inherited_target, share_with_workers
 
-# Between `Client(…)` and the begin of its `with` block, nobody can tell whom the client is for. A thread that
-# would use it in this moment waits for the answer, in steps of the pause.
+# Between `Client(…)` and the start of its `with` block, it is unknown whether the client is global or scoped.
+# Another thread that would pick the client polls for up to this long, until that is decided.
 _UNDECIDED_S: Final = 0.05
 _PAUSE_S: Final = 0.001
 
@@ -50,14 +50,14 @@ _C = TypeVar("_C", bound=_Client)
 
 
 class Registry(Generic[_C]):
-    """The synchronous or the asyncio clients of this process; safe from any thread.
+    """The synchronous or the asyncio clients of this process. Thread-safe.
 
     Args:
-        make: makes a client for addresses and a namespace, without making it the current one.
-        restore: returns the client that a pickled one stands for.
-        kind: names the kind of client to workers of `multiprocessing`.
-        wanted: what a program without a client should create, for the error.
-        not_wanted: says what the other kind is for.
+        make: creates a client for addresses and a namespace, without making it current.
+        restore: returns the client that corresponds to a pickled client.
+        kind: "sync" or "aio"; the key for scopes and for `multiprocessing` workers.
+        create_hint: for the "no client" error: what the application should create.
+        other_kind_hint: for the same error: why the other kind of client does not help.
     """
 
     def __init__(
@@ -76,11 +76,11 @@ class Registry(Generic[_C]):
         forking.call_in_child(self._after_fork)
 
     def forget_all(self) -> None:
-        """Start over; closes no client."""
+        """Reset the registry, without closing any client."""
         self._lock = threading.RLock()
-        self._global_clients: tuple[_C, ...] = ()  # the newest last
-        self._scopes: tuple[Scope, ...] = ()  # the newest last
-        self._undecided: dict[_C, tuple[int, float]] = {}  # the thread that has made it, and until when
+        self._global_clients: tuple[_C, ...] = ()  # newest last
+        self._scopes: tuple[Scope, ...] = ()  # newest last
+        self._undecided: dict[_C, tuple[int, float]] = {}  # the creating thread, and the deadline
         self._shared: dict[tuple[Addresses, str | None], _C] = {}
 
     def __repr__(self) -> str:
@@ -88,12 +88,12 @@ class Registry(Generic[_C]):
 
     @property
     def clients(self) -> list[_C]:
-        """The open clients that can become the current one."""
+        """The open clients that can become the current client."""
         candidate = (client for clients in self._candidates() for client in clients)
         return [client for client in dict.fromkeys(candidate) if not client.closed]
 
     def set_default(self, client: _C) -> None:
-        """Make a client the current one of the whole program, unless `enter` follows at once."""
+        """Make `client` the global default. If `enter` follows immediately, it may become scoped instead."""
         with self._lock:
             self._remove(client)
             if not is_main_program():
@@ -104,7 +104,7 @@ class Registry(Generic[_C]):
         share_with_workers(self._kind, self._current_target)
 
     def enter(self, client: _C) -> bool:
-        """Begin the `with` block of a client; return whether it now serves this block only."""
+        """Enter a client's `with` block. Return True if the client is now scoped to that block."""
         with self._lock:
             has_scope = client in self.clients and not is_main_program()
             if has_scope:
@@ -113,7 +113,7 @@ class Registry(Generic[_C]):
                     candidate for candidate in self._global_clients if candidate is not client
                 )
                 for scope in self._scopes:
-                    if scope.clients[:1] != (client,):  # else it was opened for this client, maybe elsewhere
+                    if scope.clients[:1] != (client,):  # keep it in the scopes that were opened for it
                         scope.remove(client)
             self._undecided.pop(client, None)
             return has_scope
@@ -125,7 +125,7 @@ class Registry(Generic[_C]):
             self._shared = {key: other for key, other in self._shared.items() if other is not client}
 
     def _remove(self, client: _C) -> None:
-        """Remove a client, and all that were closed without `forget`."""
+        """Remove `client`, and any clients that were closed without `forget`."""
         for scope in self._scopes:
             for candidate in scope.clients:
                 if candidate is client or candidate.closed:
@@ -136,7 +136,9 @@ class Registry(Generic[_C]):
         self._undecided.pop(client, None)
 
     def _candidates(self) -> Iterator[tuple[_C, ...]]:
-        """Iterate over the places in which the current client is looked for; each has its newest last."""
+        """Yield groups of clients in the lookup order of invariant 1. Each group has its newest client
+        last.
+        """
         for scope in current_scopes(self._kind):
             yield scope.clients
         yield self._global_clients
@@ -151,7 +153,7 @@ class Registry(Generic[_C]):
         return None
 
     def _select_current(self) -> _C | None:
-        """Return the current client, if there is one."""
+        """Return the current client, or None. Wait briefly if another thread has only just created it."""
         while (client := self._newest()) is not None and client in self._undecided:
             creator_thread, deadline = self._undecided.get(client, (0, 0.0))
             if creator_thread == threading.get_ident() or time.monotonic() >= deadline:
@@ -160,16 +162,19 @@ class Registry(Generic[_C]):
         return client
 
     def _current_target(self) -> ClientTarget | None:
-        """Return what a worker needs to use the same cluster as the current client; None if there is none."""
+        """Return what a worker needs to connect to the current client's cluster, or None if that is
+        unknown.
+        """
         client = self._select_current()
-        if client is None or client.addresses is None:  # it was not used yet
+        if client is None or client.addresses is None:  # it has not found a cluster yet
             return None
         reduced: Any = client.__reduce__()
         _, (addresses, namespace, learned) = reduced
         return addresses, namespace, tuple(learned)
 
     def current(self) -> _C:
-        """Return the current client; else one like that of the parent process, or for RAFTCOORD_ADDRESS.
+        """Return the current client. Fall back to the parent process's cluster, and then to
+        RAFTCOORD_ADDRESS.
 
         Raises:
             RuntimeError: there is no client and no address.
@@ -183,13 +188,16 @@ class Registry(Generic[_C]):
         address = address_from_environment()
         if address is None:
             raise RuntimeError(
-                f"no client: create {self._create_hint} first, which finds the cluster of `raftcoord up` or "
-                f"starts one, or pass client=, or set {ADDRESS_ENVIRONMENT}=host:port,…. {self._other_kind_hint}"
+                f"no client: pass client=, set {ADDRESS_ENVIRONMENT}=host:port,…, or first create "
+                f"{self._create_hint}, which connects to `raftcoord up` or starts a private cluster. "
+                f"{self._other_kind_hint}"
             )
         return self.for_addresses(parse_addresses(address))
 
     def find(self, addresses: Addresses, namespace: str | None = None) -> _C | None:
-        """Return the current client if it has these addresses and this namespace, else the shared one."""
+        """Return the current client if its addresses and namespace match, or else the shared client or
+        None.
+        """
         client = self._select_current()
         if (
             client is not None
@@ -207,10 +215,10 @@ class Registry(Generic[_C]):
         *,
         namespace: str | None = None,
     ) -> _C:
-        """Return the client that `find` returns; if there is none, make the shared one.
+        """Return the client that `find` returns, or create a shared client if there is none.
 
         Args:
-            make: makes it, without making it the current one.
+            make: overrides how the client is created. It must not make the client current.
         """
         client = self.find(addresses, namespace)
         if client is not None:

@@ -1,17 +1,17 @@
-"""The `with` blocks whose clients serve no more than the block: those of a request, a worker or a task.
+"""Client scopes: `with Client()` blocks whose client is the default only for one request, worker or task.
 
-A thread that serves one request must not work with the client of another. So what belongs to a block is found
-through the context, which asyncio hands to tasks. Python does not hand it to threads, except in some builds
-from 3.14 on: `propagate_scopes_to_threads` does.
+A thread that serves one request must not use another request's client, so scopes are stored in a context
+variable. Tasks inherit the context. Threads do not, except in some builds of Python 3.14 and later, so
+`propagate_scopes_to_threads` passes the scopes on.
 
 Invariants:
-  1. Threads, jobs of a `ThreadPoolExecutor`, tasks and callbacks are in the scopes of whoever started,
+  1. Threads, `ThreadPoolExecutor` jobs, tasks and callbacks inherit the scopes of the code that started,
      submitted or registered them.
-  2. A scope ends with the client that it was opened for, wherever that is closed. No context has to be told,
-     and none keeps a closed client alive.
-  3. A process gets wrappers around functions of the standard library only once a synchronous client has a
-     scope. They change nothing for threads that are started in no scope, and call what was there before,
-     which may be a wrapper of another library.
+  2. A scope ends when its client is closed, wherever that happens. No context needs to be updated, and no
+     context keeps a closed client alive.
+  3. The standard library is patched only once a synchronous client has a scope. The wrappers do not affect
+     threads started outside any scope, and they call the previous function, which may be another library's
+     wrapper.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ _T = TypeVar("_T")
 
 
 class Scope:
-    """A `with` block and all that is started there.
+    """A client's `with` block, including the tasks and threads that are started in it.
 
     Args:
-        kind: of clients; each has scopes of its own.
-        client: the one of the `with` statement.
+        kind: "sync" or "aio". Each kind of client has separate scopes.
+        client: the client in the `with` statement.
 
     Attributes:
-        clients: that of the `with` statement, and those made inside since; none after the end. The tuple is
-            replaced and never changed: a signal handler may read it at any moment.
+        clients: that client, followed by clients created inside the block; empty once the scope has ended.
+            The tuple is replaced, never mutated, because a signal handler may read it at any moment.
     """
 
     __slots__ = ("clients", "kind")
@@ -51,24 +51,24 @@ class Scope:
         return f"<Scope {self.kind} clients={len(self.clients)}>"
 
     def remove(self, client: object) -> None:
-        """Forget a client. The scope ends with that of the `with` statement."""
+        """Remove a client. Removing the client of the `with` statement ends the scope."""
         is_end = self.clients[:1] == (client,)
         self.clients = () if is_end else tuple(other for other in self.clients if other is not client)
 
 
-_Scopes: TypeAlias = tuple[Scope, ...]  # the outermost first
+_Scopes: TypeAlias = tuple[Scope, ...]  # outermost first
 _active_scopes: Final[ContextVar[_Scopes]] = ContextVar("raftcoord_scopes", default=())
 
 
 def is_main_program() -> bool:
-    """Whether this is the main thread outside of tasks: what it opens is for the whole program."""
+    """Whether the caller is the main thread, outside an event loop. Clients entered there are global."""
     return threading.current_thread() is threading.main_thread() and _get_running_loop() is None
 
 
 def current_scopes(kind: str) -> _Scopes:
-    """Return the open scopes of one kind around the caller, the innermost first."""
+    """Return the caller's open scopes of one kind, innermost first."""
     active = _active_scopes.get()
-    if not active:  # as in most programs
+    if not active:  # the common case
         return active
     return tuple(scope for scope in reversed(active) if scope.clients and scope.kind == kind)
 
@@ -81,7 +81,7 @@ def open_scope(kind: str, client: object) -> Scope:
 
 
 def bind_current_scopes(function: Callable[_P, _T]) -> Callable[_P, _T]:
-    """Return a function that runs in the scopes in which this is called."""
+    """Wrap `function` so that it runs in the scopes that are active now."""
     return functools.partial(_run_in_scopes, _active_scopes.get(), function)
 
 
@@ -93,23 +93,25 @@ def _run_in_scopes(scopes: _Scopes, function: Callable[_P, _T], /, *args: _P.arg
         _active_scopes.reset(token)
 
 
-@functools.cache  # two threads that come at once may wrap the functions twice, which does no harm
+@functools.cache  # two racing threads may wrap the functions twice, which is harmless
 def propagate_scopes_to_threads() -> None:
-    """Have new threads, and jobs of thread pools, run in the scopes of whoever starts or submits them."""
+    """Patch `threading` and `ThreadPoolExecutor`, so that new threads and jobs inherit the caller's
+    scopes.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     setattr(ThreadPoolExecutor, "submit", _wrap_submit(ThreadPoolExecutor.submit))  # noqa: B010  # for mypy
     if getattr(sys.flags, "thread_inherit_context", False):
         return
     for kind in (threading.Thread, threading.Timer):
-        if "start" in vars(kind):  # other libraries give `Timer` one of its own
+        if "start" in vars(kind):  # other libraries patch `Timer.start` separately
             setattr(kind, "start", _wrap_start(kind.start))  # noqa: B010
 
 
 def _wrap_submit(submit: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(submit)
     def submit_in_scopes(pool: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        # Also outside of all scopes: the thread of the pool may have been started in one.
+        # Bind even if no scope is active: the pool's thread may have been started inside one.
         return submit(pool, bind_current_scopes(function), *args, **kwargs)
 
     return submit_in_scopes
@@ -132,13 +134,13 @@ def _wrap_start(start: Callable[[Any], None]) -> Callable[[Any], None]:
 
 
 def _inject_scopes(scopes: _Scopes, thread: threading.Thread) -> Callable[[threading.Thread], None]:
-    """Let a thread run in scopes; return how to undo that.
+    """Make `thread` run in `scopes`, and return a function that undoes this.
 
-    Its `run` is replaced by another method, which other libraries may wrap in turn. The first thing that it
-    does is to put the old one back: else the thread would keep itself in memory.
+    The thread's `run` is replaced by a method that other libraries may wrap in turn. That method first
+    restores the original, to break the reference cycle that would keep the thread alive.
     """
     attributes = vars(thread)
-    others = {"run": attributes["run"]} if "run" in attributes else {}  # of another library
+    others = {"run": attributes["run"]} if "run" in attributes else {}  # another library's wrapper
 
     def undo(thread: threading.Thread) -> None:
         vars(thread).pop("run", None)
@@ -146,7 +148,7 @@ def _inject_scopes(scopes: _Scopes, thread: threading.Thread) -> Callable[[threa
 
     def run(thread: threading.Thread) -> None:
         undo(thread)
-        if not _active_scopes.get():  # else the thread was given a context that has scopes
+        if not _active_scopes.get():  # keep the scopes of an explicitly passed context
             _active_scopes.set(scopes)
         thread.run()
 

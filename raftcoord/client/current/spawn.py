@@ -1,11 +1,11 @@
-"""What the workers of `multiprocessing` know of the client that their parent uses.
+"""Passes the current client's addresses on to `multiprocessing` workers.
 
-A forked worker has its parent's clients. One that is spawned, or comes from a fork server, has none. Without
-this module, a program would work with one release of Python, and not with the next.
+A forked worker inherits its parent's clients, but a worker started by spawn or forkserver does not. Without
+this module, an application could break when a Python release changes the default start method.
 
 Invariants:
-  1. A worker is told of the client that is current when it starts, in plain types. So it loads raftcoord only
-     if it uses it.
+  1. A worker receives the addresses of the client that is current when the worker starts. They are plain
+     types, so the worker imports raftcoord only if it uses it.
 """
 
 from __future__ import annotations
@@ -14,14 +14,12 @@ import multiprocessing.process
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
-ClientTarget: TypeAlias = (
-    "tuple[str, str | None, tuple[Any, ...]]"  # addresses, namespace, what replicas told
-)
+ClientTarget: TypeAlias = "tuple[str, str | None, tuple[Any, ...]]"  # addresses, namespace, `Learned`
 _KEY: Final = "raftcoord"
 
 
 class _LazyTarget:
-    """Is pickled as where the current client is."""
+    """A placeholder that pickles as the current client's `ClientTarget`."""
 
     def __init__(self, get_target: Callable[[], ClientTarget | None]) -> None:
         self.get_target = get_target
@@ -31,18 +29,18 @@ class _LazyTarget:
 
 
 def share_with_workers(kind: str, get_target: Callable[[], ClientTarget | None]) -> None:
-    """Tell each later worker of this process what a function returns when it starts.
+    """Pass the result of `get_target` to each future worker, evaluated when that worker starts.
 
     Args:
-        kind: of client; a worker is told of one of each kind.
+        kind: "sync" or "aio". A worker receives one target of each kind.
     """
     _configuration()[f"{_KEY}.{kind}"] = _LazyTarget(get_target)
 
 
 def inherited_target(kind: str) -> ClientTarget | None:
-    """Return where the current client of the parent was when this worker started.
+    """Return the target of the parent's current client, as of the start of this worker.
 
-    None if there was none, or if this process is no worker.
+    Return None if the parent had no client, or if this process is not a worker.
     """
     if multiprocessing.process.parent_process() is None:
         return None
@@ -51,6 +49,6 @@ def inherited_target(kind: str) -> ClientTarget | None:
 
 
 def _configuration() -> dict[str, Any]:
-    """Return what `multiprocessing` copies from each process to those that it starts."""
+    """Return the private dict that `multiprocessing` copies from a process to its children."""
     configuration: dict[str, Any] = getattr(multiprocessing.process.current_process(), "_config", {})
     return configuration

@@ -1,11 +1,13 @@
-"""How long one attempt at an address may take, and how long to pause between two rounds over the replicas.
+"""Connect timeouts per address, and the backoff between rounds of leader discovery.
 
-The limit of an attempt, connecting and the hello together, grows while an address stays silent. So a paused
-replica is left soon, and a slow one is reached in the end.
+An attempt's timeout covers connecting and the handshake, and grows while the address stays unresponsive. So a
+paused replica is skipped quickly, and a slow one is reached eventually.
 
-During an election a round of refusals is cheap, and clients should find the new leader early. The pause
-therefore starts small and grows by a constant factor. So the delay after an election is at most about a third
-of the time that the election took. Pure: the caller passes the source of randomness.
+During an election, a round of rejections is cheap, and clients should find the new leader early. So the
+backoff starts small and grows by a constant factor, which adds at most about a third to the duration of the
+election.
+
+Pure: the caller supplies the random generator.
 """
 
 from __future__ import annotations
@@ -20,48 +22,48 @@ CONNECT_TIMEOUT_MAX_S: Final = 4.0
 BACKOFF_INITIAL_S: Final = 0.005
 BACKOFF_MAX_S: Final = 0.5
 _GROWTH: Final = 1.3
-_JITTER: Final = 0.25  # so that many clients do not connect at the same moment
+_JITTER: Final = 0.25  # keeps clients from reconnecting all at once
 
 
 class ConnectTimeouts:
-    """The limits of all addresses, and which of them are doubtful."""
+    """The connect timeout of each address, which also ranks addresses by their recent failures."""
 
     def __init__(self) -> None:
-        self._timeouts_s: dict[str, float] = {}  # only of addresses that are doubtful
+        self._timeouts_s: dict[str, float] = {}  # only for addresses that failed recently
 
     def __repr__(self) -> str:
         return f"<ConnectTimeouts {self._timeouts_s}>"
 
     def timeout_s(self, address: str) -> float:
-        """Return the limit of the next attempt in seconds."""
+        """Return the timeout for the next attempt at `address`."""
         return self._timeouts_s.get(address, CONNECT_TIMEOUT_INITIAL_S)
 
     def penalty(self, address: str) -> float:
-        """Return how doubtful an address is: 0.0 if nothing speaks against it."""
+        """Return a sort key that grows with recent failures; 0.0 if there were none."""
         return self._timeouts_s.get(address, 0.0)
 
     def is_silent(self, address: str) -> bool:
-        """Whether the last attempt found nobody who answered."""
+        """Whether the last attempt at `address` timed out."""
         return self.penalty(address) > CONNECT_TIMEOUT_INITIAL_S
 
     def note_lost(self, address: str) -> None:
-        """A connection has ended: this address is doubtful until it answers."""
+        """Record a closed connection, which penalizes the address until it responds again."""
         self._timeouts_s.setdefault(address, CONNECT_TIMEOUT_INITIAL_S)
 
     def note_silent(self, address: str) -> None:
-        """The limit was reached."""
+        """Record a timeout, which doubles the next timeout up to the maximum."""
         timeout_s = self.timeout_s(address)
-        if len(self._timeouts_s) >= ADDRESSES_MAX:  # hints may name any address
+        if len(self._timeouts_s) >= ADDRESSES_MAX:  # hints can name any address
             self._timeouts_s.clear()
         self._timeouts_s[address] = min(CONNECT_TIMEOUT_MAX_S, timeout_s * 2)
 
     def note_response(self, address: str) -> None:
-        """Somebody has answered there, if only with a refusal."""
+        """Clear the penalty after any response, even a rejection."""
         self._timeouts_s.pop(address, None)
 
 
 class Backoff:
-    """Growing pauses with jitter; the first one after `reset` is short."""
+    """Exponential backoff with jitter."""
 
     __slots__ = ("_delay_s", "_initial_s", "_max_s", "_rng")
 
@@ -77,7 +79,7 @@ class Backoff:
         self._delay_s = self._initial_s
 
     def next_s(self) -> float:
-        """Return the length of this pause in seconds, and lengthen the next one."""
+        """Return the next delay in seconds, and increase the following one."""
         delay_s = self._delay_s
         self._delay_s = min(self._max_s, delay_s * _GROWTH)
         return delay_s * (1 + _JITTER * (2 * self._rng.random() - 1))

@@ -1,10 +1,11 @@
-"""One TCP connection to one replica: frames in, frames out.
+"""A framed TCP connection to one replica.
 
 Invariants:
-  1. Frames leave in the order in which they were sent.
-  2. After `close`, and after the peer closed, nothing more is delivered, and `on_closed` ran exactly once.
-  3. A child process never writes to, shuts down or polls the sockets that it inherited.
-  4. Both decoders of answers return the same for a payload that both take.
+  1. Frames are written in the order of the `send` calls.
+  2. Once either side has closed the connection, no more messages are delivered, and `on_closed` has run
+     exactly once.
+  3. A forked child never writes to, shuts down or polls an inherited socket.
+  4. The fast and the generic decoder return the same result for any payload that both accept.
 """
 
 from __future__ import annotations
@@ -23,27 +24,27 @@ from raftcoord.runtime.tls import channel_binding
 
 logger = get_logger(__name__)
 
-WRITE_BUFFER_BYTES_MAX: Final = 1024 * 1024  # above this nothing more is sent until the peer has read
+WRITE_BUFFER_BYTES_MAX: Final = 1024 * 1024  # above this, sending pauses until the peer has read
 
 MessageHandler = Callable[[Any], None]
 
 Response: TypeAlias = tuple[int, int, Any]  # sequence, code, payload
 
-# Almost all payloads are a number, nothing, or a list of values: a decoder that knows what to expect takes a
-# fifth of the time.
+# Almost every payload is a number, None or a list of values. A decoder for just these types is five times
+# faster.
 _Scalar: TypeAlias = int | float | bool | bytes | None
 _decode_fast: Final = msgspec.msgpack.Decoder(tuple[int, int, _Scalar | list[_Scalar | list[_Scalar]]]).decode
 
 
 def decode_message(payload: bytes) -> Response | Any:
-    """Return an answer as a tuple, and the plain value of any other message: that is never a tuple.
+    """Decode a frame. Return a tuple for a response, and a value that is never a tuple for other messages.
 
     Raises:
-        FrameError: the payload is not exactly one msgpack value.
+        FrameError: the payload is not exactly one MessagePack value.
     """
     try:
         return _decode_fast(payload)
-    except (msgspec.DecodeError, MemoryError):  # a list may claim to have any length
+    except (msgspec.DecodeError, MemoryError):  # an array header can declare any length
         message = decode_payload(payload)
     if type(message) is list and len(message) == 3 and type(message[0]) is type(message[1]) is int:
         return tuple(message)
@@ -51,29 +52,27 @@ def decode_message(payload: bytes) -> Response | Any:
 
 
 class ClientLink(asyncio.Protocol):
-    """Speaks frames with `address`. Messages are as `decode_message` returns them.
+    """The asyncio protocol of a client connection. Passes decoded messages to `on_message`.
 
-    `on_message` and `on_closed` are replaced after the hello; `on_closed` may run inside `close`.
+    The owner replaces `on_message` and `on_closed` after the handshake. `on_closed` may run inside `close`.
     """
 
     def __init__(self, address: str, on_message: MessageHandler, on_closed: Callable[[], None]) -> None:
         self.address = address
         self.on_message = on_message
-        self.frame_bytes_max = FRAME_BYTES_MAX  # bound of the replica
-        self.writable = False  # whether more may be sent: the buffers are not full
-        self.has_received: (
-            bool  # whether bytes have arrived since this was last cleared; the hello's answer sets it
-        )
-        self.on_closed: Callable[[], None] | None = on_closed  # None once it ran
+        self.frame_bytes_max = FRAME_BYTES_MAX  # the replica's limit
+        self.writable = False  # whether the write buffers have space
+        self.has_received: bool  # whether data has arrived since this was cleared; first set by the handshake
+        self.on_closed: Callable[[], None] | None = on_closed  # None once it has run
         self.on_writable: Callable[[], None] | None = None
-        self.problem: str | None = None  # with what the peer sent
-        self.proof: bytes | None = None  # of the token, which is good for this connection only
-        self.is_replica = False  # the peer has answered a hello
+        self.problem: str | None = None  # the framing error, if the peer sent invalid data
+        self.proof: bytes | None = None  # the authentication proof, valid only on this connection
+        self.is_replica = False  # whether the peer has responded to a hello
         self._decoder = FrameDecoder(decode=decode_message)
         self._out: list[bytes] = []
         self._out_bytes = 0
-        self._is_paused = False  # by the transport
-        self._transport: Any = None  # an asyncio.Transport in all but name: uvloop's does not inherit from it
+        self._is_paused = False  # whether the transport has paused writing
+        self._transport: Any = None  # untyped, because uvloop's does not inherit from asyncio.Transport
         self._loop = asyncio.get_running_loop()
 
     def __repr__(self) -> str:
@@ -86,14 +85,14 @@ class ClientLink(asyncio.Protocol):
 
     @property
     def certificate(self) -> bytes:
-        """The hash of the certificate that the replica has shown; empty without TLS."""
+        """The hash of the replica's TLS certificate; empty without TLS."""
         return b"" if self._transport is None else channel_binding(self._transport)
 
     def send(self, frame: bytes, *, cork: bool = False) -> None:
-        """Send one frame; dropped once closed.
+        """Send one frame, or drop it if the connection is closed.
 
         Args:
-            others_follow: wait until the next iteration of the loop, so that they all leave in one write.
+            cork: buffer frames until the next loop iteration, so that they go out in one write.
         """
         if not self._out:
             if not cork:
@@ -104,34 +103,34 @@ class ClientLink(asyncio.Protocol):
         self._out.append(frame)
         self._out_bytes += len(frame)
         if self._out_bytes > WRITE_BUFFER_BYTES_MAX:
-            self.writable = False  # until the flush has shown whether the transport takes it
+            self.writable = False  # until the flush shows whether the transport accepts more
 
     def close(self) -> None:
-        """Close at once; frames that were not written yet are lost."""
+        """Close immediately, discarding any frames that are still buffered."""
         if self._transport is not None:
             self._transport.abort()
         self._finish()
 
     def finish(self) -> None:
-        """Close once all frames are written."""
+        """Close gracefully, after writing all buffered frames."""
         self._flush()
         if self._transport is not None:
             self._transport.close()
         self._finish()
 
     def connection_made(self, transport: Any) -> None:
-        if self.on_closed is None:  # closed while the connect was under way
+        if self.on_closed is None:  # closed while connecting
             transport.abort()
             return
         self._transport = transport
         transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES_MAX)
         self.writable = True
         socket = transport.get_extra_info("socket")
-        if socket is not None:  # a simulated network has none
+        if socket is not None:  # the simulated network has no sockets
             forking.watch(self, socket.fileno())
 
     def connection_lost(self, exc: Exception | None) -> None:
-        forking.unwatch(self)  # not earlier: until now the socket is open
+        forking.unwatch(self)  # not earlier, because the socket stays open until now
         self._finish()
 
     def pause_writing(self) -> None:
@@ -143,7 +142,7 @@ class ClientLink(asyncio.Protocol):
         self._update_writable()
 
     def _update_writable(self) -> None:
-        """Have more sent if both buffers, the transport's and this one, have room again."""
+        """Resume sending once both the transport's buffer and our own have space."""
         if self.writable or self._is_paused or self._out_bytes > WRITE_BUFFER_BYTES_MAX or not self.is_open:
             return
         self.writable = True
@@ -159,7 +158,8 @@ class ClientLink(asyncio.Protocol):
                 self.on_message(message)
         except FrameError as error:
             self.problem = str(error)
-            # Something else listens at a wrong address. The caller says so, once and not with each attempt.
+            # If the peer is not a replica, the address is wrong. The caller reports that once, not on every
+            # attempt.
             level = logging.WARNING if self.is_replica else logging.DEBUG
             logger.log(level, "replica_malformed address=%s error=%s", self.address, error)
             self.close()

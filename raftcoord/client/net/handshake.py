@@ -1,7 +1,8 @@
-"""Opening a connection: connect, prove the token if there is one, say hello, wait for the answer.
+"""The client handshake: connect, authenticate if there is a token, send the hello, and await the response.
 
 Invariants:
-  1. With a token, the client speaks TLS, and says hello only to a replica that has proved that it knows it.
+  1. A client with a token uses TLS, and sends its hello only after the replica has proved that it knows the
+     token.
 """
 
 from __future__ import annotations
@@ -25,28 +26,27 @@ from raftcoord.protocol.frames import MAGIC, PROTOCOL_VERSION, encode_frame
 from raftcoord.runtime import Runtime
 from raftcoord.runtime.tls import NO_TLS, TlsError
 
-# These refusals are those of the whole cluster, whichever replica says so: others may lag behind or be down.
+# One replica's rejection with these codes is final for the whole cluster: the others may lag or be down.
 _CLUSTER_REJECTIONS: Final = (Code.UNAUTHENTICATED, Code.UPGRADE_NEEDED)
-# With these, a replica speaks for itself. Another attempt gives the same answer.
+# These rejections apply only to the replica that sends them, but a retry would get the same response.
 _REPLICA_REJECTIONS: Final = frozenset({Code.UNSUPPORTED_VERSION, Code.MALFORMED, Code.OTHER_CLUSTER})
-_TICKS: Final = 4  # in the limit of a try
-TLS_TIMEOUT_FACTOR: Final = (
-    8  # times as long, when all clients of a leader that has failed come to the next one
-)
-STANDBY_TIMEOUT_FACTOR: Final = 4  # the same without a handshake
+_TICKS: Final = 4  # watchdog ticks per timeout
+TLS_TIMEOUT_FACTOR: Final = 8  # TLS handshakes are slow when all clients fail over at once
+STANDBY_TIMEOUT_FACTOR: Final = 4  # likewise, for a standby connection, which needs no TLS handshake
 
 
 def permanent_rejection(codes: Collection[int | None]) -> int | None:
-    """Return the code with which a cluster refuses a client for good; None if it may still let it in.
+    """Return the code with which the cluster permanently rejects the client, or None if a retry may succeed.
 
     Args:
-        codes: of the refusals at all its addresses; None where nobody gave a valid answer.
+        codes: the rejection code from each address; None where there was no valid response.
     """
     for code in _CLUSTER_REJECTIONS:
         if code in codes:
             return code
     rejections = [code for code in codes if code in _REPLICA_REJECTIONS]
-    # Those that do not answer may be the client's cluster, and come back, unless too few are left to lead.
+    # The unresponsive replicas may be the client's real cluster, and may come back. Give up only if they are
+    # too few to form a quorum.
     is_final = 2 * len(rejections) > len(codes) and _REPLICA_REJECTIONS.issuperset(
         code for code in codes if code
     )
@@ -54,9 +54,9 @@ def permanent_rejection(codes: Collection[int | None]) -> int | None:
 
 
 class _SilenceWatchdog:
-    """Ends the work under `limit` if nothing came for a while.
+    """Expires an `asyncio.Timeout` when the replica has been silent for `timeout_s`.
 
-    Ticks are counted instead of time. If this process stood still or had much to do, the answer waits in its
+    It counts ticks rather than time. If this process was paused or busy, the response is waiting in the
     socket, and the replica was not silent.
     """
 
@@ -67,7 +67,7 @@ class _SilenceWatchdog:
         self._timer = self._loop.call_later(self._tick_interval_s, self._tick)
 
     def renew(self) -> None:
-        """The replica has answered: to begin anew would cost both sides another handshake."""
+        """Restart the timeout after progress, since starting over would cost both sides another handshake."""
         self._ticks_left = _TICKS
 
     async def __aenter__(self) -> Self:
@@ -92,10 +92,10 @@ async def handshake_on_standby(
     timeout_s: float,
     on_hello_sent: Callable[[], None] = lambda: None,
 ) -> tuple[ClientLink, Any, float]:
-    """Say another hello on a connection that stands by; as `connect_and_handshake`.
+    """Send a new hello on a standby connection. The result is the same as for `connect_and_handshake`.
 
     Raises:
-        TimeoutError: the replica was silent for the limit (seconds).
+        TimeoutError: the replica was silent for `timeout_s`.
     """
     replies: asyncio.Queue[Any] = asyncio.Queue()
     connection.on_message = replies.put_nowait
@@ -121,17 +121,17 @@ async def connect_and_handshake(
     credential: Credential | None = None,
     on_hello_sent: Callable[[], None] = lambda: None,
 ) -> tuple[ClientLink, Any, float]:
-    """Connect to a replica and say hello; return the connection, the answer and when the hello was sent.
+    """Connect to a replica and send a hello. Return the connection, the response and the send time.
 
-    The answer is None when the replica closed the connection instead, and a refusal if it does not know the
-    token. The caller closes the connection.
+    The response is None if the replica closed the connection, and a rejection if it does not know the token.
+    The caller must close the connection.
 
     Args:
-        on_asked: called when the hello is sent: from now on the replica may open a session.
+        on_hello_sent: called when the hello is sent. From then on, the replica may open a session.
 
     Raises:
-        TimeoutError: it was silent for the limit (seconds), connecting included.
-        OSError, ValueError: there is nothing to connect to.
+        TimeoutError: the replica was silent for `timeout_s`, including the time to connect.
+        OSError, ValueError: the connection could not be established.
     """
     if endpoint.error is not None:
         raise endpoint.error
@@ -169,7 +169,9 @@ async def connect_and_handshake(
 
 
 def _with_proof(hello: list[Any], side: ClientAuthExchange, response: Any) -> tuple[list[Any] | None, Any]:
-    """Return the hello with the proof, or None and how the hello is refused."""
+    """Return (hello with proof, None), or (None, the failure as a hello response) if authentication
+    failed.
+    """
     if response is None:
         return None, None
     try:
@@ -188,12 +190,12 @@ async def try_handshake(
     on_hello_sent: Callable[[], None] = lambda: None,
     standby: ClientLink | None = None,
 ) -> tuple[ClientLink, Any, float] | str:
-    """Say hello within the limit of this place, and note how that went.
+    """Attempt a handshake within the endpoint's timeout, and record the outcome in `timeouts`.
 
-    Return what `connect_and_handshake` returns, or the problem if nobody answered.
+    Return the result of `connect_and_handshake`, or a description of the problem if there was no response.
 
     Args:
-        standby: a connection that stands by there; if it is lost, another one is opened.
+        standby: a standby connection to use. If it turns out to be closed, a new connection is opened.
     """
     timeout_s = base_timeout_s = timeouts.timeout_s(endpoint.name)
     try:
@@ -209,7 +211,7 @@ async def try_handshake(
             )
     except TimeoutError:
         timeouts.note_silent(endpoint.name)
-        return f"silent for {timeout_s} s"
+        return f"no response within {timeout_s} s"
     except TlsError as error:
         response = f"{NO_TLS} ({error})"
     except (OSError, ValueError) as error:
@@ -219,5 +221,5 @@ async def try_handshake(
 
 
 def is_hello(message: Any) -> bool:
-    """Whether this is an answer to a hello: [magic, version, code, payload]."""
+    """Whether `message` has the form of a hello response: [magic, version, code, payload]."""
     return isinstance(message, list) and len(message) == 4 and message[0] == MAGIC

@@ -1,9 +1,9 @@
-"""Where the replicas of a list of addresses are: names are looked up apart from the attempts to connect.
+"""DNS resolution of replica addresses, decoupled from connection attempts.
 
 Invariants:
-  1. A slow lookup is never given up and begun again: it outlasts the search that needed it.
-  2. A search waits for all lookups together, and only for a moment if it knows some host already.
-  3. Each host for which a name stands is a place of its own: one may be silent while another one serves.
+  1. A slow lookup is never cancelled and restarted. It outlives the discovery round that started it.
+  2. A round waits for all lookups concurrently, and only briefly if any host is already resolved.
+  3. Each IP address of a hostname is a separate endpoint, because one may be down while another works.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from raftcoord.protocol.addresses import join_address, parse_address
 from raftcoord.runtime import Network
 
 LOOKUP_WAIT_S: Final = 0.02
-FIRST_LOOKUP_WAIT_S: Final = 0.2  # while no host is known
-HOSTS_MAX: Final = 200  # hints may name any host
-ENDPOINTS_MAX: Final = 20  # for one name
+FIRST_LOOKUP_WAIT_S: Final = 0.2  # while no host is resolved
+HOSTS_MAX: Final = 200  # the cache size; hints can name any host
+ENDPOINTS_MAX: Final = 20  # per hostname
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where a replica may listen.
+    """An IP address and port where a replica may listen.
 
     Attributes:
-        name: "ip:port", so that one place has one name; the address if its host is not known.
-        address: as the user or a replica wrote it.
-        error: why the host is not known, if it is not.
+        name: the canonical "ip:port", or `address` if the host is unresolved.
+        address: the address as the user or a replica gave it.
+        error: why the host could not be resolved, or None.
     """
 
     name: str
@@ -44,23 +44,23 @@ class Endpoint:
 
 
 class Resolver:
-    """The lookups of one client; belongs to one event loop."""
+    """The DNS lookups and cache of one client. Bound to one event loop."""
 
     def __init__(self, network: Network) -> None:
         self._network = network
-        self._lookups: dict[str, asyncio.Future[list[str]]] = {}  # under way
+        self._lookups: dict[str, asyncio.Future[list[str]]] = {}  # in flight
         self._cache: dict[str, list[str]] = {}
 
     def __repr__(self) -> str:
-        return f"<Resolver found={self._cache} under_way={sorted(self._lookups)}>"
+        return f"<Resolver cache={self._cache} in_flight={sorted(self._lookups)}>"
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no lookup is under way."""
+        """Whether no lookup is in flight."""
         return not self._lookups
 
     async def resolve(self, addresses: Iterable[str]) -> list[Endpoint]:
-        """Return every place at which the replicas with these addresses may listen, once, in this order."""
+        """Resolve addresses to endpoints, in order and without duplicates."""
         parsed = {address: parse_address(address) for address in addresses}
         lookups = {host: self._look_up(host) for host, _ in parsed.values()}
         slow = [lookup for lookup in lookups.values() if not lookup.done()]
@@ -68,7 +68,7 @@ class Resolver:
             await asyncio.wait(slow, timeout=LOOKUP_WAIT_S)
         if not any(lookup.done() or host in self._cache for host, lookup in lookups.items()):
             await asyncio.wait(slow, timeout=FIRST_LOOKUP_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
-        endpoints: dict[Endpoint, None] = {}  # two names may stand for one host
+        endpoints: dict[Endpoint, None] = {}  # two hostnames may resolve to the same IP address
         for address, (host, port) in parsed.items():
             try:
                 ips = self._result(host, lookups[host])
@@ -80,7 +80,7 @@ class Resolver:
         return list(endpoints)
 
     def close(self) -> list[asyncio.Future[Any]]:
-        """Cancel the lookups under way, and return them."""
+        """Cancel the lookups in flight, and return them."""
         lookups: list[asyncio.Future[Any]] = [*self._lookups.values()]
         for lookup in lookups:
             lookup.cancel()
@@ -96,12 +96,14 @@ class Resolver:
         return lookup
 
     def _result(self, host: str, lookup: asyncio.Future[list[str]]) -> list[str]:
-        """Return what is known of a host. Raises OSError or UnicodeError if that is nothing."""
+        """Return a host's IP addresses from the lookup, or else from the cache. Raises OSError or
+        UnicodeError.
+        """
         if lookup.done() and (host not in self._cache or lookup.exception() is None):
             return lookup.result()[:ENDPOINTS_MAX]
         if host in self._cache:
             return self._cache[host][:ENDPOINTS_MAX]
-        raise OSError(f"the lookup of the name {host!r} is slow; it goes on")
+        raise OSError(f"the DNS lookup of {host!r} is still in progress")
 
     def _on_lookup_done(self, host: str, lookup: asyncio.Future[list[str]]) -> None:
         del self._lookups[host]

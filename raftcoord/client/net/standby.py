@@ -1,15 +1,16 @@
-"""Connections that stand by at the followers, so that a client needs no handshake when one of them leads.
+"""Standby connections to followers, which spare the client a TLS handshake after a failover.
 
-A TLS handshake takes each side up to three milliseconds of CPU time. After a failover all clients come at
-once, and the sessions of a thousand would end before each had its turn. So a client with a token connects to
-the followers beforehand, and proves its token there. On such a connection it says hello again.
+A TLS handshake costs each side up to 3 ms of CPU time. After a failover all clients reconnect at once, and
+with a thousand clients, sessions would expire before every handshake was done. So a client with a token
+connects and authenticates to the followers in advance, and only sends a new hello when one becomes the
+leader.
 
 Invariants:
-  1. Nothing depends on them: a search that finds none here connects as ever.
-  2. They are opened at leisure, one after the other, and only while the client has a session. A search leaves
-     here what it has opened in vain: so it needs one handshake for each replica, however long it takes.
-  3. A replica has one of them at most, whatever its addresses are, and the leader has none.
-  4. While one is in use, it is not here.
+  1. Standby connections are optional. Without one, leader discovery connects as usual.
+  2. They are opened slowly, one at a time, and only while the client has a session. Leader discovery also
+     leaves its connections to followers here, so it needs one handshake per replica, however long it runs.
+  3. Each replica has at most one, however many addresses it has. The leader has none.
+  4. A connection is removed from the pool while it is in use.
 """
 
 from __future__ import annotations
@@ -34,26 +35,28 @@ from raftcoord.runtime import Runtime
 logger = get_logger(__name__)
 
 STANDBY_MAX: Final = 6
-PAUSE_S: Final = 10.0  # on average, before each one that is opened or looked at
-RENEW_AFTER_S: Final = 100.0  # a replica closes them after five minutes, and many a firewall sooner
-RETRY_AFTER_S: Final = 15.0  # at a place where nobody answers: a replica may be about to start
+PAUSE_S: Final = 10.0  # the average delay before opening or refreshing a connection
+RENEW_AFTER_S: Final = 100.0  # replicas close them after five minutes, and many firewalls sooner
+RETRY_AFTER_S: Final = 15.0  # for an unreachable endpoint, whose replica may be about to start
 RETRY_AFTER_REJECTION_S: Final = 300.0
-ENDPOINTS_MAX: Final = 100  # that are remembered
+ENDPOINTS_MAX: Final = 100  # the number of endpoints to remember
 
 
 class _Standby(msgspec.Struct, frozen=True, eq=False):
-    """A connection to a replica that does not lead. `answered_at` is by the client's clock."""
+    """An idle connection to a follower. `answered_at` is the time of its last response, on the client's
+    clock.
+    """
 
     connection: ClientLink
-    server: object  # the name of the replica
+    server: object  # the replica's name
     answered_at: float
 
 
 class StandbyConnections:
-    """Those of one client; belongs to one event loop.
+    """The pool of standby connections of one client. Bound to one event loop.
 
     Args:
-        leader: returns the name of the replica at which the session is attached, and the cluster's version.
+        leader: returns the name of the replica where the session is attached, and the cluster version.
     """
 
     def __init__(
@@ -67,9 +70,9 @@ class StandbyConnections:
         self._replicas, self._resolver, self._token, self._runtime = replicas, resolver, token, runtime
         self._leader = leader
         self._timeouts = ConnectTimeouts()
-        self._ready: dict[str, _Standby] = {}  # by the name of their place, as all of these
-        self._servers: dict[str, object] = {}  # which replica was there last
-        self._not_before: dict[str, float] = {}  # of those that failed
+        self._ready: dict[str, _Standby] = {}  # all three are keyed by endpoint name
+        self._servers: dict[str, object] = {}  # the replica last seen at each endpoint
+        self._not_before: dict[str, float] = {}  # when to retry a failed endpoint
         self._task: asyncio.Task[None] | None = None
 
     def __repr__(self) -> str:
@@ -82,13 +85,15 @@ class StandbyConnections:
         return name in self._ready
 
     def start(self, name: str) -> None:
-        """The leader at a place has attached the session: open connections to others from now on."""
+        """Start opening connections to followers, now that the leader at endpoint `name` has attached the
+        session.
+        """
         self._servers[name], _ = self._leader()
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._maintain_loop())
 
     def pause(self) -> list[asyncio.Task[None]]:
-        """The client searches the leader: open none meanwhile. Return the task that ends."""
+        """Stop opening connections during leader discovery. Return the cancelled task, if any, in a list."""
         task, self._task = self._task, None
         if task is None:
             return []
@@ -96,14 +101,14 @@ class StandbyConnections:
         return [task]
 
     def close(self) -> list[asyncio.Task[None]]:
-        """Close all; return the task that ends."""
+        """Close all connections. Return the cancelled task, if any, in a list."""
         tasks = self.pause()
         for name in list(self._ready):
             self._close(name)
         return tasks
 
     def take(self, name: str) -> ClientLink | None:
-        """Return the connection to a place, and forget it here."""
+        """Remove and return the connection to an endpoint, or None if there is none."""
         standby = self._ready.pop(name, None)
         if standby is None:
             return None
@@ -111,12 +116,12 @@ class StandbyConnections:
         return standby.connection
 
     def keep(self, name: str, connection: ClientLink) -> None:
-        """Keep a connection whose replica does not lead (yet); one of an older release closes it."""
-        if len(self._ready) >= STANDBY_MAX:  # hints may name any address
+        """Add a follower connection to the pool. A replica of an older release will close it."""
+        if len(self._ready) >= STANDBY_MAX:  # hints can name any address
             connection.close()
         if connection.is_open:
             standby = _Standby(connection, self._servers.get(name), self._runtime.clock.now())
-            connection.on_message = lambda message: connection.close()  # nobody has asked
+            connection.on_message = lambda message: connection.close()  # no message is expected
             connection.on_closed = lambda: self._forget(name, standby)
             self._ready[name] = standby
 
@@ -129,7 +134,7 @@ class StandbyConnections:
             await asyncio.sleep(PAUSE_S * (0.5 + self._runtime.rng.random()))
             server, _ = self._leader()
             for name in [name for name, standby in self._ready.items() if standby.server == server]:
-                self._close(name)  # it leads now, and the session came there another way
+                self._close(name)  # now the leader, and the session is attached through another connection
             endpoints = [
                 endpoint
                 for endpoint in await self._resolver.resolve(self._replicas.all)
@@ -139,7 +144,7 @@ class StandbyConnections:
                 await self._open_or_refresh(endpoints[int(self._runtime.rng.random() * len(endpoints))])
 
     def _needs_handshake(self, endpoint: Endpoint) -> bool:
-        """Whether a place lacks a connection, or has one that was silent for long."""
+        """Whether to open a connection to `endpoint`, or to refresh one that has been idle for long."""
         now = self._runtime.clock.now()
         standby = self._ready.get(endpoint.name)
         if standby is not None:
@@ -152,7 +157,7 @@ class StandbyConnections:
         )
 
     def _is_free(self, server: object) -> bool:
-        """Whether a replica may get a connection that stands by."""
+        """Whether a replica is neither the leader nor already in the pool (invariant 3)."""
         taken = self._leader()[0], *(standby.server for standby in self._ready.values())
         return server is None or server not in taken
 
@@ -161,13 +166,13 @@ class StandbyConnections:
             connection.close()
 
     async def _open_or_refresh(self, endpoint: Endpoint) -> None:
-        """Open a connection, or show that this side of it still lives."""
+        """Open a standby connection, or send a hello on the existing one to keep it alive."""
         options = {"cluster": self._replicas.cluster}
         existing = self.take(endpoint.name)
         response = await try_handshake(
             self._timeouts, self._runtime, endpoint, "standby", options, self._token, standby=existing
         )
-        if len(self._servers) + len(self._not_before) > ENDPOINTS_MAX:  # replicas may have moved many times
+        if len(self._servers) + len(self._not_before) > ENDPOINTS_MAX:  # addresses may change many times
             self._servers.clear()
             self._not_before.clear()
         now = self._runtime.clock.now()

@@ -1,9 +1,10 @@
-"""One call of the user, or of the client itself, from its start until its answer is acknowledged.
+"""The life cycle of one request, from its creation until its response is acknowledged.
 
-Pure: no clock, no socket; `future` and `timer` are only carried along for the owner.
+Pure: no clock and no socket. `future` and `timer` are only stored here for the dispatcher.
 
 Invariants:
-  1. The state of a call changes only as `NEXT_STATE` says. If its session ends, it stays as it is.
+  1. A call's state changes only according to `NEXT_STATE`. It no longer changes after the call's session
+     ends.
 """
 
 from __future__ import annotations
@@ -21,70 +22,71 @@ from raftcoord.protocol.operation import Operation, name_of
 
 
 class Unconfirmed(NamedTuple):
-    """An answer that the replicas keep until it is confirmed: whether it lends items, and its size."""
+    """A response that replicas retain until the client confirms it: whether it is a loan, and its size."""
 
     loan: bool
     size_bytes: int
 
 
-NO_CONFIRMATIONS: Final[Mapping[int, Unconfirmed]] = MappingProxyType({})  # the same for all calls
+NO_CONFIRMATIONS: Final[Mapping[int, Unconfirmed]] = MappingProxyType({})  # shared by all calls
 
 
 class State(StrEnum):
-    """How far a call has come. From `SENT` until `DONE` it is *open*, and replicas keep its answer."""
+    """The state of a call. From `SENT` until `DONE` the call is *open*, and replicas retain its response."""
 
-    UNSENT = "unsent"  # it has no sequence
-    SENT = "sent"  # it is repeated on each new connection
-    CANCELLED = "cancelled"  # its caller has gone, or its time is over: a CANCEL is repeated in its place
-    GRANTED = "granted"  # the answer has brought a lock or items, which its caller has not accepted yet
-    RETURNING = "returning"  # its caller never will: a RETURN takes the items back
+    UNSENT = "unsent"  # has no sequence number yet
+    SENT = "sent"  # is resent on each new connection
+    CANCELLED = "cancelled"  # cancelled or timed out; a CANCEL is resent in its place
+    GRANTED = "granted"  # the response carried a lock or items, which the caller has not accepted yet
+    RETURNING = "returning"  # the caller is gone; a RETURN puts the items back
     DONE = "done"
 
 
 class Event(StrEnum):
-    """What happens to a call."""
+    """The events that change a call's state."""
 
-    SEND = "send"  # it gets a sequence
+    SEND = "send"  # assigns a sequence number
     CANCEL = "cancel"
     GRANT = "grant"
     RETURN = "return"
-    END = "end"  # its answer is delivered, accepted or undone, or does not matter
+    END = "end"  # the response was delivered, accepted or undone, or is not needed
 
 
-# Python takes as long for `State.SENT` as for a call of a function.
+# Aliases for speed: looking up `State.SENT` costs as much as a function call.
 UNSENT, SENT, CANCELLED, GRANTED, RETURNING, DONE = State
 SEND, CANCEL, GRANT, RETURN, END = Event
 
 NEXT_STATE: Final[Mapping[State, Mapping[Event, State]]] = {
     UNSENT: {SEND: SENT},
     SENT: {CANCEL: CANCELLED, GRANT: GRANTED, END: DONE},
-    CANCELLED: {GRANT: GRANTED, END: DONE},  # the CANCEL may come too late
+    CANCELLED: {GRANT: GRANTED, END: DONE},  # the CANCEL may arrive too late
     GRANTED: {RETURN: RETURNING, END: DONE},
     RETURNING: {END: DONE},
-    DONE: {SEND: SENT},  # if its session was too full for what it gives back
+    DONE: {SEND: SENT},  # a release is resent under a new sequence number if the session was at its limit
 }
 UNANSWERED: Final = frozenset({SENT, CANCELLED})
 
 
 class Registered(IntEnum):
-    """Whether the log has a call as a wait, as far as the client knows. If so, its answer is confirmed."""
+    """Whether the log has registered a call as a waiter. If it may have, the response must be confirmed."""
 
     NO = 0
-    PERHAPS = 1  # its `WAITING` may be lost with a connection, or overtaken by the answer to its CANCEL
-    YES = 2  # `WAITING` came
+    PERHAPS = 1  # `WAITING` may be lost with a connection, or overtaken by the CANCEL's response
+    YES = 2  # `WAITING` was received
 
 
 class Call(Struct, eq=False):
-    """A request and the state of its answer.
+    """A request and its progress.
 
-    wait        whether it waits if it cannot succeed at once
-    sequence    0 until it is first sent
-    sends       how often it was sent under this sequence
-    refusals    how often a replica was too busy for it, or its session too full
-    listed      confirmations that travel on it, by sequence
-    answer_bytes  of a wait that was answered: the size of its values
-    target      of a CANCEL or RETURN: the call that it ends
-    session     the only session in which it makes sense, or None; it is only compared with others
+    Attributes:
+        wait: whether the operation waits if it cannot succeed immediately.
+        session: the session that the call is bound to, or None. Only compared by identity.
+        target: for a CANCEL or RETURN, the call that it ends.
+        sequence: the sequence number; 0 until the call is first sent.
+        sends: how often the call was sent with this sequence number.
+        rejections: how often it was rejected because the replica was busy or the session at its limit.
+        piggybacked: the confirmations that this request carries, by sequence number.
+        result_bytes: for a completed wait, the size of the values in its response.
     """
 
     operation: Operation[Any]
@@ -110,40 +112,41 @@ class Call(Struct, eq=False):
         )
 
     def on(self, event: Event) -> None:
-        """Go to the next state. Raises KeyError if the event cannot happen in this one."""
+        """Apply a state transition. Raises KeyError if `event` is invalid in the current state."""
         self.state = NEXT_STATE[self.state][event]
 
     def miss_waiting(self) -> None:
-        """Its `WAITING` may never come, although the log has it as a wait."""
+        """Note that the call may be registered as a waiter even if its `WAITING` never arrives."""
         self.registered = max(self.registered, Registered.PERHAPS)
 
     @property
     def is_logged(self) -> bool:
-        """Whether the log may know this call."""
+        """Whether the call may have been appended to the Raft log."""
         return self.operation.is_logged or self.wait
 
     @property
     def is_awaited(self) -> bool:
-        """Whether its caller still waits for the result."""
+        """Whether the caller is still waiting for the result."""
         return self.future is not None and not self.future.done()
 
     def timeout_error(self, reason: Callable[..., str], *, had_session: bool) -> RaftcoordError:
-        """Return the exception for the caller of a call that timed out without an answer.
+        """Return the exception for a call that timed out without a response.
 
         Args:
-            why: returns the reason in one line, given whether the call `was_sent`.
-            had_session: whether the client ever had a session; if not, its addresses may be wrong.
+            reason: returns a one-line explanation, given the keyword argument `was_sent`.
+            had_session: whether the client has ever had a session. If not, its addresses may be wrong.
         """
         operation, gives_back = name_of(type(self.operation)), self.operation.gives_back
         if not self.sequence and not gives_back:
             if had_session:
                 return NoAnswer(f"{operation} timed out before it was sent: {reason(was_sent=False)}")
             return NotConnected(f"{operation} was not sent: {reason(was_sent=False)}")
-        if not (self.operation.is_read or self.operation.grants):  # else a late grant is undone
-            return OutcomeUnknown(f"{operation} was not answered in time, and may still take effect")
-        if self.registered is Registered.YES:  # a leader has said that the call has to wait
-            return CallTimeout(f"{operation} was not answered in time")
-        return NoAnswer(f"{operation} was not answered in time: {reason(was_sent=True)}")
+        # reads have no effect, and a late grant is undone
+        if not (self.operation.is_read or self.operation.grants):
+            return OutcomeUnknown(f"{operation} timed out without a response, and may still take effect")
+        if self.registered is Registered.YES:  # the leader confirmed that the call is waiting
+            return CallTimeout(f"{operation} timed out")
+        return NoAnswer(f"{operation} timed out without a response: {reason(was_sent=True)}")
 
     def stop_timer(self) -> None:
         if self.timer is not None:

@@ -1,21 +1,23 @@
-"""Makes the calls of a client in one session at a time: answers, cancels and undoes them.
+"""The request dispatcher: starts calls, delivers responses, and handles timeouts and cancellation.
 
-`send_queue.py` sends them, and `call.py` has the table of their states.
+`send_queue.py` sends the requests, and `call.py` defines their states. A *grant* is a response that hands the
+caller a lock, a lease or queue items.
 
 Invariants:
-  1. Every awaited call ends: with its answer, at its deadline, or with the session or the client.
-  2. After a call was sent, it is repeated under its sequence on every new connection, until it or the CANCEL
-     that replaces it is answered.
-  3. If a call is granted after its caller was cancelled or timed out, the grant is undone: items return to
-     their queue, locks and leases are released.
-  4. Once the end of the session was sent, no caller accepts a grant: the replicas may have undone it.
-  5. Before the first session, every call has a timeout: a wrong address must not look like a long wait.
-  6. No caller accepts a grant after the session has expired by the clock, however late timers are: others may
-     have got it.
-  7. If the session ends, reads and waits for a grant are made again in the next one, with the same deadline.
-     What the old session may have got has ended with it.
-  8. Whoever has lost something with the session, and waits for something else, gets `SessionLost` instead:
-     inside `with a: with b:`, nobody may get `b` and go on without `a`.
+  1. Every awaited call ends: with its response, at its deadline, or when the session or the client ends.
+  2. Once sent, a call is resent with the same sequence number on every new connection, until the call or the
+     CANCEL that replaces it gets a response.
+  3. A grant that arrives after its caller was cancelled or timed out is undone: items return to their queue,
+     and locks and leases are released.
+  4. No caller accepts a grant after `CloseSession` was sent, because the replicas may have undone the grant.
+  5. Until the first session is open, every call has a timeout, so that a wrong address does not look like a
+     long wait.
+  6. No caller accepts a grant after the session has expired by the clock, however late timers fire. Another
+     client may hold the grant by then.
+  7. If the session ends, reads and waits for a grant are retried in the next session, with the same deadline.
+     Anything granted to the old session ended with it.
+  8. A caller that lost a hold with the session gets `SessionLost` instead of a retried wait. In `with a: with
+     b:`, it must not acquire `b` and continue without `a`.
 """
 
 from __future__ import annotations
@@ -49,10 +51,11 @@ from raftcoord.runtime import Runtime
 
 logger = get_logger(__name__)
 
-REGISTERED_MAX: Final = 10_000  # waits in the log at a time; further ones raise LimitReached
-HINT_AFTER_S: Final = 5.0  # how long a wait without a timeout may last before its hint is logged
-HINTS_MAX: Final = 100  # names for which a client logs one
-# So long after its deadline, a wait may learn how it ended; from the next leader, so long after the last one.
+REGISTERED_MAX: Final = 10_000  # concurrent registered waits; further waits raise LimitReached
+HINT_AFTER_S: Final = 5.0  # a wait without a timeout logs its hint after this time
+HINTS_MAX: Final = 100  # the number of object names for which a client logs a hint
+# How long past its deadline a wait may take to learn its outcome. During a failover, the grace period counts
+# from the disconnect.
 CANCEL_GRACE_S: Final = 1.0
 
 _OK: Final = int(Code.OK)
@@ -65,12 +68,13 @@ _NOT_FINAL: Final = frozenset({_WAITING, _BUSY, _LIMIT})
 
 
 class Dispatcher:
-    """All calls of one client; belongs to the event loop that created it.
+    """Tracks all calls of one client. Bound to the event loop that created it.
 
     Args:
-        timeout_s: for calls that do not wait and have no timeout of their own, in seconds.
-        connect: called if there is a call and no connection.
-        why_unanswered: returns, in one line, why a call has no answer, given whether it `was_sent`.
+        timeout_s: the default timeout for calls that do not wait.
+        connect: called when there is a call to send but no connection.
+        timeout_reason: explains in one line why a call got no response, given the keyword argument
+            `was_sent`.
         end_if_expired: replaces the session if it has expired by the clock.
     """
 
@@ -90,29 +94,29 @@ class Dispatcher:
         self._end_if_expired = end_if_expired
         self._loop = asyncio.get_running_loop()
         self._closed = False
-        self._is_ending = False  # the end of the session was sent
+        self._is_ending = False  # `CloseSession` was sent
         self._had_session = False
         self._detached_at = float("-inf")
         self.sessions_ended = 0
-        # Who lost something with a session: with which one last, as they are counted.
+        # For each owner, the value of `sessions_ended` when it last lost a hold.
         self._last_loss_by_owner: WeakKeyDictionary[Owner, int] = WeakKeyDictionary()
-        self._progress = asyncio.Event()  # while closing: a call was answered, registered or taken
+        self._progress = asyncio.Event()  # wakes `close` when a call is completed, registered or accepted
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._hinted: set[bytes] = set()  # names for which a hint was logged
         self._confirm_handle: asyncio.Handle | None = None
-        self._confirm_call: Call | None = None  # the last one that was sent
+        self._confirm_call: Call | None = None  # the last CONFIRM that was sent
 
     def __repr__(self) -> str:
         return f"<Dispatcher {self.send_queue!r}>"
 
     @property
     def session(self) -> ClientSession:
-        """The present session."""
+        """The current session."""
         return self.send_queue.session
 
     @property
     def connection(self) -> ClientLink | None:
-        """The present connection."""
+        """The connection to the leader, or None while disconnected."""
         return self.send_queue.connection
 
     @property
@@ -121,10 +125,10 @@ class Dispatcher:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing is to be sent, answered or confirmed."""
+        """Whether nothing is waiting to be sent, for a response, or to be confirmed."""
         return self.send_queue.is_at_rest and self._state.is_at_rest
 
-    # Starting
+    # Starting calls
 
     async def request(
         self,
@@ -132,20 +136,19 @@ class Dispatcher:
         timeout_s: float | None,
         session: ClientSession | None = None,
     ) -> tuple[int, Any]:
-        """Make one call and return its code and payload.
+        """Send one request, and return the response code and payload.
 
         Args:
-            timeout_s: in seconds; None for ever if the operation waits, else the client's own timeout. Until
-                the client has had a session, None means its own timeout for all operations.
-            session: the only session in which the call makes sense; fail if it has ended.
+            timeout_s: None means no timeout for an operation that waits, and the default timeout otherwise.
+                Before the first session, None always means the default timeout.
+            session: binds the call to this session. The call fails if the session has ended.
 
         Raises:
             CallTimeout: the call timed out, and had no effect.
-            NoAnswer: the same, because no leader has answered it.
-            NotConnected: the same, and the client has never had a session.
+            NoAnswer: the call timed out without effect, because no leader responded.
+            NotConnected: the call timed out without effect, and the client has never had a session.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
-            SessionLost: the session ended before the answer came, and the call cannot be made again: see
-                invariants 7 and 8.
+            SessionLost: the session ended, and the call cannot be retried (invariants 7 and 8).
             ClientClosed, Overloaded, LimitReached: the call was not sent.
         """
         deadline = None if timeout_s is None else self._loop.time() + timeout_s
@@ -155,7 +158,7 @@ class Dispatcher:
             assert call.future is not None
             try:
                 code, payload = await call.future
-                if call.state is GRANTED:  # until now, so that a task cancelled meanwhile loses no grant
+                if call.state is GRANTED:  # accept only now: the task could be cancelled before it resumed
                     await self._hand_off_grant(call, payload, ended)
             except asyncio.CancelledError:
                 self._abandon(call)
@@ -163,17 +166,17 @@ class Dispatcher:
             except SessionLost:
                 if session is not None:
                     raise
-                await asyncio.sleep(0)  # a session that has just expired ends in the next step of the loop
+                await asyncio.sleep(0)  # a session that has just expired ends in the next loop iteration
                 if not self.should_retry(operation, ended):
                     raise
-                call.registered = Registered.NO  # what a leader has said of it ended with the session
+                call.registered = Registered.NO  # the registration ended with the session
                 if deadline is None and not call.wait:
                     deadline = self._loop.time() + call.deadline - self._now()
                 grace_s = 0.0
             else:
                 if code != _READ_AGAIN:
                     return code, payload
-                grace_s = CANCEL_GRACE_S  # the wait ended in time; reading may end as late as a CANCEL
+                grace_s = CANCEL_GRACE_S  # the wait ended in time, so the read gets a CANCEL's grace period
             if deadline is not None:
                 left_s = deadline - self._loop.time()
                 if left_s <= -grace_s:
@@ -181,23 +184,24 @@ class Dispatcher:
                 timeout_s, is_late = max(left_s, min(left_s + grace_s, grace_s)), left_s < grace_s
 
     async def _hand_off_grant(self, call: Call, payload: Any, ended: int) -> None:
-        """Have the caller accept its grant."""
+        """Hand a grant to its caller, or undo it if the caller has lost a hold meanwhile (invariant 8)."""
         if ended != self.sessions_ended and self._has_lost_since(ended):
             self._abandon(call)
-            raise SessionLost("the session has ended, and with it what this caller held")
+            raise SessionLost("the session ended, and this caller lost the locks or claims that it held")
         if (accept := current_acceptor()) is not None:
             await self._offer(call, accept, payload)
         self._accept_grant(call)
 
     def _has_lost_since(self, ended: int) -> bool:
-        """Whether the caller, or who started its task, lost something since so many sessions had ended."""
+        """Whether the caller or its parent task has lost a hold since `sessions_ended` was `ended`."""
         callers = filter(None, (current_owner(), parent_owner()))
         return any(self._last_loss_by_owner.get(caller, 0) > ended for caller in callers)
 
     def should_retry(self, operation: Operation[Any], ended: int) -> bool:
-        """Whether a call that was lost with its session is made again in the next one.
+        """Whether a call that failed with its session is retried in the next session (invariants 7 and 8).
 
-        A refusal to wait could be because of the old session, which lives a little longer at the replicas.
+        A non-blocking acquire is not retried: it could fail because of the old session, which lives slightly
+        longer on the replicas.
         """
         if self._closed or operation.is_read:
             return not self._closed
@@ -211,10 +215,11 @@ class Dispatcher:
         if self._closed:
             raise ClientClosed("the client is closed")
         if session is not None and session is not current:
-            raise SessionLost("the session of this call has ended")
+            raise SessionLost("the session that this call belongs to has ended")
         if wait and len(current.state.registered) >= REGISTERED_MAX:
             raise LimitReached(
-                f"{REGISTERED_MAX} calls of this client are waiting already; use several clients"
+                f"this client already has {REGISTERED_MAX} waiting calls, which is the limit; use "
+                "several clients"
             )
         call = Call(operation, wait, loop.create_future(), session)
         self.send_queue.add(call)
@@ -227,13 +232,15 @@ class Dispatcher:
         return call
 
     def _start_internal(self, operation: Operation[Any], target: Call | None) -> Call:
-        """Start a call of the client's own, which is repeated until it is answered."""
+        """Start an internal call, which has no timeout and is resent until it gets a response."""
         call = Call(operation, operation.waits, target=target)
         self.send_queue.add_internal(call)
         return call
 
     def _make_progress(self) -> None:
-        """A call was answered, registered, accepted or abandoned: continue what may have waited for that."""
+        """Resume sending, confirming or closing after a call was completed, registered, accepted or
+        abandoned.
+        """
         send_queue = self.send_queue
         if send_queue.unsent or send_queue.retries:
             send_queue.pump()
@@ -245,13 +252,15 @@ class Dispatcher:
     # Connections and sessions
 
     def attach(self, connection: ClientLink) -> None:
-        """Continue on a new connection: repeat unanswered calls in order, then send waiting ones."""
+        """Switch to a new connection: resend the outstanding calls in order, then send the queued ones."""
         self._had_session = True
         self.send_queue.attach(connection)
         self._confirm_soon()
 
     def detach(self) -> None:
-        """The connection has ended: what was answered on it may be lost."""
+        """Handle the end of the connection. Responses that were in flight, including `WAITING`, may be
+        lost.
+        """
         self.send_queue.connection, self._detached_at = None, self._loop.time()
         for call in self._state.open_calls():
             if call.sends:
@@ -260,10 +269,11 @@ class Dispatcher:
     def replace_session(
         self, session: ClientSession, error: RaftcoordError, holders: Iterable[Owner] = ()
     ) -> None:
-        """The session is lost: calls that were sent fail with `error`; the next session sends the others.
+        """Replace a lost session. Calls that were sent or are bound to it fail with `error`; others stay
+        queued.
 
         Args:
-            losers: those who held something.
+            holders: the owners that lose a hold with the session.
         """
         lost, self.send_queue.session = self.session, session
         self.sessions_ended += 1
@@ -276,7 +286,9 @@ class Dispatcher:
         self._progress.set()
 
     def fail_unsent(self, error: RaftcoordError) -> None:
-        """Fail the calls that were never sent. While a session may live, what gives something back stays."""
+        """Fail the calls that were never sent. Releases stay queued for as long as the session may be
+        alive.
+        """
         for call in list(self.send_queue.unsent):
             if self._closed or not (self.session.id and call.operation.gives_back):
                 del self.send_queue.unsent[call]
@@ -287,10 +299,10 @@ class Dispatcher:
         if call.future is not None and not call.future.done():
             call.future.set_exception(type(error)(*error.args))
 
-    # Answers
+    # Responses
 
     def on_response(self, sequence: int, code: int, payload: Any) -> None:
-        """Handle the answer to a request; ignore answers that no call expects (any more)."""
+        """Handle a response. Ignore it if no call expects it."""
         send_queue = self.send_queue
         state = send_queue.session.state
         call = state.find(sequence)
@@ -305,11 +317,11 @@ class Dispatcher:
             self._make_progress()
 
     def _handle_interim_response(self, call: Call, code: int) -> bool:
-        """Handle an answer that may not be the last one; return whether another one follows."""
+        """Handle a response that may not be final. Return True if the call stays outstanding."""
         if code == _LIMIT:
             if not call.operation.gives_back:
                 return False
-            self._state.assign_next(call)  # else what it gives back would stay held
+            self._state.assign_next(call)  # retry the release, or the grant would stay held
         if code == _WAITING:
             self._state.register(call)
             if call.operation.hint and call.timer is None:
@@ -320,15 +332,15 @@ class Dispatcher:
         return True
 
     def _log_wait_hint(self, call: Call) -> None:
-        """Tell, once for each name, that a program may wait for what never comes."""
-        name = getattr(call.operation, "name")  # noqa: B009  # all that have a hint have a name
+        """Warn, once per object name, that a call may be waiting for something that never happens."""
+        name = getattr(call.operation, "name")  # noqa: B009  # every operation with a hint has a name
         if name not in self._hinted and len(self._hinted) < HINTS_MAX:
             self._hinted.add(name)
             operation, hint = name_of(type(call.operation)), call.operation.hint
             logger.warning("long_wait operation=%s name=%r hint=%r", operation, unpack_value(name), hint)
 
     def _on_target_response(self, call: Call, target: Call, code: int, payload: Any) -> None:
-        """Handle the answer to a CANCEL or RETURN, which says how its target ended."""
+        """Handle the response to a CANCEL or RETURN, which reports the outcome of its target."""
         if isinstance(call.operation, Return):
             self._state.acknowledge(target)
         elif target.state in UNANSWERED:
@@ -338,14 +350,14 @@ class Dispatcher:
             self._deliver(target, target_code, target_payload)
 
     def _deliver(self, call: Call, code: int, payload: Any) -> None:
-        """Give the final answer to the caller; if the caller has gone, undo the grant."""
+        """Deliver the final response to the caller. If the caller is gone, undo any grant (invariant 3)."""
         if call.timer is not None:
             call.stop_timer()
         future = call.future
         awaited = future is not None and not future.done()
         if call.operation.grants and (code == _OK or (code == _TOO_LARGE and call.operation.lends)):
             self.send_queue.session.state.grant(call, code, payload)
-            if code != _OK or not awaited:  # items that did not fit into a frame are on loan all the same
+            if code != _OK or not awaited:  # items too large for a frame are still on loan
                 self._undo(call, payload)
         else:
             self.send_queue.session.state.end(call, code, payload)
@@ -354,7 +366,9 @@ class Dispatcher:
             future.set_result((code, payload))
 
     async def _offer(self, call: Call, accept: Accept, payload: Any) -> None:
-        """Let the caller accept a grant on its own event loop; undo the grant if that fails."""
+        """Offer a grant to a caller on another event loop. Undo the grant if the caller does not accept
+        it.
+        """
         session = self.session
 
         def is_valid() -> bool:
@@ -367,13 +381,13 @@ class Dispatcher:
             raise
 
     def _accept_grant(self, call: Call) -> None:
-        """The caller has accepted its grant: confirm it. If that is a thread, it still has to decide."""
+        """Accept a grant and confirm it. For a synchronous call, defer that until the thread has decided."""
         session = self.send_queue.session
         is_expired = not session.is_alive(self._now())
-        if is_expired:  # not in the task of the caller: a `guard` would take that for a close by itself
+        if is_expired:  # not in the caller's task, where a `guard` would mistake it for a deliberate close
             self._loop.call_soon(self._end_if_expired)
         if is_expired or not session.state.is_open(call):
-            raise SessionLost("the session ended before the answer was delivered")
+            raise SessionLost("the session ended before the response was delivered")
         if (call_receipt := receipt()) is None:
             self._confirm_grant(call)
         else:
@@ -389,9 +403,10 @@ class Dispatcher:
     # Confirmations
 
     def _confirm_soon(self) -> None:
-        """Confirm loans without another command: at once, and with one CONFIRM at a time.
+        """Schedule a CONFIRM for loans that no other request will confirm. At most one is in flight.
 
-        The process may end soon after its caller has an item, and nobody must get that item again.
+        This cannot wait: the process may exit soon after it receives an item, and the item must not be
+        redelivered.
         """
         confirming = self._confirm_call
         is_confirming = confirming is not None and self._state.find(confirming.sequence) is confirming
@@ -399,39 +414,42 @@ class Dispatcher:
             self._confirm_handle is None
             and not is_confirming
             and self._state.needs_confirm()
-            and self._state.can_confirm()  # else once older calls do not keep the floor down any more
+            and self._state.can_confirm()  # otherwise wait until older calls let the floor advance
         ):
             self._confirm_handle = self._loop.call_soon(self._confirm)
 
     def _confirm(self) -> None:
-        """Confirm loans for which there was no other command."""
+        """Send a CONFIRM, unless another request has carried the confirmations meanwhile."""
         self._confirm_handle = None
         if self.connection is not None and self._state.needs_confirm() and self._state.can_confirm():
             self._confirm_call = self._start_internal(Confirm(), None)
 
-    # Deadlines, cancellation, undoing
+    # Timeouts and cancellation
 
     def _sweep_deadlines(self) -> None:
-        """End the calls whose timeout is the client's own; they are in the order of their deadlines."""
+        """Expire the calls that use the default timeout. They share one timer, as they are in deadline
+        order.
+        """
         self._sweep_timer = None
         now = self._now()
-        # Only `blocking` and `unsent`: a call without a timeout of its own is never a registered wait.
+        # Registered waits need no check: a call that uses the default timeout is never registered.
         for call in (*self._state.blocking.values(), *self.send_queue.unsent):
             if not call.deadline or not call.is_awaited:
                 continue
             if call.deadline > now:
                 self._sweep_timer = self._loop.call_later(call.deadline - now, self._sweep_deadlines)
                 return
-            if not (call.wait and self._had_session):  # else it waits for ever by now
+            if not (call.wait and self._had_session):  # once a session was open, a wait has no timeout
                 self._expire(call)
 
     def _expire(self, call: Call, is_late: bool = False) -> None:
-        """A call has timed out. Ask first how a wait ended, during a failover the next leader.
+        """Handle a timeout. A wait first gets a grace period to learn its outcome, if need be from a new
+        leader.
 
-        So a call with a short timeout does not fail just because the leader changes.
+        This keeps a call with a short timeout from failing just because of a failover.
 
         Args:
-            is_late: the time of its caller was over before: it may not take longer for anything else.
+            is_late: the call is already in its grace period, and gets no second one.
         """
         call.timer = None
         if not call.is_awaited:
@@ -447,36 +465,36 @@ class Dispatcher:
         call.timer = self._loop.call_later(CANCEL_GRACE_S - disconnected_s, self._expire, call)
 
     def _give_up(self, call: Call) -> None:
-        """End a call for its caller; a late grant is undone in the background."""
+        """Fail a call with a timeout error. A late grant is undone in the background."""
         assert call.future is not None
         error = call.timeout_error(self._timeout_reason, had_session=self._had_session)
         call.future.set_exception(error)
         self._abandon(call)
 
     def _abandon(self, call: Call) -> None:
-        """The caller of this call was cancelled or timed out."""
+        """Clean up after a caller that was cancelled or timed out. A release is still sent."""
         call.stop_timer()
         if call.operation.gives_back:
             return
         if call.state is UNSENT:
             self._drop_unsent(call)
         elif not self._state.is_open(call):
-            return  # done, or its session is lost
+            return  # the call is done, or its session is lost
         elif call.state is GRANTED:
             assert call.future is not None
             self._undo(call, call.future.result()[1])
         elif call.state is SENT and call.is_logged:
             self._cancel(call)
         elif call.state is SENT:
-            self._state.acknowledge(call)  # a read: its answer does not matter
+            self._state.acknowledge(call)  # a read, whose response can be ignored
             self._make_progress()
 
     def _drop_unsent(self, call: Call) -> None:
-        """Do not send a call whose caller has gone. If others must know, tell them in its place."""
+        """Drop an abandoned call that was never sent, or replace it with its operation's `abandon` notice."""
         replacement = call.operation.abandon(0)
         if replacement is None or not self.session.id or call not in self.send_queue.unsent:
             self.send_queue.unsent.pop(call, None)
-        else:  # only in this session: later it would meet others than those who know of this caller
+        else:  # bind it to this session: sent later, it would affect clients that never saw this caller
             call.operation, call.wait, call.session = replacement, False, self.session
 
     def _cancel(self, call: Call) -> None:
@@ -487,11 +505,11 @@ class Dispatcher:
         """Release the grant of a call whose caller was cancelled or timed out."""
         try:
             undo = call.operation.undo(call.sequence, payload)
-        except (TypeError, LookupError):  # the replica broke the protocol: the grant has no fence
+        except (TypeError, LookupError):  # protocol violation: the grant has no fencing token
             logger.warning("grant_malformed call=%r", call)
-            self._state.acknowledge(call)  # the end of the session releases it
+            self._state.acknowledge(call)  # the grant is released when the session ends
             return
-        if isinstance(undo, Return):  # the call stays open until the answer to that
+        if isinstance(undo, Return):  # the call stays open until the RETURN gets its response
             call.on(RETURN)
             self._start_internal(undo, call)
         else:
@@ -501,26 +519,28 @@ class Dispatcher:
     # Closing
 
     async def close(self, timeout_s: float) -> None:
-        """Refuse new calls, wait for those under way, confirm, and end the session; bounded in seconds."""
+        """Reject new calls, drain the calls in flight, confirm loans, and end the session, within
+        `timeout_s`.
+        """
         self._closed = True
         self.fail_unsent(ClientClosed("the client was closed before the call was sent"))
         try:
             async with asyncio.timeout(timeout_s):
                 await self._end_session()
         except (TimeoutError, RaftcoordError):
-            pass  # if the replicas do not hear of the end, the session ends with its time to live
+            pass  # if the request did not get through, the session expires after its TTL
         finally:
             if self.session.id and self.connection is not None and not self._is_ending:
-                # A call under way has held that up. The locks must not stay held because of it.
+                # A call in flight has used up the time. End the session anyway, to release its locks.
                 self._start_internal(CloseSession(), None)
             self.send_queue.stop()
             for handle in filter(None, (self._sweep_timer, self._confirm_handle)):
                 handle.cancel()
 
     async def _end_session(self) -> None:
-        """Confirm accepted items, or they would return to their queues; then end the session."""
+        """Confirm accepted items, which would otherwise be requeued, and then end the session."""
         while self.session.id and not self._state.can_end():
-            # Older calls may keep the floor below the sequences to confirm.
+            # Older calls may hold the floor below the sequence numbers to confirm.
             if not self._state.blocking and not self._state.has_undecided:
                 self._start_internal(Confirm(), None)
             self._progress.clear()

@@ -1,16 +1,16 @@
-"""Grants whose caller is elsewhere, and must accept them there.
+"""Hands grants to callers on another event loop or thread, without leaking them on cancellation.
 
-A caller on another event loop may be cancelled after the answer came, and before it reached that loop. So a
-grant counts as accepted only once `accept` has returned. If the other loop is blocked, the session may be
-lost meanwhile, and the grant with it. So `accept` also gets a function that tells, from any thread, whether
-the grant is still there.
+A caller on another event loop may be cancelled after the response arrived, but before it reached that loop.
+So a grant counts as accepted only once `accept` has returned. While the other loop is blocked, the session
+and the grant may be lost. So `accept` also receives a thread-safe function that checks whether the grant is
+still valid.
 
-A thread that waits for a call can be interrupted at any moment. It decides when it has the result of the
-whole call: until then, a `Receipt` lists what the call has brought it.
+A thread that waits for a call can be interrupted at any moment. It accepts the result of the whole call in
+one step. Until then, a `Receipt` lists the grants that the call has acquired.
 
 Invariants:
   1. If `accept` raises or is cancelled, the grant is undone, as if the call had been cancelled.
-  2. What is on a receipt is undone, the last thing first, unless the thread accepts the result.
+  2. The entries of a receipt are undone in reverse order, unless the thread accepts the result.
 """
 
 from __future__ import annotations
@@ -29,29 +29,30 @@ _accept: Final[ContextVar[Accept | None]] = ContextVar("accept", default=None)
 
 
 def current_acceptor() -> Accept | None:
-    """Return the function that must accept the grants of this task, or None if the task itself does."""
+    """Return the function that must accept this task's grants, or None if the task accepts them itself."""
     return _accept.get()
 
 
 class Receipt(Struct, eq=False):
-    """What a call has brought the thread that waits for it.
+    """The grants that a synchronous call has acquired, pending the calling thread's decision.
 
     Attributes:
-        is_accepted: whether the thread has the result; None until it has decided. The thread only sets this,
-            because Python interrupts no assignment. The event loop of the call does the rest in `settle`.
-        lends: whether there are items that return to their queue unless they are confirmed.
+        is_accepted: whether the thread has received the result; None until it has decided. The thread only
+            sets this field, because Python never interrupts an assignment. The event loop does the rest in
+            `settle`.
+        lends: whether the result has items that are requeued unless they are confirmed.
     """
 
     is_accepted: bool | None = None
     lends: bool = False
-    _actions: list[tuple[Callable[[], object], Callable[[], object] | None]] = []  # of each
+    _actions: list[tuple[Callable[[], object], Callable[[], object] | None]] = []  # (undo, confirm)
 
     def add(self, undo: Callable[[], object], confirm: Callable[[], object] | None = None) -> None:
-        """Call one of these functions once the thread has decided."""
+        """Register the functions to call if the thread is interrupted (`undo`) or accepts (`confirm`)."""
         self._actions.append((undo, confirm))
 
     def settle(self) -> bool:
-        """Confirm or undo what the call has brought; return False if the thread has not decided yet."""
+        """Confirm or undo the grants. Return False if they are still waiting for the thread's decision."""
         if self._actions and self.is_accepted is not None:
             actions, self._actions = self._actions, []
             for undo, confirm in actions if self.is_accepted else reversed(actions):
@@ -63,19 +64,19 @@ class Receipt(Struct, eq=False):
 
 
 _receipt: Final[ContextVar[Receipt | None]] = ContextVar("receipt", default=None)
-receipt: Final = _receipt.get  # of the call that this task carries out; None if no thread waits for it
+receipt: Final = _receipt.get  # this task's receipt, or None if no thread waits for the task
 set_receipt: Final = _receipt.set
 
 
 def undo_unless_accepted(undo: Callable[[], object]) -> None:
-    """If a thread waits for this call, and is interrupted before it has the result, call a function."""
+    """In a synchronous call, run `undo` if the thread is interrupted before it receives the result."""
     if (call_receipt := receipt()) is not None:
         call_receipt.add(undo)
 
 
 @contextlib.contextmanager
 def accepted_by(accept: Accept) -> Iterator[None]:
-    """Await `accept(payload, is_there)` for each grant in this block, before it counts as accepted."""
+    """Within this block, a grant is accepted only after `await accept(payload, is_valid)` has returned."""
     token = _accept.set(accept)
     try:
         yield

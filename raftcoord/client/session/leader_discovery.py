@@ -1,15 +1,15 @@
-"""Finds the leader and attaches the client's session there.
+"""Leader discovery: finds the leader and attaches the client's session to it.
 
 Invariants:
-  1. Every step is bounded. Connecting and the hello share a limit, which grows while an address stays silent.
-     So a paused replica is left soon, and a slow one is reached in the end.
-  2. A connection is either returned or closed.
-  3. While replicas answer, addresses that were silent cost no time, however many there are. One of them is
-     tried now and then: the leader may be there again, and those that answer may not know it.
-  4. The client never changes to another cluster that has an identity. A machine that has left the client's
-     cluster may serve another one now, at the same address. A restored cluster has the identity that it had.
-  5. From a cluster that was restored, the client never goes back to the one before, whose replicas may come
-     back. The numbers of sessions tell: those of the restored one are above all that the other gives out.
+  1. Every step is bounded. Connecting and the handshake share a timeout, which grows while an address stays
+     unresponsive. So a paused replica is skipped quickly, and a slow one is reached eventually.
+  2. Every connection is either returned or closed.
+  3. While some replicas respond, unresponsive addresses cause no delay, however many there are. One of them
+     is retried occasionally, because the leader may be there without the responding replicas knowing.
+  4. The client never switches to a cluster with a different id. A machine that has left the cluster may now
+     serve another one at the same address. A restored cluster keeps its id.
+  5. The client never returns from a restored cluster to its predecessor, whose replicas may come back.
+     Session ids tell them apart: the restored cluster's are higher than any that the predecessor issues.
 """
 
 from __future__ import annotations
@@ -33,41 +33,43 @@ from raftcoord.protocol.addresses import parse_address
 from raftcoord.protocol.errors import STANDBY_CODES, Code, RaftcoordError, SessionLost, exception_for
 from raftcoord.runtime import Runtime
 
-SILENT_PAUSE_S: Final = 3.0  # between attempts at addresses that were silent, while others answer
+SILENT_PAUSE_S: Final = 3.0  # between retries of unresponsive addresses, while others respond
 _SELF_EXPLANATORY_CODES: Final = frozenset(
     {Code.OTHER_CLUSTER, Code.UNAUTHENTICATED, Code.UNSUPPORTED_VERSION, Code.UPGRADE_NEEDED}
 )
-_LISTED_MAX: Final = 5  # addresses in one text
-FOREIGN: Final = "another user of this machine listens there now: the cluster has ended"
+_LISTED_MAX: Final = 5  # addresses per message
+FOREIGN: Final = "the local cluster has stopped, and another user of this machine now listens on this port"
 
 
 class Welcome(msgspec.Struct, frozen=True):
-    """A replica attached the session. `sent_at` is when the hello was sent, by the client's clock."""
+    """A successful handshake: the leader attached the session. `sent_at` is when the client sent its
+    hello.
+    """
 
     connection: ClientLink
     session_id: int
     ttl_s: float
-    server: object  # the name of the replica
+    server: object  # the replica's name
     sent_at: float
-    replicas: Any = None  # the client addresses of all
-    cluster: str = ""  # its identity
-    version: int = 1  # of the cluster; the first release does not tell it
+    replicas: Any = None  # the client addresses of all replicas
+    cluster: str = ""  # the cluster id
+    version: int = 1  # the cluster version; the first release does not report it
 
 
 class _Rejection(msgspec.Struct, frozen=True):
-    """Why the replica at an address refused the session. `code` is None if it gave no valid answer."""
+    """Why an endpoint did not attach the session. `code` is None if there was no valid response."""
 
     code: int | None
     payload: Any
 
 
 class LeaderDiscovery:
-    """What one client knows about the leader's address.
+    """Searches for the leader on behalf of one client, and remembers hints and failures between rounds.
 
     Args:
-        replicas: the known client addresses. Addresses that replicas report are added.
-        token: finds what to prove to the replicas.
-        client_name: free text that the replicas show.
+        replicas: the known client addresses. Advertised addresses are added.
+        token: supplies the credential for authentication.
+        client_name: the client name that replicas display.
     """
 
     def __init__(
@@ -87,12 +89,11 @@ class LeaderDiscovery:
         self._runtime = runtime
         self._hint: str | None = None
         self._timeouts = ConnectTimeouts()
-        self._silent_due_at: float | None = None  # None if no search is under way
-        self._rejections: dict[
-            Endpoint, _Rejection
-        ] = {}  # since a session was attached, the last one at the end
-        self.last_problem = "no attempt was made yet"
-        self.no_hello_in_flight = asyncio.Event()  # no replica may be about to open a session
+        # when to retry an unresponsive address; None between searches
+        self._silent_due_at: float | None = None
+        self._rejections: dict[Endpoint, _Rejection] = {}  # since the session was last attached; newest last
+        self.last_problem = "no connection attempt yet"
+        self.no_hello_in_flight = asyncio.Event()  # clear while a replica may be opening a session
         self.no_hello_in_flight.set()
 
     def __repr__(self) -> str:
@@ -100,39 +101,40 @@ class LeaderDiscovery:
 
     @property
     def advice(self) -> str:
-        """What to do about the last problem."""
+        """A suggestion for fixing `last_problem`."""
         silent = [str(endpoint) for endpoint, rejection in self._rejections.items() if rejection.code is None]
         if silent and len(silent) < len(self._rejections):
             return (
-                "A program must reach the client port of every replica, because any of them may lead; "
-                f"not reached: {', '.join(silent[:_LISTED_MAX])}"
+                "A client must be able to reach the client port of every replica, because any of "
+                f"them can become the leader; unreachable: {', '.join(silent[:_LISTED_MAX])}"
             )
-        return "Check the addresses, and whether the replicas run"
+        return "Check the addresses, and that the replicas are running"
 
     def note_disconnect(self, address: str, reason: str, hint: Any) -> None:
-        """The client has left a replica: begin the next search at `hint`, if that is an address."""
+        """Record why the client disconnected. If `hint` is a valid address, the next round starts there."""
         self.last_problem = f"{address}: {reason}"
         valid = _valid_hint(hint)
         self._hint = valid if valid != address else None
 
     def note_lost(self, address: str) -> None:
-        """A connection has ended: try the other addresses first in the next search."""
+        """Record a closed connection, so that the next round tries the other addresses first."""
         self._timeouts.note_lost(address)
 
     async def find(self, session: ClientSession) -> Welcome | RaftcoordError | None:
-        """Try every place once, and each one that a replica names as the leader's.
+        """Run one round of discovery: try each endpoint once, and follow leader hints.
 
-        Return None if no replica attached the session. Return an error if another attempt cannot succeed:
-        `SessionLost` if the session has ended, else the reason for which every replica refuses the client.
+        Return a `Welcome` on success, or None if the caller should retry. Return an error if retrying cannot
+        help: `SessionLost` if the session has ended, or the reason why the cluster rejects the client.
         """
         if not self._replicas.is_confirmed and (problem := self._token.problem()):
-            # Later, the file may be about to be written anew: then the next attempt reads it.
+            # Fatal only before the first session. Later, the token file may be in the middle of a rotation,
+            # and the next round reads it again.
             self.last_problem = problem
             return exception_for(Code.UNAUTHENTICATED, problem)
         queue = deque(await self._ordered_endpoints())
-        hints_left = len(queue) + 1  # two replicas may name each other
+        hints_left = len(queue) + 1  # bounded, because two replicas may point at each other
         hinted: list[Endpoint] = []
-        rejections: dict[str, _Rejection] = {}  # by the name of the place, the last one at the end
+        rejections: dict[str, _Rejection] = {}  # by endpoint name; newest last
         while queue:
             endpoint = queue.popleft()
             if endpoint not in hinted and self._should_skip(endpoint.name, rejections):
@@ -147,8 +149,8 @@ class LeaderDiscovery:
             rejections[endpoint.name] = response
             self._note_rejection(endpoint, response)
             if response.code == Code.SESSION_LOST and session.id:
-                self._hint = endpoint.name  # it leads: the next session is opened there
-                return SessionLost("the replicas do not know the session any more")
+                self._hint = endpoint.name  # this is the leader, so open the next session there
+                return SessionLost("the cluster no longer knows the session")
             hinted = await self._hinted_endpoints(response, endpoint, rejections) if hints_left else []
             if hinted:
                 hints_left -= 1
@@ -156,7 +158,7 @@ class LeaderDiscovery:
         return self._permanent_error(list(rejections.values()))
 
     def _note_rejection(self, endpoint: Endpoint, rejection: _Rejection) -> None:
-        if len(self._rejections) >= ADDRESSES_MAX:  # hints may name any address
+        if len(self._rejections) >= ADDRESSES_MAX:  # hints can name any address
             self._rejections.clear()
         self._rejections.pop(endpoint, None)
         self._rejections[endpoint] = rejection
@@ -165,11 +167,14 @@ class LeaderDiscovery:
     async def _hinted_endpoints(
         self, response: _Rejection, endpoint: Endpoint, rejections: Mapping[str, _Rejection]
     ) -> list[Endpoint]:
-        """Return where to try next, because the replica at a place named another one as the leader."""
+        """Return the endpoints of the leader hint in `response`, or an empty list if it has no usable
+        hint.
+        """
         hint = _valid_hint(response.payload) if response.code == Code.NOT_LEADER else None
         if hint is None or hint in (endpoint.name, endpoint.address):
             return []
-        # Those that were silent have crashed, and this replica has not noticed yet.
+        # Skip an endpoint that timed out in this round: that leader has crashed, and the follower has not
+        # noticed yet.
         return [
             candidate
             for candidate in self._sort_by_penalty(await self._resolver.resolve([hint]))
@@ -177,7 +182,7 @@ class LeaderDiscovery:
         ]
 
     def _permanent_error(self, rejections: list[_Rejection]) -> RaftcoordError | None:
-        """A round was without success: return an error if the next one must fail, too."""
+        """Evaluate a failed round. Return an error if the next round must fail too, or None to retry."""
         codes = [rejection.code for rejection in rejections]
         if set(codes) == {None}:
             self._replicas.rediscover()
@@ -188,7 +193,7 @@ class LeaderDiscovery:
         return None if code is None else exception_for(code, self.last_problem)
 
     def _should_skip(self, address: str, rejections: Mapping[str, _Rejection]) -> bool:
-        """Whether to leave out a place in this round (invariant 3)."""
+        """Whether to skip an unresponsive endpoint in this round (invariant 3)."""
         has_met_follower = any(rejection.code == Code.NOT_LEADER for rejection in rejections.values())
         if not (self._timeouts.is_silent(address) and has_met_follower):
             return False
@@ -201,7 +206,7 @@ class LeaderDiscovery:
         return False
 
     async def _ordered_endpoints(self) -> list[Endpoint]:
-        """Return the places in the order to try: the hint, then at random, the doubtful ones last."""
+        """Return the endpoints to try: the hint first, then the rest at random, with recent failures last."""
         rng, seeds, hint = self._runtime.rng, self._replicas.seeds, self._hint
         self._hint = None
         endpoints = await self._resolver.resolve(self._replicas.all)
@@ -209,8 +214,8 @@ class LeaderDiscovery:
         if hint is not None and not hinted:
             hinted = await self._resolver.resolve([hint])
         others = [endpoint for endpoint in endpoints if endpoint not in hinted]
-        # One where a connection stands by says at no cost who leads. An address that was not given may be one
-        # that only the replicas can reach.
+        # Prefer standby connections, which name the leader without a handshake. Prefer seeds too, because an
+        # advertised address may be reachable only from the replicas.
         others.sort(
             key=lambda endpoint: (
                 endpoint.name not in self._standby,
@@ -255,11 +260,14 @@ class LeaderDiscovery:
         if isinstance(response, Welcome) and not self._replicas.confirm_cluster(
             response.cluster, response.session_id
         ):
-            response = _Rejection(None, "is a replica of a cluster that was restored meanwhile; stop it")
+            response = _Rejection(
+                None,
+                "belongs to the old cluster, which has since been replaced by a restore; stop this replica",
+            )
         if isinstance(response, Welcome):
             return response
         if response.code in STANDBY_CODES and connection.proof is not None:
-            self._standby.keep(endpoint.name, connection)  # another handshake would cost more than a place
+            self._standby.keep(endpoint.name, connection)  # cheaper to keep than another handshake
         else:
             connection.close()
         return response
@@ -269,15 +277,15 @@ def _parse_hello_response(
     message: Any, session: ClientSession, connection: ClientLink, sent_at: float
 ) -> Welcome | _Rejection:
     if message is None:
-        what = "closed the connection" if connection.problem is None else "sent what no replica sends"
-        return _Rejection(None, f"{what} during the hello; is that the client port of a replica?")
+        what = "closed the connection" if connection.problem is None else "sent invalid data"
+        return _Rejection(None, f"{what} during the handshake; is this the client port of a replica?")
     if not is_hello(message):
-        return _Rejection(None, "gave an answer that is not a raftcoord hello")
+        return _Rejection(None, "did not respond with a raftcoord handshake")
     _, _, code, payload = message
     if code != Code.OK:
         return _Rejection(code if isinstance(code, int) else None, payload)
     if not connection.is_open:
-        return _Rejection(None, "closed the connection after its hello")
+        return _Rejection(None, "closed the connection after the handshake")
     try:
         session_id, ttl_s = int(payload["session"]), int(payload["ttl_ms"]) / 1000
         connection.frame_bytes_max = int(payload["frame_bytes_max"])
@@ -288,17 +296,17 @@ def _parse_hello_response(
             connection, session_id, ttl_s, payload["server"], sent_at, replicas, cluster, version
         )
     except (AttributeError, TypeError, KeyError, ValueError, OverflowError):
-        return _Rejection(None, "answered the hello with a malformed welcome")
+        return _Rejection(None, "sent a malformed handshake response")
     if session_id <= 0 or ttl_s <= 0 or session.id not in (0, session_id):
-        return _Rejection(None, "answered the hello for another session")
+        return _Rejection(None, "sent a handshake response for another session")
     return welcome
 
 
 def _summarize_rejections(rejections: Mapping[Endpoint, _Rejection]) -> str:
-    """Return why no leader has attached the session.
+    """Return the most informative explanation of why no leader has attached the session.
 
-    That is the refusal that counts for the whole cluster, if there is one. Else it is the answer of the
-    leader itself, if a follower has named it, or that of the last follower. Others know nothing of it.
+    In order of preference, that is a permanent rejection by the cluster, the failure at the address that a
+    follower named as the leader, or the last follower's response.
     """
     final = permanent_rejection([rejection.code for rejection in rejections.values()])
     for endpoint, rejection in reversed(list(rejections.items())):
@@ -325,7 +333,7 @@ def _describe(rejection: _Rejection) -> str:
         leader = rejection.payload
         if leader:
             return f"the leader is {leader!r:.200}"
-        return "it knows no leader; a majority must run, and at the first start all replicas"
+        return "no known leader; a quorum of the replicas must be running (all of them on the first start)"
     try:
         name = Code(rejection.code).name
     except ValueError:
@@ -334,7 +342,7 @@ def _describe(rejection: _Rejection) -> str:
 
 
 def _valid_hint(hint: Any) -> str | None:
-    """Return the address that a replica named as the leader's, if it is valid."""
+    """Return a leader hint if it is a valid address, otherwise None."""
     if not isinstance(hint, str):
         return None
     try:

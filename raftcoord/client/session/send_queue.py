@@ -1,12 +1,12 @@
-"""Sends the calls of a client, no faster than the replica reads them.
+"""The client's send queue, with backpressure: sends requests no faster than the replica reads them.
 
-This module does not know what answers mean; see `dispatcher.py`.
+Responses are handled in `dispatcher.py`.
 
 Invariants:
-  1. New calls leave in the order in which they were made, and after those that are repeated.
-  2. At most `IN_FLIGHT_MAX` calls are unanswered, registered waits and the client's own aside. At most
-     `UNSENT_MAX` wait to be sent; only what gives something back may exceed that.
-  3. A call gets its sequence when it is sent for the first time.
+  1. New calls are sent in the order in which they were made, and after any retries.
+  2. At most `IN_FLIGHT_MAX` calls are in flight, not counting registered waits and internal calls. At most
+     `UNSENT_MAX` calls are queued; only releases may exceed that limit.
+  3. A call gets its sequence number when it is first sent.
 """
 
 from __future__ import annotations
@@ -23,26 +23,26 @@ from raftcoord.protocol.errors import BadRequest, Code, Overloaded, RaftcoordErr
 from raftcoord.protocol.frames import encode_frame
 from raftcoord.runtime import Runtime
 
-IN_FLIGHT_MAX: Final = 1024  # unanswered calls, registered waits aside; further calls wait to be sent
-UNSENT_MAX: Final = 100_000  # calls that wait to be sent; further calls raise Overloaded
-BUSY_BACKOFF_INITIAL_S: Final = 0.01  # doubled with each further refusal of the same call
+IN_FLIGHT_MAX: Final = 1024  # excluding registered waits; further calls are queued
+UNSENT_MAX: Final = 100_000  # queued calls; further calls raise Overloaded
+BUSY_BACKOFF_INITIAL_S: Final = 0.01  # doubles with each rejection of the same call
 BUSY_BACKOFF_MAX_S: Final = 0.5
 
 _TOO_LARGE: Final = int(Code.TOO_LARGE)
 
 
 class SendQueue:
-    """What one client has to send.
+    """The outgoing requests of one client.
 
     Args:
-        connect: called if there is a call and no connection.
-        failed: told of a call that cannot be sent, and why.
+        connect: called when there is a call to send but no connection.
+        on_failure: called with a call that can never be sent, and the error.
 
     Attributes:
-        session: the present one, in which calls are sent.
-        connection: None while there is none.
+        session: the current session, in which calls are sent.
+        connection: the connection to the leader, or None while disconnected.
         unsent: the calls that were never sent, in order.
-        repeats: those to be sent again, before new ones.
+        retries: the calls to resend, which go before `unsent`.
     """
 
     def __init__(
@@ -57,22 +57,22 @@ class SendQueue:
         self._runtime, self._connect, self._on_failure = runtime, connect, on_failure
         self._loop = asyncio.get_running_loop()
         self.retries: deque[Call] = deque()
-        # An OrderedDict: finding the first key of a dict passes over all keys that were deleted before it.
+        # Not a plain dict, where finding the first key has to skip all deleted entries before it.
         self.unsent: OrderedDict[Call, None] = OrderedDict()
         self._retry_timers: dict[
             tuple[Call, object], asyncio.TimerHandle
-        ] = {}  # of refused calls, by connection
+        ] = {}  # by rejected call and connection
 
     def __repr__(self) -> str:
         return f"<SendQueue unsent={len(self.unsent)} {self.session!r} {self.connection!r}>"
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing waits to be sent."""
+        """Whether the queue is empty."""
         return not (self.unsent or self.retries)
 
     def add(self, call: Call) -> None:
-        """Send a new call, now or as soon as the bounds allow. Raises Overloaded."""
+        """Send a new call, or queue it until the limits allow. Raises Overloaded if the queue is full."""
         connection = self.connection
         if (
             connection is not None
@@ -81,16 +81,17 @@ class SendQueue:
             and len(self.session.state.blocking) < IN_FLIGHT_MAX
         ):
             self._send(call, connection)
-        elif len(self.unsent) < UNSENT_MAX or call.operation.gives_back:  # else a lock would stay held
+        # rejecting a release would leak a lock
+        elif len(self.unsent) < UNSENT_MAX or call.operation.gives_back:
             self.unsent[call] = None
             self._connect()
         else:
             raise Overloaded(
-                f"{UNSENT_MAX} calls of this client are waiting to be sent; make fewer at a time"
+                f"this client's send queue is full ({UNSENT_MAX} calls); make fewer concurrent calls"
             )
 
     def add_internal(self, call: Call) -> None:
-        """Send a call of the client itself at once, or on the next connection."""
+        """Send an internal call regardless of the limits: now, or on the next connection."""
         self.session.state.assign(call)
         if self.connection is not None:
             self._send(call, self.connection)
@@ -101,27 +102,34 @@ class SendQueue:
         try:
             frame = encode_frame((call.sequence, acked, call.operation))
         except (TypeError, ValueError, OverflowError) as error:
-            self._drop(call, BadRequest(f"an argument cannot be sent: {error}"))
+            self._drop(call, BadRequest(f"cannot encode an argument: {error}"))
             return
         if len(frame) <= connection.frame_bytes_max:
-            # While others wait for answers, more calls are likely to come in this iteration of the loop.
+            # With other calls in flight, more are likely to follow in this loop iteration, so batch the
+            # writes.
             connection.send(frame, cork=len(state.blocking) > 1)
-        else:  # the replica would close the connection, also after each repetition
-            self._drop(call, ValueTooLarge(f"a request of {len(frame)} bytes is over the replicas' limit"))
+        else:  # the replica would close the connection, on every retry too
+            self._drop(
+                call,
+                ValueTooLarge(
+                    f"request too large: {len(frame)} bytes (the replica's limit: "
+                    f"{connection.frame_bytes_max})"
+                ),
+            )
 
     def _drop(self, call: Call, error: RaftcoordError) -> None:
-        """End a call that can never be sent: its sequence must not stay open."""
+        """Fail a call that can never be sent, and close its sequence number so that the floor can advance."""
         self.session.state.end(call, _TOO_LARGE, None)
         self._on_failure(call, error)
 
     def pump(self) -> None:
-        """Send what waits, as far as the bounds allow."""
+        """Send retries and queued calls, as far as the limits allow."""
         connection, state = self.connection, self.session.state
         while connection is not None and connection.writable:
             if self.retries:
                 call = self.retries.popleft()
                 if call.state is not SENT or not state.is_open(call):
-                    continue  # it was answered or has timed out meanwhile
+                    continue  # it has completed or timed out meanwhile
             elif self.unsent and len(state.blocking) < IN_FLIGHT_MAX:
                 call, _ = self.unsent.popitem(last=False)
             else:
@@ -129,16 +137,16 @@ class SendQueue:
             self._send(call, connection)
 
     def attach(self, connection: ClientLink) -> None:
-        """Continue on a new connection: repeat unanswered calls in order, then send waiting ones."""
+        """Switch to a new connection: resend the outstanding calls in order, then send the queued ones."""
         self.connection = connection
         connection.on_writable = self.pump
         self.retries = deque(self.session.state.calls_to_resend())
         self.pump()
 
     def retry_later(self, call: Call) -> None:
-        """The replica was too busy for a call: send it again after a pause, which grows each time.
+        """Resend a call that the replica rejected as busy, with exponential backoff and jitter.
 
-        If the call was sent twice on this connection, both are refused, and one repetition is enough.
+        A call that was sent twice on this connection is rejected twice, but is retried only once.
         """
         if (call, self.connection) in self._retry_timers:
             return
@@ -150,11 +158,11 @@ class SendQueue:
 
     def _retry(self, call: Call, connection: ClientLink | None) -> None:
         del self._retry_timers[call, connection]
-        if connection is self.connection:  # else it is repeated already, or will be on the next connection
+        if connection is self.connection:  # otherwise `attach` has resent it, or will
             self.retries.append(call)
             self.pump()
 
     def stop(self) -> None:
-        """Repeat nothing any more."""
+        """Cancel all scheduled retries."""
         for timer in self._retry_timers.values():
             timer.cancel()

@@ -1,15 +1,20 @@
-"""The bookkeeping of one session: its sequences, unanswered calls, and confirmations.
+"""The client's side of request deduplication: sequence numbers, open calls and confirmations.
+
+Replicas retain each response until the client acknowledges it, so that a retried request gets the stored
+response (Ongaro's thesis, 6.3). Every request carries the *floor*, which acknowledges all responses up to a
+sequence number. Responses to waits, and loans (items whose arrival is unconfirmed), are confirmed
+individually.
 
 Pure: no clock, no socket, no asyncio.
 
 Invariants:
-  1. Each sequence is used once and in order. A call keeps its sequence when it is repeated, unless the log
-     has refused it for a bound: then nothing is stored under that sequence.
-  2. The floor never passes a sequence whose answer is not acknowledged, except registered waits. Replicas
-     forget answers at or below the floor, and refuse late duplicates of their requests.
-  3. The final answer of a wait is confirmed only when the floor has passed it. The confirmation travels on a
-     command that goes through the log (loans) or may do so (all others). It is repeated until the log has
-     certainly seen it.
+  1. Sequence numbers are used once and in order. A retried call keeps its number, unless the state machine
+     rejected it because of a limit. In that case nothing is stored under the number.
+  2. The floor never passes an unacknowledged call, except a registered wait. Replicas discard responses at or
+     below the floor, and reject late duplicates of those requests.
+  3. A wait's final response is confirmed only after the floor has passed it. The confirmation is piggybacked
+     on a command that always goes through the log (for loans) or may do so (for all others). It is repeated
+     until it has certainly reached the log.
   4. A grant is acknowledged only after its caller has accepted it.
 """
 
@@ -33,12 +38,13 @@ from raftcoord.client.session.call import (
 )
 from raftcoord.protocol.errors import Code
 
-LISTED_MAX: Final = 1000  # confirmations on one command; the next one carries the rest
-# Above either bound, confirmations do not wait for another command: every replica keeps these answers.
+LISTED_MAX: Final = 1000  # confirmations per command; the next command carries the rest
+# Above either limit, send a CONFIRM without waiting for another command: every replica retains these
+# responses.
 CONFIRM_BACKLOG_MAX: Final = 100
 CONFIRM_BACKLOG_BYTES_MAX: Final = 256 * 1024
 
-# A gateway gives these answers before the log: the confirmations on the command had no effect.
+# The gateway may return these codes without using the log, so piggybacked confirmations count as undelivered.
 _INCONCLUSIVE: Final = frozenset(
     {Code.MALFORMED, Code.UNKNOWN_OPERATION, Code.TOO_LARGE, Code.LIMIT, Code.UNAUTHENTICATED}
     | {Code.UPGRADE_NEEDED}
@@ -46,10 +52,10 @@ _INCONCLUSIVE: Final = frozenset(
 
 
 class SessionState:
-    """Which calls of one session are open, and what the replicas may forget.
+    """Tracks the open calls of one session, and which responses the replicas may discard.
 
-    `blocking` holds, by sequence and in order, the calls that keep the floor down; `registered` the waits
-    that the log knows. A call is in at most one of them until it is acknowledged.
+    `blocking` holds the calls that keep the floor from advancing, in sequence order. `registered` holds the
+    waits that the log has registered. An open call is in at most one of the two.
     """
 
     __slots__ = ("blocking", "last_sequence", "registered", "to_confirm")
@@ -58,7 +64,7 @@ class SessionState:
         self.last_sequence = 0
         self.blocking: dict[int, Call] = {}
         self.registered: dict[int, Call] = {}
-        self.to_confirm: dict[int, Unconfirmed] = {}  # by sequence
+        self.to_confirm: dict[int, Unconfirmed] = {}  # by sequence number
 
     def __repr__(self) -> str:
         return (
@@ -68,23 +74,23 @@ class SessionState:
 
     @property
     def floor(self) -> int:
-        """The N of `acked`: every answer up to it is acknowledged, registered waits aside."""
+        """The sequence number up to which all responses are acknowledged, except registered waits."""
         for first in self.blocking:
             return first - 1
         return self.last_sequence
 
     @property
     def has_unanswered(self) -> bool:
-        """Whether a replica still has to answer a call (registered waits aside)."""
+        """Whether any call, other than a registered wait, is waiting for a response."""
         return any(call.state in UNANSWERED for call in self.blocking.values())
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no call is open, and what the replicas keep may wait for the next one."""
+        """Whether no call is open and no confirmation is urgent."""
         return not (self.blocking or self.registered or self.needs_confirm())
 
     def needs_confirm(self) -> bool:
-        """Whether to send a CONFIRM if no other command is sent."""
+        """Whether confirmations are urgent enough to send a CONFIRM if no other command carries them."""
         if len(self.to_confirm) > CONFIRM_BACKLOG_MAX:
             return True
         size_bytes = 0
@@ -95,81 +101,83 @@ class SessionState:
         return False
 
     def can_confirm(self) -> bool:
-        """Whether a CONFIRM sent now could end a loan."""
+        """Whether the floor has passed any unconfirmed response, so that a CONFIRM could carry it."""
         floor = self.floor
         return any(sequence <= floor for sequence in self.to_confirm)
 
     def can_end(self) -> bool:
-        """Whether one more command can confirm all answers, and no caller has yet to accept one."""
+        """Whether one last command can confirm all responses, and no grant is waiting to be accepted."""
         return not self.blocking and len(self.to_confirm) <= LISTED_MAX and not self.has_undecided
 
     @property
     def has_undecided(self) -> bool:
-        """Whether a grant has reached its caller, which has not accepted it yet (`blocking` aside)."""
+        """Whether a registered wait has received a grant that its caller has not accepted yet."""
         return any(call.state is GRANTED for call in self.registered.values())
 
     def assign(self, call: Call) -> None:
-        """Give a call its sequence; from here on it is open."""
+        """Assign the next sequence number to a call, which opens it."""
         call.state = NEXT_STATE[call.state][SEND]
         self.last_sequence = call.sequence = sequence = self.last_sequence + 1
         self.blocking[sequence] = call
 
     def assign_next(self, call: Call) -> None:
-        """The log has refused a call for a bound, and stored nothing: give it the next sequence.
+        """Give a new sequence number to a call that was rejected because of a limit (invariant 1).
 
-        Under the old one it would keep the floor down, and with it the answers that take up the room.
+        With its old number, the call would hold back the floor, and with it the retained responses that use
+        up the limit.
         """
         self.end(call, Code.LIMIT, None)
         call.sends = 0
         self.assign(call)
 
     def find(self, sequence: int) -> Call | None:
-        """Return an open call without a final answer."""
+        """Return the call that is waiting for a response with this sequence number, or None."""
         call = self.blocking.get(sequence) or self.registered.get(sequence)
         return call if call is not None and call.state in UNANSWERED else None
 
     def is_open(self, call: Call) -> bool:
-        """Whether a call belongs to this session and its answer is not acknowledged."""
+        """Whether `call` belongs to this session and is not acknowledged yet."""
         return (self.blocking.get(call.sequence) or self.registered.get(call.sequence)) is call
 
     def begin_send(self, call: Call) -> int | list[int]:
-        """Count one more send of a call, which opens it if it is the first; return its `acked` field."""
+        """Count a send, opening the call on its first, and return the request's `acked` field."""
         call.sends += 1
         if not call.sequence:
             self.assign(call)
-            if not self.to_confirm:  # the usual case; the rest would return the floor, too
+            if not self.to_confirm:  # fast path: nothing to confirm, so return the floor
                 for first in self.blocking:
                     return first - 1
-        # Only on the first send. Of two copies, the one without the list may be applied and answered (the
-        # answer of a registered wait comes on any connection): the list would count as taken in, and was not.
+        # Piggyback only on the first send. If a retry added confirmations, the earlier copy without them
+        # could be the one that is applied (a registered wait's response arrives on any connection). They
+        # would then count as delivered without having reached the log.
         if self.to_confirm and call.is_logged and call.sends == 1:
             floor, is_always_logged = self.floor, call.operation.is_logged
             ready = [
                 sequence
                 for sequence, unconfirmed in self.to_confirm.items()
                 if sequence <= floor
-                and (is_always_logged or not unconfirmed.loan)  # loans are not left to chance
+                and (is_always_logged or not unconfirmed.loan)  # loans must reach the log
             ][:LISTED_MAX]
             call.piggybacked = {sequence: self.to_confirm.pop(sequence) for sequence in ready}
         return [self.floor, *call.piggybacked] if call.piggybacked else self.floor
 
     def register(self, call: Call) -> None:
-        """`WAITING` came for a call: the floor may pass it."""
+        """Record that `WAITING` arrived for a call, which lets the floor pass it."""
         if self.blocking.pop(call.sequence, None) is not None:
             call.registered = Registered.YES
             self.registered[call.sequence] = call
 
     def grant(self, call: Call, code: int, payload: Any) -> None:
-        """The final answer of a call came with a grant. The replicas keep it until `acknowledge`."""
+        """Record a final response that carries a grant. Replicas retain the response until `acknowledge`."""
         call.on(GRANT)
         self._note_response(call, code, payload)
 
     def end(self, call: Call, code: int, payload: Any) -> None:
-        """The final answer of a call came, and the replicas need not keep it."""
+        """Record a final response without a grant, and acknowledge it."""
         if call.wait or call.piggybacked or call.registered:
             self._note_response(call, code, payload)
             self.acknowledge(call)
-        else:  # the usual case; the rest would do the same
+        else:  # fast path with the same effect
             call.state = NEXT_STATE[call.state][END]
             self.blocking.pop(call.sequence, None)
 
@@ -177,15 +185,16 @@ class SessionState:
         if call.wait and (call.operation.lends or call.registered):
             call.result_bytes = _size_of(payload)
         if call.piggybacked:
-            # The leader may answer some operations without the log. Then the log lacks the confirmations
-            # on this call, unless the call had to wait there.
+            # The leader may serve some operations without the log. Their confirmations reach the log only if
+            # the call was registered as a waiter.
             in_log = call.operation.is_logged or call.registered is Registered.YES
             self._settle_piggybacked(call, delivered=in_log and code not in _INCONCLUSIVE)
 
     def acknowledge(self, call: Call, *, took: bool = False) -> None:
-        """The caller has the answer, or needs none: the replicas may forget it.
+        """Close a call whose caller has the response or needs none, so that replicas may discard it.
 
-        `took`: the answer brought items that are on loan until it is confirmed.
+        Args:
+            took: whether the caller accepted the grant. Items in it are on loan until confirmed.
         """
         call.on(END)
         if self.blocking.pop(call.sequence, None) is None:
@@ -195,23 +204,23 @@ class SessionState:
             self.to_confirm[call.sequence] = Unconfirmed(loan, call.result_bytes)
 
     def drop_registered(self) -> list[Call]:
-        """The session ends, and so do its waits: return them, and expect no answers to them."""
+        """Remove and return the registered waits, which get no response because the session is ending."""
         waits = list(self.registered.values())
         self.registered.clear()
         return waits
 
     def cancel(self, call: Call) -> None:
-        """A CANCEL replaces this call. Another command must carry its confirmations."""
+        """Replace a call with a CANCEL. Another command must then carry its piggybacked confirmations."""
         call.on(CANCEL)
         call.miss_waiting()
         self._settle_piggybacked(call, delivered=False)
 
     def calls_to_resend(self) -> list[Call]:
-        """Return what must be sent again on a new connection, in order."""
+        """Return the calls to resend on a new connection, in sequence order."""
         return [call for call in self.open_calls() if call.state is SENT]
 
     def open_calls(self) -> list[Call]:
-        """Return every call whose answer is not acknowledged, in order."""
+        """Return all unacknowledged calls, in sequence order."""
         both = self.blocking | self.registered
         return [both[sequence] for sequence in sorted(both)]
 
@@ -223,18 +232,17 @@ class SessionState:
 
 
 class ClientSession:
-    """One session of the client: its identity, its time to live as the client sees it, and its calls.
+    """The client's view of one session: its id, its expiry time and its calls.
 
-    The time to live counts from the moment at which the last request that renewed it was *sent*. The replicas
-    count from a later moment. So a holder knows that it has lost a lock before they grant it to another
-    client.
+    The TTL counts from when the last renewing request was *sent*, while the leader counts from a later
+    moment. So a holder knows that it has lost a lock before the cluster grants the lock to another client.
 
     Args:
-        nonce: names the request to open the session, so that a repeated hello opens only one.
-        ttl_s: time to live in seconds; the replicas' answer may correct it.
+        nonce: identifies the request to open the session, so that a retried hello opens only one.
+        ttl_s: the requested TTL. The leader's response may adjust it.
 
     Attributes:
-        why_lost: the reason, once the session is lost.
+        loss_reason: why the session was lost; empty until then.
     """
 
     __slots__ = ("expires_at", "id", "loss_reason", "lost", "nonce", "state", "ttl_s")
@@ -252,21 +260,21 @@ class ClientSession:
         return f"<ClientSession id={self.id} ttl_s={self.ttl_s} lost={self.lost} {self.state!r}>"
 
     def renew(self, sent_at: float, now: float) -> None:
-        """A request that was sent at `sent_at` is answered `now`: the session was alive at `sent_at`.
+        """Extend the session, because a request that was sent at `sent_at` was acknowledged at `now`.
 
-        A session that has expired meanwhile stays expired. If a caller released a lock in between, that
-        raised `LockLost`; if the session lived on, that lock would never be released.
+        A session that expired in between stays expired. A release during that gap raised `LockLost` and sent
+        nothing, so reviving the session would leave the lock held indefinitely.
         """
         if not self.expires_at or now < self.expires_at:
             self.expires_at = max(self.expires_at, sent_at + self.ttl_s)
 
     def is_alive(self, now: float) -> bool:
-        """Whether the session is open and certainly not expired."""
+        """Whether the session is open and has certainly not expired."""
         return self.id != 0 and not self.lost and now < self.expires_at
 
 
 def _size_of(payload: Any) -> int:
-    """Return the size of the values of an answer in bytes."""
+    """Return the total size of the values in a response, in bytes."""
     if isinstance(payload, bytes):
         return len(payload)
     return sum(map(_size_of, payload)) if isinstance(payload, list) else 0
