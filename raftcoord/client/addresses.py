@@ -114,7 +114,9 @@ class KnownReplicas:
         """
         found = self._discover() if self._discover is not None else None
         if found is not None and parse_addresses(found) != self.seeds:
-            self.seeds, self._advertised, self.cluster = parse_addresses(found), (), ""
+            self.seeds = parse_addresses(found)
+            self._advertised = ()
+            self.cluster = ""
 
     def confirm_cluster(self, cluster: str, session: int) -> bool:
         """Record the cluster whose leader attached `session`. Return False if it is a predecessor cluster.
@@ -125,7 +127,9 @@ class KnownReplicas:
         """
         if cluster and cluster == self.cluster and session < self._newest_session:
             return False
-        self.cluster, self.is_confirmed, self._newest_session = cluster, True, session
+        self.cluster = cluster
+        self.is_confirmed = True
+        self._newest_session = session
         return True
 
     def update_advertised(self, advertised: Any) -> None:

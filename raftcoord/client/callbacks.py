@@ -23,6 +23,13 @@ def check_function(function: Any, what: str) -> None:
         )
 
 
+def callback_name(function: Callable[..., object]) -> str:
+    """Return a callback's name for the log. Its repr could include user data, such as bound arguments."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    return getattr(function, "__qualname__", type(function).__qualname__)
+
+
 def wrap_callback(function: Callable[..., object], what: str) -> Callback:
     """Wrap a user callback to run on the event loop, in the client scopes that are active now.
 

@@ -25,7 +25,7 @@ from raftcoord.client.addresses import (
     address_from_environment,
     parse_addresses,
 )
-from raftcoord.client.callbacks import Callback, wrap_callback
+from raftcoord.client.callbacks import Callback, callback_name, wrap_callback
 from raftcoord.client.core import Core
 from raftcoord.client.current.registry import Registry
 from raftcoord.client.current.spawn import inherited_target
@@ -344,7 +344,7 @@ class Client:
             try:
                 notify(state)
             except Exception:  # a failing listener must not end the session
-                logger.exception("listener_failed listener=%r state=%s", listener, state.value)
+                logger.exception("listener_failed listener=%s state=%s", callback_name(listener), state.value)
 
 
 def check_client_name(name: str | None) -> str:

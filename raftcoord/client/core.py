@@ -419,7 +419,8 @@ class Core:
         connection = self.dispatcher.connection
         assert connection is not None
         assert self._heartbeat is not None
-        logger.info("connection_lost address=%s", connection.address)
+        if not self.is_closing:
+            logger.info("connection_lost address=%s", connection.address)
         self._discovery.note_lost(connection.address)
         self._heartbeat.stop()
         self._heartbeat = None

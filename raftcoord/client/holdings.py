@@ -103,7 +103,9 @@ class Holdings:
 
     def forget_all(self) -> None:
         """Drop all holds without releasing them, because they are no longer valid."""
-        holds, self._holds, self._by_owner = self._holds, {}, {}
+        holds = self._holds
+        self._holds = {}
+        self._by_owner = {}
         for hold in holds:
             hold.core.forget(hold)
 

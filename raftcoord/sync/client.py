@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import functools
 import pkgutil
 import weakref
 from collections.abc import Callable, Coroutine, Iterable
@@ -109,7 +110,7 @@ class Client:
         check_function(listener, "add_listener")
 
         def notify(state: ClientState) -> None:
-            loop_thread().run_callback(lambda: listener(state))
+            loop_thread().run_callback(functools.partial(listener, state))
 
         if listener not in self._listeners:
             self._listeners[listener] = notify

@@ -26,6 +26,7 @@ from types import FrameType
 from typing import Any, Final, TypeAlias, TypeVar, overload
 
 from raftcoord.client import forking
+from raftcoord.client.callbacks import callback_name
 from raftcoord.client.current.scopes import bind_current_scopes
 from raftcoord.client.logs import allow_handlers_on, defer_handlers_on, get_logger
 from raftcoord.protocol.errors import ClientClosed, RaftcoordError
@@ -109,9 +110,9 @@ def _run_callbacks(callbacks: queue.SimpleQueue[_Callback | None]) -> None:
         except SystemExit:  # as in any thread but the main thread, this does not end the process
             if is_abandoned_at_exit():
                 return
-            logger.error("callback_exited function=%r", function)
+            logger.error("callback_exited function=%s", callback_name(function))
         except BaseException:  # a failing callback must not stop later ones
-            logger.exception("callback_failed function=%r", function)
+            logger.exception("callback_failed function=%s", callback_name(function))
 
 
 def _run_callback(function: Callable[[], object]) -> None:

@@ -165,7 +165,9 @@ class ClientLink(asyncio.Protocol):
             self.close()
 
     def _flush(self) -> None:
-        out, self._out, self._out_bytes = b"".join(self._out), [], 0
+        out = b"".join(self._out)
+        self._out = []
+        self._out_bytes = 0
         if out and self.is_open:
             self._transport.write(out)  # may call pause_writing
             self._update_writable()

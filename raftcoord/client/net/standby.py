@@ -67,7 +67,10 @@ class StandbyConnections:
         runtime: Runtime,
         leader: Callable[[], tuple[object, int]],
     ) -> None:
-        self._replicas, self._resolver, self._token, self._runtime = replicas, resolver, token, runtime
+        self._replicas = replicas
+        self._resolver = resolver
+        self._token = token
+        self._runtime = runtime
         self._leader = leader
         self._timeouts = ConnectTimeouts()
         self._ready: dict[str, _Standby] = {}  # all three are keyed by endpoint name

@@ -211,7 +211,9 @@ class Dispatcher:
     def _start(
         self, operation: Operation[Any], timeout_s: float | None, session: ClientSession | None, is_late: bool
     ) -> Call:
-        wait, current, loop = operation.waits, self.send_queue.session, self._loop
+        wait = operation.waits
+        current = self.send_queue.session
+        loop = self._loop
         if self._closed:
             raise ClientClosed("the client is closed")
         if session is not None and session is not current:
@@ -495,7 +497,9 @@ class Dispatcher:
         if replacement is None or not self.session.id or call not in self.send_queue.unsent:
             self.send_queue.unsent.pop(call, None)
         else:  # bind it to this session: sent later, it would affect clients that never saw this caller
-            call.operation, call.wait, call.session = replacement, False, self.session
+            call.operation = replacement
+            call.wait = False
+            call.session = self.session
 
     def _cancel(self, call: Call) -> None:
         self._state.cancel(call)
@@ -506,7 +510,7 @@ class Dispatcher:
         try:
             undo = call.operation.undo(call.sequence, payload)
         except (TypeError, LookupError):  # protocol violation: the grant has no fencing token
-            logger.warning("grant_malformed call=%r", call)
+            logger.warning("grant_malformed call=%s", name_of(type(call.operation)))
             self._state.acknowledge(call)  # the grant is released when the session ends
             return
         if isinstance(undo, Return):  # the call stays open until the RETURN gets its response

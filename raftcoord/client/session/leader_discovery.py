@@ -207,7 +207,9 @@ class LeaderDiscovery:
 
     async def _ordered_endpoints(self) -> list[Endpoint]:
         """Return the endpoints to try: the hint first, then the rest at random, with recent failures last."""
-        rng, seeds, hint = self._runtime.rng, self._replicas.seeds, self._hint
+        rng = self._runtime.rng
+        seeds = self._replicas.seeds
+        hint = self._hint
         self._hint = None
         endpoints = await self._resolver.resolve(self._replicas.all)
         hinted = [endpoint for endpoint in endpoints if hint in (endpoint.name, endpoint.address)]

@@ -54,7 +54,9 @@ class SendQueue:
     ) -> None:
         self.session = session
         self.connection: ClientLink | None = None
-        self._runtime, self._connect, self._on_failure = runtime, connect, on_failure
+        self._runtime = runtime
+        self._connect = connect
+        self._on_failure = on_failure
         self._loop = asyncio.get_running_loop()
         self.retries: deque[Call] = deque()
         # Not a plain dict, where finding the first key has to skip all deleted entries before it.
