@@ -1,1 +1,1 @@
-"""Who belongs to the cluster, and where they are."""
+"""Cluster membership: bootstrap, configurations, peer admission and addresses."""

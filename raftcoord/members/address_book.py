@@ -1,11 +1,11 @@
-"""Where replicas may be found.
+"""The address book: where to dial each replica.
 
-Addresses are hints. They come from the configuration, from the log, from the replica itself and from others,
-and any of them may be old: they are tried in turn. Who answers is settled by the handshake.
+Addresses are only hints. They come from the settings, the log, the replica itself and other peers. Any of
+them may be outdated, so they are tried in turn, and the handshake establishes who responded.
 
 Invariants:
-  1. What a replica says of itself comes before what others say of it.
-  2. At most `TOLD_MAX` addresses of a replica, and `REPLICAS_MAX` replicas, are remembered.
+  1. The address that a replica advertises takes precedence over addresses that others report for it.
+  2. At most `TOLD_MAX` hints are kept per replica, for at most `REPLICAS_MAX` replicas.
 """
 
 from __future__ import annotations
@@ -22,20 +22,21 @@ REPLICAS_MAX: Final = 256
 
 
 class AddressBook:
-    """Addresses by id.
+    """Address hints, and what each peer said in its last hello, by replica id.
 
     Args:
-        own_address: where others reach this replica.
-        configured: addresses by name, as in the configuration.
+        own_address: this replica's advertised peer address.
+        configured: the peer addresses in the settings, by name.
+        data_dir: the location of this replica's data directory.
 
     Attributes:
-        introduced: what each replica said of itself when it connected last.
-        views: who has a vote, as each member said when it connected last.
-        witnesses: who knows the messages of `peers/boot_id_relay.py`.
-        lost: what a replica with an empty folder said that was found in the place of another one.
-        folder: where the data folder of this replica is.
-        has_news: an address was told that may help to find a replica.
-        has_lost: one of the `lost` was found since `MemberChanges` looked last.
+        peer_contacts: the contact details that each peer last advertised.
+        voter_views: the voters according to each member's last hello.
+        relay_capable: the peers that support the messages of `peers/boot_id_relay.py`.
+        wiped_peers: the contact details of replicas with an empty data directory, by the id of the member at
+            whose address they were found.
+        has_new_addresses: whether a new hint has arrived since the dial targets were updated.
+        has_wiped_peers: whether a wiped peer was found since `MemberChanges` last checked.
     """
 
     def __init__(
@@ -51,10 +52,10 @@ class AddressBook:
         self.has_new_addresses = self.has_wiped_peers = False
 
     def __repr__(self) -> str:
-        return f"<AddressBook of {self.own_address} told={self._hints}>"
+        return f"<AddressBook of {self.own_address} hints={self._hints}>"
 
     def record_hello(self, hello: PeerHello) -> None:
-        """A replica has connected, and says where it is, and where others are."""
+        """Record the contact details, voters and address hints from an admitted peer's hello."""
         self.peer_contacts[hello.sender] = hello.contact
         self.wiped_peers.pop(hello.sender, None)
         (self.relay_capable.add if hello.witness else self.relay_capable.discard)(hello.sender)
@@ -64,13 +65,15 @@ class AddressBook:
         self.add_hints(hello.addresses)
 
     def record_wiped_peer(self, hello: PeerHello) -> None:
-        """A replica has proved itself that has only the name and the address of the one that was sought."""
+        """Record an authenticated replica that has a member's name and address, but not its data
+        directory.
+        """
         if hello.folder:
             self.wiped_peers[hello.sender] = hello.contact
             self.has_wiped_peers = True
 
     def add_hints(self, addresses: Mapping[str, str]) -> None:
-        """A replica says where others are, by id."""
+        """Add addresses that a peer reports for other replicas, by id."""
         for identifier, address in addresses.items():
             self._add_hint(identifier, address, first=False)
 
@@ -82,7 +85,8 @@ class AddressBook:
         if address not in hints or first:
             rest = [each for each in hints if each != address]
             hints = [address, *rest] if first else [*rest[:1], address, *rest[1:]]
-        self._hints[identifier] = hints[:TOLD_MAX]  # the last one by now
+        # reinserted last, so eviction is least recently used first
+        self._hints[identifier] = hints[:TOLD_MAX]
         while len(self._hints) > REPLICAS_MAX:
             oldest = next(iter(self._hints))
             del self._hints[oldest]
@@ -92,17 +96,17 @@ class AddressBook:
             self.wiped_peers.pop(oldest, None)
 
     def addresses_of(self, identifier: str, name: str, logged: str = "") -> tuple[str, ...]:
-        """Return where a replica may be, the best hint first."""
+        """Return a replica's candidate addresses, best first. `logged` is its address in the log."""
         hints = [*self._hints.get(identifier, []), logged, self._configured.get(name, "")]
         return tuple(dict.fromkeys(address for address in hints if address and _is_address(address)))
 
     def client_address_of(self, identifier: str, logged: str = "") -> str:
-        """Return where a replica listens for clients: what it said last, or what the log says."""
+        """Return the client address that a replica last advertised, or else `logged`."""
         contact = self.peer_contacts.get(identifier)
         return logged if contact is None else contact.client_address
 
     def member_addresses(self, membership: Membership) -> dict[str, str]:
-        """Return one address for each member that has any."""
+        """Return the best known address of each member that has one, by id."""
         hints = {
             member.id: self.addresses_of(member.id, member.name, member.peer_address)
             for member in membership.members
@@ -110,17 +114,17 @@ class AddressBook:
         return {identifier: addresses[0] for identifier, addresses in hints.items() if addresses}
 
     def contains_any(self, addresses: Collection[str], membership: Membership) -> bool:
-        """Whether another member, or a replica that may join, is at one of these addresses."""
+        """Whether any of `addresses` belongs to another member or an expected joiner."""
         known = {each.peer_address for each in membership.expected}
         for member in membership.members:
             known.update(self.addresses_of(member.id, member.name, member.peer_address))
         return not known.isdisjoint({*addresses} - {self.own_address})
 
     def dial_targets(self, own_id: str, membership: Membership) -> dict[str, tuple[str, ...]]:
-        """Return with whom a replica should be connected, and where to look for them.
+        """Return the replicas to connect to, with their candidate addresses.
 
-        A member seeks all others. If this replica is no member by its own log, that log may be very old:
-        then it seeks those of whom it was told.
+        A member dials all other members. A replica that is not in its own configuration may have a very old
+        log, so it dials the replicas that peers have reported instead.
         """
         if membership.find(own_id) is None and self._hints:
             return {each: self.addresses_of(each, "") for each in list(self._hints)[-NAMES_MAX:]}

@@ -26,8 +26,8 @@ from raftcoord.storage.data_directory import DataDirectory
 from raftcoord.storage.eligibility import Condition, Diagnosis
 
 _WIPED = (
-    "its data folder was wiped or replaced; bring that folder back, or stop it, empty its folder, and run: "
-    "raftcoord member replace"
+    "its data directory was wiped or replaced; restore the original directory, or stop the replica, "
+    "empty its directory and run: raftcoord member replace"
 )
 
 
@@ -57,20 +57,21 @@ class Admission:
 
     @property
     def is_singleton(self) -> bool:
-        """Whether this replica has founded a cluster, or will, that has never had another member."""
+        """Whether this replica bootstraps, or has bootstrapped, a cluster that never had another member."""
         members = [member.id for member in self._membership_log.latest.members]
         had_others = any(former.id for former in self._membership_log.latest.removed)
         return not self._bootstrap.joins and members == [self._directory.id] and not had_others
 
     @property
     def requests_rejoin(self) -> bool:
-        """Whether it wants that place without an order of an operator."""
+        """Whether this replica has no state and asks to rejoin without an operator's request."""
         return self._may_heal and self._bootstrap.can_rejoin
 
     def identity_known_to(self, hello: PeerHello) -> str | None:
-        """Return by which other identity a member of another cluster knows this replica, if that matters.
+        """Return the other identity by which a member of another cluster knows this replica.
 
-        The sender has not proved anything yet.
+        Returns None if the identities agree, or unless this replica is empty or bootstrapped alone from an
+        empty directory. The sender may not be authenticated yet.
         """
         is_sought = hello.is_member and name_of(hello.receiver) == self._directory.name
         if not is_sought or not (
@@ -88,14 +89,15 @@ class Admission:
         others: str = "",
         join: Iterable[str] = (),
     ) -> None:
-        """Members have said this of the folder, and have proved themselves: do what follows.
+        """Apply the policy in `eligibility.py` to what authenticated members report about this replica.
 
         Args:
-            others: who has said so; they are at the addresses in `join`.
+            others: the names of the reporting members, for messages.
+            join: their peer addresses, for a rejoin.
 
         Raises:
-            FatalError: this replica ends so.
-            Refused: it waits.
+            FatalError: this replica must stop or restart.
+            PeerRejected: this replica must wait.
         """
         name, path = self._directory.name, self._directory.path
         diagnosis = Diagnosis(
@@ -106,7 +108,7 @@ class Admission:
             raise error
 
     def handle_rejoin_offer(self, hello: PeerHello, own_address: str) -> None:
-        """The cluster of a member has a place for this replica, but not with this folder."""
+        """Rejoin, wait or stop, because the sender's cluster expects this replica with a new identity."""
         empty = Condition.EMPTY.when(self._bootstrap.can_rejoin)
         awaited = Condition.JOIN_APPROVED.when(hello.awaits and not self._bootstrap.joins)
         join = (hello.peer_address, *hello.addresses.values())
@@ -114,10 +116,10 @@ class Admission:
             self.apply_policy(Condition.EXPECTED_ELSEWHERE | empty | awaited, own_address, hello.name, join)
         except PeerRejected as rejection:
             self._bootstrap.rejoin_advice = str(rejection)
-            raise PeerRejected(f"replica {self._directory.name!r} waits for {rejection}") from None
+            raise PeerRejected(f"replica {self._directory.name!r} is waiting for {rejection}") from None
 
     def is_predecessor_member(self, hello: PeerHello) -> bool:
-        """Whether a replica belongs to a cluster whose data this one has gone on with, after a restore."""
+        """Whether the sender belongs to the cluster from which this cluster was restored."""
         return (
             bool(hello.members)
             and hello.members != self._bootstrap.stored_identities
@@ -126,16 +128,16 @@ class Admission:
 
     @property
     def is_copy(self) -> bool:
-        """Whether the cluster from which this one was restored goes on."""
+        """Whether this cluster is a restored copy of one that kept running."""
         return self._directory.owner.is_copy
 
-    # Who may connect.
+    # Admission checks
 
     def is_newcomer(self, hello: PeerHello) -> bool:
-        """Whether a replica wants to form a cluster with members of this one, and is none of them.
+        """Whether the sender is a non-member that is trying to bootstrap with members of this cluster.
 
-        Its settings name it beside them, as those of all replicas do after more were added. Releases before
-        0.3.0 join only if their settings say so.
+        That happens when a replica is added by extending `peers` everywhere. Releases before 0.3.0 join only
+        through the `join` setting.
         """
         return (
             self._bootstrap.is_bootstrapped
@@ -145,7 +147,7 @@ class Admission:
         )
 
     def expects_joiner(self, receiver: str, newcomer: PeerHello | None) -> bool:
-        """Whether an order lets an empty folder take the place of a member, or lets a newcomer in."""
+        """Whether a committed membership request replaces `receiver` or admits `newcomer`."""
         if any(each.replaces == receiver for each in self._membership_log.committed.expected):
             return True
         return (
@@ -155,47 +157,54 @@ class Admission:
 
     @property
     def requires_preauth(self) -> bool:
-        """Whether others must prove the secret before they are told anything."""
+        """Whether peers must authenticate before this replica reveals anything about itself."""
         return self._directory.owner.is_guarded
 
     def set_cluster_version(self, version: int) -> None:
-        """The cluster has this version: from `GUARDED_SINCE` on, all members can prove the secret first.
+        """Require pre-authentication from cluster version `GUARDED_SINCE` on, when all members support it.
 
-        That is stored, since a replica that starts again may not hear of its cluster for long.
+        The flag is stored on disk, because a restarted replica may not hear from its cluster for a long time.
         """
         if version >= GUARDED_SINCE and not self._directory.owner.is_guarded:
             self._directory.record_preauth_required()
 
     def rejection_reason(self, hello: PeerHello) -> str | None:
-        """Return why a replica cannot be a peer, or None."""
-        if self.is_predecessor_member(hello):  # without a secret nobody is sent away for good
+        """Return why the sender cannot be a peer, or None if it may connect."""
+        # Mixing the two clusters' logs would fork the state. Without a secret, the sender is only rejected
+        # rather than evicted permanently.
+        if self.is_predecessor_member(hello):
             return (
-                f"replica {hello.sender!r} belongs to the cluster from which this one was restored: "
-                "stop it, and give it an empty folder"
+                f"replica {hello.sender!r} belongs to the cluster from which this cluster was "
+                "restored: stop it and empty its data directory"
             )
         if hello.identity in self._membership_log.removed:
-            return None  # it is told so in our profile
+            return None  # continue, so that our hello tells it of its removal
         if self._bootstrap.is_bootstrapped:
             return self._identity_conflict(hello) or self._newcomer_rejection(hello)
         if not hello.members and (self._bootstrap.joins or hello.joins):
             which = hello.sender if self._bootstrap.joins else self._directory.id
-            return f"replica {which!r} has no cluster yet that one could join; this is tried again"
+            return f"replica {which!r} has no cluster to join yet; retrying"
         return None if self._bootstrap.joins else self._initial_member_rejection(hello)
 
     def _identity_conflict(self, hello: PeerHello) -> str | None:
-        """Compare what both know."""
+        """Describe how the sender's initial members conflict with ours; None if they agree."""
         known = self._bootstrap.identities.get(hello.name)
+        # A wiped replica has forgotten its hard state and log. Under its old id it could vote twice in a
+        # term, or help elect a leader that lacks an entry which it had acknowledged.
         if not hello.joins and known is not None and known != hello.identity:
             return (
-                f"replica {hello.name!r} is known by another identity ({known}, not {hello.identity}): "
-                f"{_WIPED} {hello.name} --peer {hello.peer_address or 'HOST:PORT'}"
+                f"replica {hello.name!r} is known by another identity ({known}, not "
+                f"{hello.identity}): {_WIPED} {hello.name} --peer {hello.peer_address or 'HOST:PORT'}"
             )
+        # Log matching holds only within one cluster: another has different entries at the same index and
+        # term, which the consistency check would accept.
         for other, their_identity in hello.members.items():
             ours = self._bootstrap.identities.get(other)
             if ours is not None and ours != their_identity:
                 return (
-                    f"replica {hello.sender!r} knows {other!r} by another identity ({their_identity}, not "
-                    f"{ours}): a data folder was wiped or replaced, or they belong to different clusters"
+                    f"replica {hello.sender!r} knows {other!r} by another identity "
+                    f"({their_identity}, not {ours}): a data directory was wiped or replaced, or the "
+                    "replicas belong to different clusters"
                 )
         if (
             self._bootstrap.is_bootstrapped
@@ -203,16 +212,17 @@ class Admission:
             and hello.members.keys() != self._bootstrap.identities.keys()
         ):
             founders = sorted(hello.members)
-            return f"replica {hello.sender!r} belongs to another cluster, which began with {founders}"
+            return f"replica {hello.sender!r} belongs to another cluster, with initial members {founders}"
         return None
 
     def _initial_member_rejection(self, hello: PeerHello) -> str | None:
         own = self._directory
         if hello.members and own.name not in hello.members:
             return (
-                f"the cluster of {hello.sender!r} began without {own.name!r}: "
-                "to join it, start with an empty folder and --join"
+                f"the cluster of {hello.sender!r} was bootstrapped without {own.name!r}: to join it, "
+                "start with an empty data directory and --join"
             )
+        # Different initial configurations can have disjoint quorums, and so elect two leaders.
         if not hello.members and sorted(hello.names) != self._bootstrap.names:
             return f"peer lists disagree: {sorted(hello.names)} is not {self._bootstrap.names}"
         if not hello.joins and hello.name not in self._bootstrap.names:
@@ -225,12 +235,13 @@ class Admission:
         return self._identity_conflict(hello)
 
     def _newcomer_rejection(self, hello: PeerHello) -> str | None:
-        """A replica that is no member by its own log comes in by an operator's order only."""
+        """Reject a non-member unless an operator has approved its join. Return None to admit the sender."""
         if not hello.joins:
             if hello.name in self._bootstrap.identities:
                 return None
             return (
-                f"replica {hello.name!r} wants to form a cluster, and this one exists: start it with --join"
+                f"replica {hello.name!r} is trying to bootstrap a cluster that already exists: start "
+                "it with --join"
             )
         known = self._membership_log.latest.find(hello.sender) is not None or find_expected(
             self._membership_log.latest, hello.contact
@@ -240,11 +251,11 @@ class Admission:
         return self.join_instructions(hello)
 
     def join_instructions(self, hello: PeerHello) -> str:
-        """Say which order of an operator would let a replica join."""
+        """Return a message with the command that would let the sender join."""
         is_taken = any(member.name == hello.name for member in self._membership_log.latest.members)
         verb = "replace" if is_taken else "add"
         taken = f"the name {hello.name!r} belongs to another replica. " if is_taken else ""
         return (
-            f"{taken}This replica may join after: raftcoord member {verb} {hello.name} "
-            f"--peer {hello.peer_address}"
+            f"{taken}To let this replica join, run: raftcoord member {verb} {hello.name} --peer "
+            f"{hello.peer_address}"
         )

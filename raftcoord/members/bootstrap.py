@@ -1,17 +1,19 @@
 """Cluster bootstrap: how a replica learns and stores the identities of the initial members.
 
 A replica's identity is random and stored in its data directory, so a wiped or replaced directory has a new
-identity. The initial members must know each other's identities before they become active. Each replica stores
-these identities once, and is then "formed". They distinguish its cluster from other clusters. A replica that
-joins later stores the same identities. Later members are in the log (`membership_log.py`).
+identity. The initial members must know each other's identities before they become active. A replica is
+*bootstrapped* ("formed" on the wire and in its status) once it has stored them. They distinguish its cluster
+from all others, and replicas that join later store them too. Later members are in the log
+(`membership_log.py`).
 
 A replica that is configured without peers bootstraps a cluster alone. If it has lost the data directory with
 which it belonged to a larger cluster, that would be a split brain: both clusters would grant the same locks.
 So it first waits for an objection period, in which members of the larger cluster can reach it.
 
 Invariants:
-  1. A replica learns an identity from its owner, or from a formed member that knows this replica's identity.
-  2. The identities are durable before this replica counts as formed, and never change after that.
+  1. A replica learns an identity from its owner, or from a bootstrapped member that knows this replica's
+     identity.
+  2. The identities are durable before this replica counts as bootstrapped, and never change after that.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from raftcoord.storage.data_directory import DataDirectory
 
 logger = logging.getLogger(__name__)
 
-# Others try every second to connect with a member that is absent, and need two seconds to notice that it is.
+# Members take two seconds to notice an absent peer, and then dial it every second.
 OBJECTION_PERIOD_S: Final = 3.0
 
 
@@ -38,12 +40,12 @@ class Bootstrap:
         clock: times the objection period of a replica that bootstraps alone; None skips that period.
 
     Attributes:
-        has_founded: whether the cluster was bootstrapped while this process ran.
-        is_announced: whether connected replicas were told that this replica has formed.
+        has_bootstrapped: whether the cluster was bootstrapped while this process ran.
+        is_announced: whether connected peers were told that this replica is bootstrapped.
         joins: whether the cluster was bootstrapped without this replica.
-        names: the replicas with which this replica wants to bootstrap a cluster.
-        known: the identities of the initial members that are known so far, by name.
-        lost_place: what an operator must do if this replica cannot rejoin automatically; empty unless a
+        names: the names of the initial members.
+        identities: the identities of the initial members that are known so far, by name.
+        rejoin_advice: what an operator must do if this replica cannot rejoin automatically; empty unless a
             cluster has claimed it as a former member.
     """
 
@@ -64,71 +66,72 @@ class Bootstrap:
         self.maybe_bootstrap()
 
     def __repr__(self) -> str:
-        return f"<Bootstrap known={len(self.identities)} of={len(self.names)} formed={self.is_bootstrapped}>"
+        return f"<Bootstrap known={len(self.identities)}/{len(self.names)} done={self.is_bootstrapped}>"
 
     @property
     def is_bootstrapped(self) -> bool:
-        """Whether this replica may take part."""
+        """Whether the initial members are stored on disk, a precondition for becoming active."""
         return self._directory.members is not None
 
     @property
     def missing_members(self) -> list[str]:
-        """The names of those whose identity is unknown, and who are needed to form the cluster."""
+        """The names of the initial members whose identities are still unknown."""
         return [] if self.is_bootstrapped else [name for name in self.names if name not in self.identities]
 
     @property
     def stored_identities(self) -> Mapping[str, str]:
-        """The identities of those with whom the cluster began, once this replica is formed; empty before."""
+        """The identities of the initial members, by name; empty before bootstrap."""
         return self._directory.members or {}
 
     @property
     def initial_members(self) -> Membership:
-        """The members as of the first entry of the log."""
+        """The configuration at the start of the log."""
         return initial_membership(
             self.stored_identities or {name: self.identities.get(name, "") for name in self.names}
         )
 
     @property
     def objection_remaining_s(self) -> float:
-        """How long others may still object before this replica founds a cluster alone."""
+        """The time left before this replica may bootstrap alone; 0 if no objection period applies."""
         if self._clock is None or self.joins or self.is_bootstrapped or self.names != [self._directory.name]:
             return 0.0
-        if self.rejoin_advice:  # it never founds one: there is one
+        if self.rejoin_advice:  # a cluster has claimed this replica, so the period never ends
             return OBJECTION_PERIOD_S
         if self._reachable_since is None:
             return OBJECTION_PERIOD_S
         return max(0.0, self._reachable_since + OBJECTION_PERIOD_S - self._clock.now())
 
     def start_objection_period(self) -> None:
-        """Others can connect from now on, and object."""
+        """Start the objection period. Call this once the peer port is listening."""
         if self._clock is not None:
             self._reachable_since = self._clock.now()
 
     @property
     def can_rejoin(self) -> bool:
-        """Whether this replica has nothing to lose, and may take a place that it had with another folder."""
+        """Whether this replica has no state to lose, and so may rejoin in place of its former self."""
         return self._directory.owner.is_fresh and not self.is_bootstrapped
 
     def learn_identity(self, name: str, identity: str, recorded: Mapping[str, str]) -> None:
-        """Store what a replica said of itself and of its cluster; `Admission` has accepted it."""
+        """Record an admitted peer's identity, or all `recorded` initial members if it is bootstrapped."""
         if self.is_bootstrapped:
             return
-        if recorded:  # all of them: after a move, the settings may name only some
+        if recorded:  # take all of them: after a move, the settings may list only some
             self.identities, self.names = dict(recorded), sorted(recorded)
         elif name in self.names:
             self.identities[name] = identity
         self.maybe_bootstrap()
 
     def on_peer_down(self, peer: str) -> None:
-        """Before the cluster has formed, an identity counts only while its owner is connected.
+        """Forget a disconnected peer's identity, unless bootstrap is complete.
 
-        Else it may be that of a folder that was wiped, or its owner may have formed a cluster meanwhile.
+        While disconnected, the peer could be wiped or could bootstrap another cluster. Storing its identity
+        after that would create a cluster with a member that is never active.
         """
         if not self.is_bootstrapped:
             self.identities.pop(peer, None)
 
     def on_peer_bootstrapped(self, peer: str, recorded: Mapping[str, str]) -> None:
-        """A connected replica says that the cluster has formed."""
+        """Adopt the initial members that a peer announces, unless they conflict with ours or omit us."""
         conflicts = [
             name for name, identity in self.identities.items() if recorded.get(name, identity) != identity
         ]
@@ -138,7 +141,9 @@ class Bootstrap:
             self.learn_identity("", "", recorded)
 
     def maybe_bootstrap(self) -> None:
-        """Store who begins the cluster, once all of them are known and nobody may object any more."""
+        """Store the initial members once all are known and the objection period is over."""
+        # Require every initial member, not just a quorum. Otherwise: r1 and r2 bootstrap and commit writes,
+        # r2 is wiped, and r2 and r3 bootstrap a second cluster from the same settings.
         if (
             not self.is_bootstrapped
             and self.names

@@ -1,7 +1,7 @@
-"""Does what follows for this replica's data folder from what was found: the rule is in `eligibility.py`.
+"""Carries out the data directory policy of `eligibility.py`: continue, repair, rejoin, wait or stop.
 
 Invariants:
-  1. Whatever lasts longer than this process is durable before its replica acts on it, or says so.
+  1. A decision that must outlive the process is durable before the replica acts on it or reports it.
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ logger = logging.getLogger(__name__)
 def diagnose(
     conditions: Condition, membership: Membership | None, own_id: str, own: Contact, path: str
 ) -> Diagnosis:
-    """Return what was found of a folder, with what its log says of the members; None if that is not known.
+    """Build a diagnosis from `conditions` and the membership in the replica's log.
 
     Args:
-        own: what the replica says of itself.
+        membership: the latest configuration, or None if it is unknown.
+        own: this replica's contact details.
     """
     join: tuple[str, ...] = ()
     if membership is not None:
@@ -46,19 +47,24 @@ def diagnose(
 def apply_policy(
     diagnosis: Diagnosis, disk: Disk, directory: DataDirectory | None = None
 ) -> FatalError | None:
-    """Do what follows; return the error with which the replica ends, or None if it goes on.
+    """Carry out the first action in `POLICY` that matches the diagnosis.
+
+    If an action fails with an I/O error, try the next matching action.
 
     Args:
-        folder: to remember there what others have said; None if its files are the trouble.
+        directory: the open data directory, in which decisions are recorded; None if it is corrupt.
+
+    Returns:
+        The error that stops or restarts the replica; None if it can continue.
 
     Raises:
-        Refused: the replica waits; the text says for what.
-        DataFolderError: the disk failed.
+        PeerRejected: the replica must wait. The message says for what.
+        DataDirectoryError: the disk failed.
     """
     disk_error: OSError | None = None
     for action, advice in diagnosis.actions():
         if action is Action.REJOIN and is_out_of_space(disk_error):
-            continue  # with room, it can keep its folder; and a new one would need more
+            continue  # freeing space would save this directory, and a rejoin needs even more
         try:
             match action:
                 case Action.CONTINUE:
@@ -76,23 +82,25 @@ def apply_policy(
                     mark_for_rejoin(disk, diagnosis.path, diagnosis.join)
                     logger.warning("folder_given_up folder=%s/given_up", diagnosis.path)
                     return RestartRequired(
-                        f"replica {diagnosis.name!r} has moved its data folder to {diagnosis.path}/given_up, "
-                        "and takes its old place"
+                        f"replica {diagnosis.name!r} moved its data directory to "
+                        f"{diagnosis.path}/given_up and is rejoining as a new member"
                     )
                 case Action.WAIT:
                     raise PeerRejected(advice)
                 case Action.STOP:
                     error = DataDirectoryError(advice)
-                    error.__cause__ = disk_error  # if that was for want of room, the process waits for some
+                    error.__cause__ = disk_error  # if the disk was full, the process waits for space
                     return error
                 case Action.STOP_PERMANENTLY:
                     return Excluded(advice, diagnosis.conditions)
                 case Action.EXCLUDE:
                     assert directory is not None
+                    # Persist the exclusion: after a restart, the peers that know of it may be unreachable,
+                    # and the replica would serve again (invariant 1).
                     directory.record_exclusion("" if Condition.REMOVED in diagnosis.conditions else advice)
                     return Excluded(advice, diagnosis.conditions)
             return None
         except OSError as problem:
             disk_error = problem
             logger.warning("folder_kept folder=%s error=%s", diagnosis.path, os_error_text(problem))
-    raise AssertionError(f"the rule has no answer to {diagnosis}")
+    raise AssertionError(f"no policy rule matches {diagnosis}")

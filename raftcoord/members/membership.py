@@ -1,17 +1,17 @@
-"""Who the members of the cluster are, as a value, and what may follow it. This module does no I/O.
+"""The cluster configuration as an immutable value, and the rules for membership changes. No I/O.
 
-The value is a whole: each entry of the log about members has all of it. So the newest entry counts, and
-nothing has to be undone if a later leader replaces it.
+Each membership entry in the log holds the complete configuration. The latest entry applies, so nothing has to
+be undone when a later leader truncates one.
 
-An operator's order ("r4 is to join", "replace r3") is part of the value until it is carried out. `next_membership`
-says what the leader should log next. So any later leader continues where an earlier one has crashed.
+An operator's membership request ("add r4", "replace r3") stays in the configuration until it is complete.
+`next_membership` computes the next single-server step (thesis, 4.1), so a new leader continues where its
+predecessor stopped. A new voter goes from *expected* to *joining* to *voter*.
 
 Invariants:
-  1. Two values that follow each other differ by at most one voter: their majorities always have a common
-     member.
-  2. An identity that was removed never becomes a member again.
-  3. Ids are never used twice. A member's id belongs to one identity, and so to one data folder.
-  4. An operator's order is carried out once, however late a repeated request arrives.
+  1. Consecutive configurations differ by at most one voter, so their quorums always overlap.
+  2. A removed identity never becomes a member again.
+  3. Ids are never reused. A member's id belongs to one identity, and so to one data directory.
+  4. A membership request takes effect once, however late a retry arrives.
 """
 
 from __future__ import annotations
@@ -25,25 +25,26 @@ from msgspec.structs import replace
 from raftcoord.protocol.errors import RequestImpossible
 
 VOTERS_MAX: Final = 9
-MEMBERS_MAX: Final = 32  # learners, and replicas that are expected, included
-HEAL_VOTERS_MIN: Final = 3  # with fewer, nobody else certainly has all that a lost disk had
-REMOVED_MAX: Final = (
-    256  # the oldest ones are forgotten; such a replica still has no log that could win a vote
-)
-REQUEST_IDS_MAX: Final = 64  # requests are repeated for seconds, and nobody gives so many orders meanwhile
+MEMBERS_MAX: Final = 32  # including learners and expected members
+HEAL_VOTERS_MIN: Final = 3  # with fewer, the others may lack something that a lost disk held
+# Older removals are forgotten. Such a replica's log is too old to win a vote.
+REMOVED_MAX: Final = 256
+REQUEST_IDS_MAX: Final = 64  # retries last only seconds, far too short for this many requests
 
 Suffrage: TypeAlias = Literal["voter", "joining", "learner"]
 MembershipChange: TypeAlias = Callable[["Membership"], "Membership"]
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A replica that gets the log.
+    """A replica that receives the log.
 
     Attributes:
-        id: its name for the consensus. `name` is its name for people; a later replica may have the same one.
-        standing: only voters count. Those that are joining become voters once they keep up.
-        replaces: the id of the member whose place it takes.
-        folder: where its data folder is; noted from version 2 of the cluster on.
+        id: its unique Raft id.
+        name: its display name, which a replacement reuses.
+        standing: its suffrage. Only voters count towards a quorum. A joining member is promoted to voter once
+            it has caught up; a learner is not.
+        replaces: the id of the member that it is replacing, if any.
+        folder: the location of its data directory; recorded from cluster version 2 on.
     """
 
     id: str
@@ -59,7 +60,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forb
 class ExpectedMember(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """A replica that may join; its identity is not known yet."""
+    """A replica that is approved to join, and whose identity is not known yet."""
 
     name: str
     peer_address: str
@@ -68,14 +69,17 @@ class ExpectedMember(
 
 
 class RemovedMember(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A replica that was removed. If it is of the cluster from which this one was restored, `id` is empty."""
+    """A removed replica. `id` is empty for a member of the cluster from which this one was restored."""
 
     id: str
     identity: str
 
 
 class Membership(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """All members, those who may join, who was removed, and the newest orders of operators."""
+    """A cluster configuration: current, expected and removed members.
+
+    `orders` holds the ids of the latest membership requests, for deduplication.
+    """
 
     members: tuple[Member, ...] = ()
     expected: tuple[ExpectedMember, ...] = ()
@@ -84,42 +88,42 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
 
     @property
     def voters(self) -> list[str]:
-        """The ids of all who count, in order."""
+        """The sorted ids of the voters."""
         return sorted(member.id for member in self.members if member.standing == "voter")
 
     @property
     def is_settled(self) -> bool:
-        """Whether no order is under way."""
+        """Whether no join or replacement is in progress."""
         return not self.expected and not any(is_changing(member) for member in self.members)
 
     def find(self, identifier: str) -> Member | None:
-        """Return the member with an id."""
+        """Return the member with this id, or None."""
         return next((member for member in self.members if member.id == identifier), None)
 
     def find_by_name(self, name: str) -> Member:
-        """Return the member that an operator means by a name, or by an id where two have the same name.
+        """Return the member with this name. An id is accepted too, to tell apart two members of one name.
 
         Raises:
-            RequestImpossible: there is none, or the name is ambiguous.
+            RequestImpossible: there is no such member, or the name is ambiguous.
         """
         matches = [member for member in self.members if member.name == name]
         if len(matches) != 1:
             matches = [member for member in self.members if member.id == name] or matches
         if len(matches) > 1:
             ids = " and ".join(member.id for member in matches)
-            raise RequestImpossible(f"{name!r} is the name of {ids}: say which of them")
+            raise RequestImpossible(f"the name {name!r} is ambiguous: it matches {ids}; use one of these ids")
         if not matches:
             names = ", ".join(sorted(member.name for member in self.members))
             raise RequestImpossible(f"there is no member {name!r}; the members are {names}")
         return matches[0]
 
     def encode(self) -> bytes:
-        """Return the bytes that `decode` reads."""
+        """Serialize the configuration as MessagePack."""
         return msgspec.msgpack.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> Membership:
-        """Raises ValueError if these bytes are no membership that this release knows."""
+        """Parse an encoded configuration. Raises ValueError if it is malformed or has unknown fields."""
         try:
             return msgspec.msgpack.decode(data, type=cls)
         except msgspec.MsgspecError as error:
@@ -127,7 +131,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, 
 
 
 def initial_membership(identities: Mapping[str, str]) -> Membership:
-    """Return the members with which a cluster begins; their ids are their names."""
+    """Return the configuration of a newly bootstrapped cluster, in which each id equals the name."""
     return Membership(
         members=tuple(
             Member(id=name, name=name, identity=identity) for name, identity in sorted(identities.items())
@@ -136,58 +140,59 @@ def initial_membership(identities: Mapping[str, str]) -> Membership:
 
 
 def restored_membership(name: str, identity: str, predecessor_identities: Collection[str]) -> Membership:
-    """Return the one member of a cluster that was restored.
+    """Return the single-member configuration of a restored cluster.
 
     Args:
-        older: the identities of all who are known to belong to the cluster from which its data comes.
+        predecessor_identities: the known identities in the original cluster, which are recorded as removed.
     """
     removed = tuple(RemovedMember("", each) for each in sorted(predecessor_identities)[-REMOVED_MAX:])
     return replace(initial_membership({name: identity}), removed=removed)
 
 
 def is_changing(member: Member) -> bool:
-    """Whether the leader still has something to do for a member."""
+    """Whether the member is still joining, or still replacing another member."""
     return member.standing == "joining" or bool(member.replaces)
 
 
-# What operators order.
+# Membership requests
 
 
 def apply_once(current: Membership, *, request_id: str, change: MembershipChange) -> Membership:
-    """Make a change, unless the same order made it already. Raises RequestImpossible as the change does."""
+    """Apply `change` unless this request was already applied. RequestImpossible propagates from `change`."""
+    # Otherwise a late retry of "remove r3" could remove a new r3 that was added since (invariant 4).
     if request_id in current.orders:
         return current
     return replace(change(current), orders=(*current.orders, request_id)[-REQUEST_IDS_MAX:])
 
 
 def add_member(current: Membership, *, name: str, address: str, learner: bool) -> Membership:
-    """Let a new replica join.
+    """Approve a new replica to join, as a future voter or as a learner.
 
     Raises:
         RequestImpossible: the name or the address is taken, or there are too many members.
     """
     if any(member.name == name for member in current.members):
         raise RequestImpossible(
-            f"there is a member {name!r} already; to put another machine in its place, use: "
-            f"raftcoord member replace {name} --peer {address}"
+            f"member {name!r} already exists; to replace it with another machine, run: raftcoord "
+            f"member replace {name} --peer {address}"
         )
     newcomer = ExpectedMember(name=name, peer_address=address, standing="learner" if learner else "joining")
     return _with_expected(current, newcomer)
 
 
 def replace_member(current: Membership, *, name: str, address: str) -> Membership:
-    """Let a new replica of the same name take the place of a member.
+    """Approve a new replica to replace the member of the same name.
 
     Raises:
-        RequestImpossible: there is no such member, it is being replaced already, or the address is taken.
+        RequestImpossible: there is no such member, it is already being replaced, or the address is taken.
     """
     old = current.find_by_name(name)
     successor = next((member for member in current.members if member.replaces == old.id), None)
     if successor is not None or old.replaces:
         other = successor or old
         raise RequestImpossible(
-            f"{other.id} at {other.peer_address} is taking the place of {other.replaces} already; "
-            f"wait for that, or give it up with: raftcoord member remove {other.id}"
+            f"{other.id} at {other.peer_address} is already replacing {other.replaces}; wait for it "
+            f"to finish, or cancel it with: raftcoord member remove {other.id}"
         )
     standing: Suffrage = "learner" if old.standing == "learner" else "joining"
     newcomer = ExpectedMember(name=old.name, peer_address=address, standing=standing, replaces=old.id)
@@ -195,7 +200,7 @@ def replace_member(current: Membership, *, name: str, address: str) -> Membershi
 
 
 def replaced_in_place(current: Membership, proposed: Membership) -> Member | None:
-    """Return the member whose own address a new order gives to its successor."""
+    """Return the member that `proposed` newly replaces at that member's own address, or None."""
     for each in proposed.expected:
         old = current.find(each.replaces)
         if (
@@ -208,9 +213,9 @@ def replaced_in_place(current: Membership, proposed: Membership) -> Member | Non
 
 
 def remove_member(current: Membership, *, name: str) -> Membership:
-    """Remove a member, or withdraw the order that it may join (that of a replacement by its address).
+    """Remove a member, or cancel a pending join. A pending replacement is named by its address.
 
-    If it was removed before, nothing changes.
+    Removing an already removed member changes nothing.
 
     Raises:
         RequestImpossible: there is no such member, or it is the last voter.
@@ -225,12 +230,12 @@ def remove_member(current: Membership, *, name: str) -> Membership:
         return current
     member = current.find(name) or current.find_by_name(name)
     if current.voters == [member.id]:
-        raise RequestImpossible(f"{name!r} is the only voter: without it the cluster would end")
+        raise RequestImpossible(f"cannot remove {name!r}: it is the only voter")
     return without_member(current, member)
 
 
 def move_member(current: Membership, *, name: str, address: str) -> Membership:
-    """Note the new address of a member. Raises RequestImpossible if there is no such member."""
+    """Change a member's peer address. Raises RequestImpossible if there is no such member."""
     member = current.find_by_name(name)
     return _with_member(current, replace(member, peer_address=address))
 
@@ -242,8 +247,8 @@ def _check_address_free(current: Membership, address: str, name: str) -> None:
         if other.peer_address == address and other.name != name:
             known_as = address if isinstance(other, ExpectedMember) and other.replaces else other.name
             raise RequestImpossible(
-                f"{address} is the address of {other.name}: give the one of the new {name}, or remove "
-                f"{other.name} first, with: raftcoord member remove {known_as}"
+                f"{address} is already used by {other.name}: give the address of the new {name}, or "
+                f"first remove {other.name} with: raftcoord member remove {known_as}"
             )
 
 
@@ -251,22 +256,24 @@ def _with_expected(current: Membership, newcomer: ExpectedMember) -> Membership:
     _check_address_free(current, newcomer.peer_address, newcomer.name)
     others = tuple(each for each in current.expected if each.name != newcomer.name)
     if len(current.members) + len(others) >= MEMBERS_MAX:
-        raise RequestImpossible(f"there are {MEMBERS_MAX} members already, which is the most allowed")
+        raise RequestImpossible(
+            f"the cluster already has the maximum of {MEMBERS_MAX} members; remove one first"
+        )
     suffrages = [each.standing for each in others] + [member.standing for member in current.members]
     planned = len(suffrages) - suffrages.count("learner")
     if newcomer.standing != "learner" and not newcomer.replaces and planned >= VOTERS_MAX:
         raise RequestImpossible(
-            f"there are {VOTERS_MAX} voters already, which is the most allowed; add a learner, or remove one"
+            f"the cluster already has the maximum of {VOTERS_MAX} voters; add a learner, or remove a voter"
         )
     return replace(current, expected=(*others, newcomer))
 
 
 def name_of(identifier: str) -> str:
-    """Return the name in an id."""
+    """Return the name part of a replica id."""
     return identifier.partition("~")[0]
 
 
-# Values that follow a value.
+# Derived configurations
 
 
 def _with_member(current: Membership, changed: Member) -> Membership:
@@ -276,7 +283,7 @@ def _with_member(current: Membership, changed: Member) -> Membership:
 
 
 def without_member(current: Membership, removed_member: Member) -> Membership:
-    """Return the value without a member, which is never let in again."""
+    """Return the configuration with a member removed and its identity barred (invariant 2)."""
     rest = (member for member in current.members if member.id != removed_member.id)
     return replace(
         current,
@@ -289,11 +296,11 @@ def without_member(current: Membership, removed_member: Member) -> Membership:
     )
 
 
-# What the leader does.
+# Automatic steps of the leader
 
 
 class Contact(msgspec.Struct, frozen=True):
-    """What a replica says of itself when it connects."""
+    """The contact details that a replica advertises in its hello. `folder` is its data directory."""
 
     name: str
     identity: str
@@ -303,13 +310,14 @@ class Contact(msgspec.Struct, frozen=True):
 
 
 class PeerView(msgspec.Struct, frozen=True):
-    """What a leader sees, by id.
+    """The leader's view of the replicas, by id.
 
     Attributes:
-        reachable: who answered lately, the leader included.
-        keeping_up: newcomers whose log is as long as the leader's, or soon will be.
-        connected: what each connected replica says of itself.
-        lost: what a replica with an empty folder says that was found in the place of a member.
+        reachable: the replicas that responded recently, including the leader.
+        caught_up: the joining or replacing members that keep up with the leader's log.
+        connected: the contact details of each connected replica.
+        wiped: the contact details of replicas with an empty data directory, by the id of the member at whose
+            address they were found.
     """
 
     reachable: Collection[str]
@@ -319,7 +327,9 @@ class PeerView(msgspec.Struct, frozen=True):
 
 
 def next_membership(current: Membership, view: PeerView) -> Membership | None:
-    """Return the next value that the leader should log, or None if there is nothing to do."""
+    """Return the next configuration that the leader should append, or None if there is nothing to do."""
+    # Apply only the first rule that matches. Two steps in one entry could change two voters, and the old and
+    # new quorums might then be disjoint (invariant 1).
     for rule in (_admit_expected, _promote_joiner, _remove_replaced, _update_addresses, _expect_rejoin):
         proposed = rule(current, view)
         if proposed is not None:
@@ -328,13 +338,13 @@ def next_membership(current: Membership, view: PeerView) -> Membership | None:
 
 
 def has_quorum(membership: Membership, reachable: Collection[str]) -> bool:
-    """Whether the voters that can be reached are enough."""
+    """Whether `reachable` includes a majority of the voters."""
     voters = membership.voters
     return 2 * sum(voter in reachable for voter in voters) > len(voters)
 
 
 def _admit_expected(current: Membership, view: PeerView) -> Membership | None:
-    """Make a replica that is expected, and has come, a member without a vote."""
+    """Add an expected replica that has connected as a non-voting member (thesis, 4.2.1)."""
     for identifier, contact in sorted(view.connected.items()):
         expected = find_expected(current, contact)
         if expected is None or current.find(identifier) is not None:
@@ -351,16 +361,17 @@ def _admit_expected(current: Membership, view: PeerView) -> Membership | None:
         )
         rest = tuple(each for each in current.expected if each is not expected)
         before = current.find(expected.replaces)
-        if before is not None and before.standing == "joining":  # it lost its folder on the way
+        if before is not None and before.standing == "joining":  # it was wiped before its promotion
             current, member = without_member(current, before), replace(member, replaces=before.replaces)
         return replace(current, members=(*current.members, member), expected=rest)
     return None
 
 
 def find_expected(current: Membership, contact: Contact) -> ExpectedMember | None:
-    """Return the order by which a replica may join: name and address must be those of the order.
+    """Return the approval that matches a replica's name and address; None if there is none.
 
-    An operator may have typed the short name of a host whose settings have the full one.
+    The host may differ in its domain, because an operator may have typed the short name. A removed identity
+    never matches (invariant 2).
     """
     if any(former.identity == contact.identity for former in current.removed):
         return None
@@ -369,7 +380,7 @@ def find_expected(current: Membership, contact: Contact) -> ExpectedMember | Non
 
 
 def is_same_host(address: str, other: str) -> bool:
-    """Whether "host4:7401" and "host4.example.org:7401", or two equal texts, are given."""
+    """Whether two addresses are equal, treating "host4:7401" and "host4.example.org:7401" as the same."""
     (host, _, port), (full, _, other_port) = (
         text.rpartition(":") for text in sorted((address, other), key=len)
     )
@@ -377,10 +388,11 @@ def is_same_host(address: str, other: str) -> bool:
 
 
 def _promote_joiner(current: Membership, view: PeerView) -> Membership | None:
-    """Make a newcomer that keeps up a voter. If it replaces a member that is down, remove that one first."""
+    """Promote a caught-up joiner to voter. If it replaces an unreachable member, remove that member first."""
     for member in current.members:
         if member.standing == "joining" and member.id in view.caught_up:
             old = current.find(member.replaces)
+            # Promoting first would enlarge the quorum while a dead voter is still counted.
             if old is not None and old.id not in view.reachable:
                 return without_member(current, old)
             return _with_member(current, replace(member, standing="voter"))
@@ -388,7 +400,7 @@ def _promote_joiner(current: Membership, view: PeerView) -> Membership | None:
 
 
 def _remove_replaced(current: Membership, view: PeerView) -> Membership | None:
-    """Remove a member whose place was taken."""
+    """Remove a member whose replacement has taken over."""
     for member in current.members:
         if member.replaces and member.standing != "joining" and member.id in view.caught_up:
             old = current.find(member.replaces)
@@ -401,7 +413,7 @@ def _remove_replaced(current: Membership, view: PeerView) -> Membership | None:
 
 
 def _update_addresses(current: Membership, view: PeerView) -> Membership | None:
-    """Note where the members say that they are."""
+    """Record the addresses that the connected members advertise."""
     members = tuple(_with_contact(member, view.connected.get(member.id)) for member in current.members)
     return None if members == current.members else replace(current, members=members)
 
@@ -418,7 +430,7 @@ def _with_contact(member: Member, contact: Contact | None) -> Member:
 
 
 def _expect_rejoin(current: Membership, view: PeerView) -> Membership | None:
-    """Let a replica that has lost its folder take its own place, as a new member."""
+    """Approve a replica that lost its data directory to rejoin, as a new member that replaces its old id."""
     for identifier, contact in sorted(view.wiped.items()):
         old = current.find(identifier)
         if old is not None and identifier not in view.reachable and can_auto_rejoin(current, old, contact):
@@ -431,24 +443,24 @@ def _expect_rejoin(current: Membership, view: PeerView) -> Membership | None:
 
 
 def has_same_location(old: Member, contact: Contact) -> bool:
-    """Whether a replica has the name, the address and the path of a member."""
+    """Whether a replica has the same name, peer address and data directory path as a member."""
     place = contact.name, contact.peer_address, contact.folder
     return bool(old.folder) and (old.name, old.peer_address, old.folder) == place
 
 
 def can_auto_rejoin(current: Membership, old: Member, contact: Contact) -> bool:
-    """Whether a new replica may take the place of a member without an operator's order.
+    """Whether a wiped replica may replace a member without an operator's request.
 
-    It must be at the same address, with its data in the same place: else the folder may not be lost, but
-    elsewhere, or not mounted. No other newcomer may be on its way, and enough voters must remain. An order
-    that no replica has followed yet is in nobody's way.
+    It must have the same address and data directory path. Otherwise the old directory may be elsewhere or
+    unmounted rather than lost. No other member may be joining, and enough voters must remain. An approval
+    that no replica has used yet does not block the rejoin.
     """
     if not has_same_location(old, contact):
         return False
     if any(each.replaces == old.id for each in current.expected):
-        return False  # the order is given
+        return False  # already approved
     if any(is_changing(member) for member in current.members if member is not old):
         return False
-    if old.standing == "joining":  # it has not counted yet
+    if old.standing == "joining":  # it was never part of a quorum
         return True
     return not old.replaces and (old.standing == "learner" or len(current.voters) >= HEAL_VOTERS_MIN)

@@ -1,11 +1,11 @@
-"""Who the members are by this replica's own log.
+"""Tracks the latest and the committed configuration in this replica's log (thesis, 4.1).
 
 Invariants:
-  1. The newest entry about members counts as soon as it is in the log, committed or not. If a later leader
-     cuts it off, the one before it counts again.
-  2. Without such an entry behind the newest snapshot, the members in the snapshot count. Without a snapshot,
-     the members count with which the cluster began.
-  3. A replica is told of its removal only once the removal is committed: until then it may be needed.
+  1. The last membership entry takes effect as soon as it is in the log, committed or not. If a later leader
+     truncates it, the previous one applies again.
+  2. With no membership entry after the latest snapshot, the snapshot's configuration applies. With no
+     snapshot, the initial members apply.
+  3. A replica is told of its removal only once the removal is committed. Until then it may still be needed.
 """
 
 from __future__ import annotations
@@ -23,19 +23,20 @@ from raftcoord.storage.snapshot.store import SnapshotStore
 
 
 def encode_membership_entry(membership: Membership) -> bytes:
-    """Return the command of the log entry that puts a membership in force."""
+    """Return the command of the log entry for a configuration."""
     return bytes([MEMBERS]) + membership.encode()
 
 
 class MembershipLog:
-    """The members at each index from the newest snapshot on.
+    """The configuration at each log index from the latest snapshot on.
 
     Args:
-        snapshot: the index of the newest snapshot, and its part about members; empty if it has none.
+        snapshot: the latest snapshot's index and encoded configuration, which may be empty; None if there is
+            no snapshot.
 
     Attributes:
-        newest: the members that count now; `refresh` keeps it up to date.
-        index: that of the entry which put them in force; 0 if that is not in the log.
+        newest: the last configuration in the log, as of the last `refresh`.
+        index: the log index of `newest`; 0 if it comes from the snapshot or from bootstrap.
         latest: the configuration that the replica acts on: `newest` as of the last `publish_latest`.
         committed: the configuration at the commit index, as of the last `publish_committed`. A membership
             request in it may admit a replica with an empty data directory.
@@ -70,14 +71,14 @@ class MembershipLog:
         self.removed = frozenset(former.identity for former in self.committed.removed)
 
     def at(self, index: int) -> Membership:
-        """Return the members as of an index, which must not be below the newest snapshot's."""
+        """Return the configuration as of `index`, which must not be below the latest snapshot's index."""
         entry = self._entry_at(index)
         return self._base if entry is None else self._decode_entry(entry)
 
     def encoded_at(self, index: int) -> bytes:
-        """Return the members' part of a snapshot: empty while those count with whom the cluster began.
+        """Return the encoded configuration for a snapshot at `index`; empty while the initial members apply.
 
-        A snapshot may be older than the cluster: nobody knows yet who they are.
+        A snapshot can predate bootstrap, when the initial members are not known yet.
         """
         return b"" if self._is_initial and self._entry_at(index) is None else self.at(index).encode()
 
@@ -94,9 +95,10 @@ class MembershipLog:
         return decode_membership(command[1:])
 
     def refresh(self) -> bool:
-        """Look whether the log has changed who the members are; return whether it has."""
+        """Update `newest` after an append or a truncation, and return whether it changed."""
         entries = self._journal.membership_entries
         seen = entries[-1] if entries else None
+        # Compare index and term: a new leader may have put a different configuration at the same index.
         if seen == self._last_seen_entry:
             return False
         self._last_seen_entry = seen
@@ -109,18 +111,18 @@ class MembershipLog:
         return self.newest != before
 
     def set_initial_members(self, initial_members: Membership) -> None:
-        """The members with which the cluster began are known now."""
+        """Set the initial members once bootstrap has determined them."""
         if self._is_initial:
             self._base = initial_members
             self._recompute()
 
     def on_snapshot_written(self, index: int) -> None:
-        """The log may be compacted up to an index: what it says about members up to there is kept here."""
+        """Keep the configuration as of `index`, whose entry may now be compacted away."""
         self._is_initial = self._is_initial and self._entry_at(index) is None
         self._base_index, self._base = index, self.at(index)
 
     def on_snapshot_installed(self, index: int, stored: bytes) -> None:
-        """A snapshot of the leader has replaced the log."""
+        """Adopt the configuration of a snapshot from the leader that has replaced the log."""
         if stored:
             self._base, self._is_initial = decode_membership(stored), False
         self._base_index = index
@@ -129,20 +131,22 @@ class MembershipLog:
 
 @lru_cache(maxsize=16)
 def decode_membership(data: bytes) -> Membership:
-    """Raises FatalError if a later release has written these bytes."""
+    """Parse an encoded configuration. Raises FatalError if it is unreadable, as when a newer release wrote
+    it.
+    """
     try:
         return Membership.decode(data)
     except ValueError as error:
         raise FatalError(
-            f"the log has members that this release does not understand ({error}); "
-            "start the release that the other replicas run"
+            f"the log has a membership entry that this release cannot read ({error}); install the "
+            "release that the other replicas run"
         ) from None
 
 
 def salvage_membership(disk: Disk, path: str) -> Membership | None:
-    """Return the members by the newest entry that says who they are, also if it is behind damage.
+    """Return the latest configuration in a corrupt data directory, even from beyond the corruption.
 
-    None if that cannot be known. Raises OSError.
+    Returns None if it cannot be determined. Raises OSError if the files cannot be read.
     """
     runs = JournalRuns(disk, f"{path}/journal")
     runs.read()

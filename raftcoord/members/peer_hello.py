@@ -1,7 +1,7 @@
-"""What a replica says of itself when it connects to another one, and its check.
+"""The peer hello, with which a replica introduces itself in the handshake: its encoding and validation.
 
 Invariants:
-  1. What `parse_hello` returns has the types of its fields, bounded sizes, and an id that belongs to its
+  1. A hello returned by `parse_hello` has the declared field types, bounded sizes, and an id that matches its
      identity.
 """
 
@@ -21,40 +21,40 @@ PEER_MAGIC: Final = "raftcoord-peer"
 PEER_VERSION: Final = 3
 NONCE_BYTES: Final = 32
 NAMES_MAX: Final = 64
-TEXT_LENGTH_MAX: Final = 4096  # the path of a data folder is the longest one
+TEXT_LENGTH_MAX: Final = 4096  # the longest text is a data directory path
 
 
 class PeerRejected(Exception):
-    """The other side cannot be a peer; the text says why."""
+    """The other side cannot be a peer. The message says why."""
 
 
 class PeerUnauthenticated(PeerRejected):
-    """The other side has not proved the secret. The text has nothing that it said, and tells it nothing."""
+    """The other side failed authentication. The message quotes no text from it and reveals nothing to it."""
 
 
 class PeerHello(msgspec.Struct, frozen=True):
-    """The description of a replica. `epoch` is new at every connection.
+    """A replica's description of itself and its cluster. The field names are part of the wire format.
 
     Attributes:
-        sender: its id; `name` is its name for people.
-        receiver: the id of the replica that it wants to reach; empty if any one will do.
-        start: the number of this start (`storage/boot_history.py`).
-        names: with whom it wants to form a cluster.
-        members: the identities of those with whom its cluster began, by name; empty before it has one.
-        is_member: whether it is one by its own log.
-        removed: the receiver was removed from the cluster, and that is committed.
-        remembers: identity and newest start of the receiver, as far as the sender has met it (`storage/boot_history.py`).
-        holds: whether the sender's folder has lived through what the receiver remembers of it.
-        addresses: where the members are, by id, as far as it knows.
-        voters: the ids of those with a vote; of a replica of release 0.1.0, all members that it knows.
-        witness: whether it knows the messages of `peers/boot_id_relay.py`, which release 0.1.0 does not.
-        knows_tls: whether it knows TLS, and the proofs of several secrets; release 0.1.0 does not.
-        wants_tls: it has dialled, and plain text is right only if the receiver knows no TLS.
-        certificate: the hash of the one that it has seen, or shown; empty without TLS.
-        folder: where its data folder is; empty if it must not be given a place by itself.
-        awaits: an empty folder may take the place of the receiver, or the receiver may join, and that is
-            committed.
-        proves_first: the sender can prove the secret before it is told anything, which release 0.2.0 cannot.
+        sender: the sender's id. `name` is its display name.
+        receiver: the id of the replica that it wants to reach; empty for any replica.
+        start: the sender's boot id (`storage/boot_history.py`).
+        epoch: a number that is new for each connection.
+        names: the replicas with which it wants to bootstrap.
+        members: the identities of its cluster's initial members, by name; empty before bootstrap.
+        is_member: whether the sender is in its own latest configuration.
+        removed: whether the receiver's removal is committed.
+        remembers: the receiver's [identity, boot id] as the sender last saw them; empty if they never met.
+        holds: whether the sender's boot history contains the boot id that the receiver remembers.
+        addresses: the known peer addresses of the members, by id.
+        voters: the ids of the voters; for a 0.1.0 sender, all members that it knows.
+        witness: whether it supports `peers/boot_id_relay.py`, which 0.1.0 does not.
+        knows_tls: whether it supports TLS and proofs for several secrets, which 0.1.0 does not.
+        wants_tls: whether the sender dialled and accepts plaintext only from a receiver without TLS support.
+        certificate: the hash of the certificate that it saw or presented; empty without TLS.
+        folder: the location of its data directory; empty if it must not rejoin automatically.
+        awaits: whether a committed membership request replaces the receiver or lets it join.
+        proves_first: whether it supports pre-authentication, which 0.2.0 does not.
     """
 
     version: int
@@ -85,34 +85,34 @@ class PeerHello(msgspec.Struct, frozen=True):
 
     @property
     def contact(self) -> Contact:
-        """What the members write into the log about it."""
+        """The sender's contact details, as recorded in the configuration."""
         return Contact(self.name, self.identity, self.peer_address, self.client_address, self.folder)
 
     @property
     def joins(self) -> bool:
-        """Whether its cluster began without it."""
+        """Whether the sender joined its cluster after bootstrap."""
         return self.sender != self.name
 
     @property
     def receiver_identity(self) -> str:
-        """The identity by which the sender knows the receiver; empty if it does not say."""
+        """The identity by which the sender knows the receiver; empty if it gives none."""
         return self.remembers[0] if self.remembers else self.members.get(self.receiver, "")
 
 
-# Each field with its type; of a list or a dict, the type of its items is checked apart.
+# The type of each field. The items of lists and dicts are checked separately.
 _FIELDS: Final = {name: get_origin(hint) or hint for name, hint in get_type_hints(PeerHello).items()}
-_BOOT_ID_FIELD: Final = "incarnation"  # so release 0.1.0 calls the start of a replica
+_BOOT_ID_FIELD: Final = "incarnation"  # the wire name of `start`, from release 0.1.0
 
 
 def encode_hello(hello: PeerHello) -> bytes:
-    """Return a profile as it is sent."""
+    """Serialize a hello as MessagePack."""
     fields = {_BOOT_ID_FIELD if name == "start" else name: value for name, value in asdict(hello).items()}
     packed: bytes = msgpack.packb({"magic": PEER_MAGIC, **fields})
     return packed
 
 
 def is_printable(value: Any) -> bool:
-    """Whether this is a text that can be shown: it may come to terminals, logs and commands to copy."""
+    """Whether `value` is a bounded string that is safe in terminals, logs and suggested commands."""
     return type(value) is str and len(value) <= TEXT_LENGTH_MAX and value.isprintable()
 
 
@@ -121,30 +121,30 @@ def _all_printable(items: Any) -> bool:
 
 
 def parse_hello(packed: bytes) -> PeerHello:
-    """Return the profile in `packed`.
+    """Decode and validate a hello.
 
     Raises:
-        FrameError: it is malformed.
-        Refused: it is of another version.
+        FrameError: the hello is malformed.
+        PeerUnauthenticated: it has a different protocol version.
     """
     fields = decode_payload(packed)
     if type(fields) is not dict or fields.pop("magic", None) != PEER_MAGIC:
-        raise FrameError("not a profile of a replica")
+        raise FrameError("not a peer hello")
     if type(fields.get("version")) is int and fields["version"] != PEER_VERSION:
         raise PeerUnauthenticated(
-            f"peer protocol version {fields['version']} is not {PEER_VERSION}: "
-            "the replicas have releases that cannot work together"
+            f"peer protocol version {fields['version']} is not {PEER_VERSION}: the replicas run "
+            "incompatible releases"
         )
-    # A later release may say more, and an earlier one less: replicas of both must be able to connect.
+    # Ignore unknown fields and default missing ones, so that newer and older releases can connect.
     absent = {"witness": False, "knows_tls": False, "wants_tls": False, "certificate": b""}
     absent |= {"folder": "", "awaits": False, "proves_first": False}
     fields = {**absent, **fields, "start": fields.get(_BOOT_ID_FIELD)}
     if "voters" not in fields and type(fields.get("addresses")) is dict:
         fields["voters"] = [fields.get("sender"), *fields["addresses"]]
     if any(type(fields.get(key)) is not kind for key, kind in _FIELDS.items()):
-        raise FrameError("malformed profile")
+        raise FrameError("malformed peer hello")
     if not is_printable(fields["folder"]):
-        fields["folder"] = ""  # then an operator must order that it gets its place again
+        fields["folder"] = ""  # it then needs an operator's request to rejoin
     hello = PeerHello(**{key: fields[key] for key in _FIELDS})
     texts = [
         hello.names,
@@ -164,5 +164,5 @@ def parse_hello(packed: bytes) -> PeerHello:
         or len(hello.remembers) not in (0, 2)
         or hello.sender != id_of(hello.name, hello.identity, joins=hello.joins)
     ):
-        raise FrameError("malformed profile")
+        raise FrameError("malformed peer hello")
     return hello

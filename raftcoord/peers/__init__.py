@@ -1,1 +1,1 @@
-"""Connections between replicas."""
+"""The peer transport: authenticated connections between replicas, and split-brain protection."""

@@ -1,18 +1,19 @@
-"""Lets members store the start of a replica that they cannot connect with: others pass it on.
+"""Relays a replica's boot id to members that it cannot connect to directly.
 
-A replica takes part only once a majority has stored the number of its start (`storage/boot_history.py`). With five voters,
-two of them down and one link broken, it reaches only one other. That one passes the numbers of all its starts
-on to the third, and the answer back:
+A replica becomes active only after a quorum has stored its boot id (`storage/boot_history.py`). With five
+voters, two of them down and one link broken, it reaches only one other voter. That voter forwards the boot
+history to the third, and forwards the confirmation back:
 
-    replica -> each connected member     starts: all that its folder has lived through
-      member -> others                     the same
-      other  -> member                     start_stored
-    member -> replica                    the same
+    replica -> each connected member    BOOT_IDS ("starts"): its whole boot history
+      member -> other members           the same message
+      other  -> member                  BOOT_ID_STORED ("start_stored")
+    member -> replica                   the same message
 
 Invariants:
-  1. As in a handshake, a member stores a start durably before it says so, and only if the folder has lived
-     through the start that it remembers.
-  2. Only what a replica says of its own folder is passed on, and only once. Who is connected needs no others.
+  1. As in the handshake, a member confirms a boot id only after storing it durably, and only if the history
+     contains the boot id that the member remembers.
+  2. Only a replica's own announcement is forwarded, and only for one hop. Directly connected members ignore
+     it.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ ANNOUNCE_INTERVAL_S: Final = 1.0
 
 
 class BootIdRelay:
-    """One replica's part in it.
+    """Announces this replica's boot id, and forwards and confirms the boot ids of others.
 
     Args:
-        queue: puts a message into the outbox.
+        queue: adds a message to the outbox.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class BootIdRelay:
         return f"<BootIdRelay of {self._own_id} confirmed={sorted(self._boot_history.confirmed_by)}>"
 
     def announce_boot_id(self, connected: Collection[str]) -> None:
-        """Have others told of this start; once in a while, until enough of them have stored it."""
+        """Send the boot history to the connected peers, at most once per `ANNOUNCE_INTERVAL_S`."""
         now = self._clock.now()
         if now >= self._announce_at:
             self._announce_at = now + ANNOUNCE_INTERVAL_S
@@ -70,7 +71,7 @@ class BootIdRelay:
             self._queue(peer, body)
 
     def receive(self, peer: str, body: m.Body, connected: Collection[str]) -> None:
-        """Handle one of these messages from a connected replica. Raises DataFolderError if the disk fails."""
+        """Handle an announcement or a confirmation. Raises DataDirectoryError if the disk fails."""
         subject = body["id"]
         if body["type"] == m.BOOT_IDS:
             if subject == peer:
@@ -87,14 +88,17 @@ class BootIdRelay:
             if body["by"] == peer:
                 self._send_to({*connected}.intersection([subject]), body)
         elif body["start"] == self._boot_history.boot_id:
+            # A delayed confirmation of an earlier boot says nothing about this one, and is ignored.
             self._boot_history.record_confirmation(body["by"])
 
     def _store_boot_id(self, subject: str, identity: str, boot_ids: list[str]) -> bool:
-        """Store the newest start of a member, if its folder is no older copy."""
+        """Store a member's latest boot id. Return False if it is not a known member, or was rolled back."""
         member = self._membership_log.latest.find(subject)
         remembered = self._boot_history.last_boot_of(subject)
         if subject == self._own_id or member is None or member.identity != identity:
             return False
+        # A history without the boot that we remember comes from an older copy of the directory. Confirming it
+        # would help activate a replica that has forgotten votes and acknowledged entries.
         if remembered and (remembered[0] != identity or remembered[1] not in boot_ids):
             return False
         self._boot_history.record_peer_boot(subject, identity, boot_ids[-1])

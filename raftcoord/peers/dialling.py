@@ -1,8 +1,9 @@
-"""Connects to another replica: over TLS, unless it is on this machine, or does not know TLS.
+"""Dials a peer, over TLS unless it is on the loopback interface or does not support TLS.
 
-Replicas of release 0.1.0 speak plain text only, so a dialer tries that when TLS failed. Somebody in between
-can make it fail as well. So both say in their profiles whether they know TLS, and refuse plain text if both
-do (`handshake.py`). The proofs cover the profiles.
+Release 0.1.0 speaks only plaintext, so the dialer falls back to that when TLS fails. A man in the middle
+could force the fallback. To prevent this downgrade, both hellos state whether the sender supports TLS, the
+proofs cover the hellos, and plaintext is rejected if both sides support TLS (`handshake.py`). With a CA
+configured, TLS is always required.
 """
 
 from __future__ import annotations
@@ -15,17 +16,18 @@ from raftcoord.runtime.tls import Certificate, TlsError
 
 
 def wants_tls(address: str, certificate: Certificate) -> bool:
-    """Whether a connection to this address must be encrypted, if the replica there knows how."""
+    """Whether a connection to `address` must use TLS, provided that the peer supports it."""
     return certificate.has_ca or not is_loopback(parse_address(address)[0])
 
 
 async def dial(
     network: Network, protocol: asyncio.BaseProtocol, address: str, certificate: Certificate
 ) -> None:
-    """Connect a protocol with the replica at an address.
+    """Connect `protocol` to the replica at `address`.
 
     Raises:
-        OSError, ValueError: that failed.
+        OSError: the connection failed.
+        ValueError: the address is invalid.
     """
     host, port = parse_address(address)
     if wants_tls(address, certificate):

@@ -1,28 +1,31 @@
-"""The handshake of two replicas: a mutual challenge and response, before any consensus message.
+"""The peer handshake: mutual challenge-response authentication before any Raft message.
 
-    dialer    -> [blank]                 a profile that says nothing, and has a nonce
-    acceptor  -> [blank, proof]          the same of its side, and HMAC(secret, both profiles)
-    dialer    -> [proof], [profile]      its id, the id of the acceptor, another nonce
-    acceptor  -> [profile, proof]        the same of its side
+    dialer    -> [anonymous hello]           a nonce, and nothing about the replica
+    acceptor  -> [anonymous hello, proof]    the proof is an HMAC of both hellos under the secret
+    dialer    -> [proof], [hello]            its id, the acceptor's id, and a new nonce
+    acceptor  -> [hello, proof]
     dialer    -> [proof]
-    acceptor  -> ["welcome"]             or, at any point instead: ["refused", reason], then the end
+    acceptor  -> ["welcome"]                 or, at any point: ["refused", reason], and close
 
-Releases before 0.3.0 do not know blank profiles, and begin with the third line. So does every replica until
-its cluster has version `GUARDED_SINCE`. If the dialer's profile says that it can prove itself first, it gets
-a blank one all the same, and begins again.
+The anonymous exchange is *pre-authentication*. Releases before 0.3.0 lack it and start with the real hello,
+as does every replica until its cluster reaches version `GUARDED_SINCE`. If that hello says that the dialer
+supports pre-authentication, the acceptor still replies anonymously, and the dialer starts over.
 
-Later, too, somebody may begin a second cluster by mistake, with an older release. That one answers a blank
-profile with its own and a proof. So it is dialled again, and told all: then it notices the mistake.
+Even after that version, an older release may bootstrap a second cluster by mistake. It replies to an
+anonymous hello with its real hello and a proof. It is then redialled without pre-authentication, so that it
+detects the split brain.
 
 Invariants:
   1. Only a replica with the secret and the expected identity becomes a peer.
-  2. Proofs cover both profiles and the role, so none can be replayed or reflected.
-  3. A replica believes what others say of its own folder (`members/admission.py`, `storage/boot_history.py`) only after a proof.
-  4. Both name the certificate that was shown. If there was none, and both know TLS, the dialer has wanted
-     plain text (`dialling.py`).
-  5. Before the dialer's proof leaves, it has stored the acceptor's start; before the welcome leaves, the
-     acceptor has stored the dialer's.
-  6. A guarded replica (`Admission.requires_preauth`) tells nothing of itself, its cluster or others before a proof.
+  2. A proof covers both hellos and the sender's role, so it cannot be replayed or reflected.
+  3. A replica acts on claims about its own data directory (`members/admission.py`, `storage/boot_history.py`)
+     only after the sender has authenticated.
+  4. Both hellos name the certificate that was presented. If there was none although both sides support TLS,
+     the dialer chose plaintext (`dialling.py`).
+  5. The dialer stores the acceptor's boot id before it sends its proof. The acceptor stores the dialer's boot
+     id before it sends the welcome.
+  6. A replica with `Admission.requires_preauth` reveals nothing about itself, its cluster or its peers before
+     the other side has authenticated.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ __all__ = ["NONCE_BYTES", "Handshake", "PeerHello", "PeerRejected", "parse_hello
 
 _PROOF_BYTES: Final = 32
 _PROOFS_BYTES_MAX: Final = 2 * _PROOF_BYTES
-_NULL_IDENTITY: Final = "0" * 32  # in place of an identity
+_NULL_IDENTITY: Final = "0" * 32  # placeholder in hellos that reveal nothing
 _ANONYMOUS_HELLO: Final = PeerHello(
     version=PEER_VERSION,
     sender=id_of("blank", _NULL_IDENTITY, joins=True),
@@ -67,7 +70,7 @@ _ANONYMOUS_HELLO: Final = PeerHello(
     epoch=0,
     names=[],
     members={},
-    is_member=True,  # else older releases do not answer with their proof
+    is_member=True,  # older releases send their proof only to a member
     removed=False,
     remembers=[],
     holds=False,
@@ -81,17 +84,17 @@ _ANONYMOUS_HELLO: Final = PeerHello(
 
 
 class Handshake:
-    """Makes and checks the messages of the handshake, for all connections of this replica.
+    """Builds and verifies handshake messages for all of this replica's connections.
 
     Args:
-        contacts: what is known of the addresses of replicas.
-        secret_old: another one that others may prove, while the secret is changed; empty for replicas that
-            have none yet.
-        certificate: what this replica shows to others, and asks of them.
+        address_book: the known addresses of replicas.
+        secret_old: a second accepted secret, during rotation. An empty string admits replicas that have no
+            secret yet.
+        certificate: this replica's TLS certificate, and its requirements for peers' certificates.
 
     Attributes:
-        id: of this replica.
-        lives: what this replica remembers of the starts of others, and they of its own.
+        id: this replica's id.
+        boot_history: this replica's boot ids, and the last boot id seen from each peer.
     """
 
     def __init__(
@@ -114,7 +117,7 @@ class Handshake:
         self._name = name
         self._identity = identity
         self._client_address = client_address
-        # The old one first: replicas of release 0.1.0 get one proof, and do not know the new secret yet.
+        # Old secret first: a 0.1.0 peer gets only one proof, and does not have the new secret yet.
         secrets = (secret,) if secret_old is None else (secret_old, secret)
         self._secrets = [each.encode() for each in secrets]
         self.certificate = certificate
@@ -131,11 +134,13 @@ class Handshake:
 
     @property
     def requires_preauth(self) -> bool:
-        """Whether others must prove the secret before they are told anything."""
+        """Whether peers must authenticate before this replica reveals anything about itself."""
         return self._admission.requires_preauth
 
     def make_anonymous_hello(self, *, certificate: bytes = b"", wants_tls: bool = False) -> bytes:
-        """Return a packed profile that says nothing about this replica; see `make_profile`."""
+        """Return an encoded hello that reveals nothing about this replica. See `make_hello` for the
+        arguments.
+        """
         nonce = self._rng.token(NONCE_BYTES)
         return encode_hello(
             replace(_ANONYMOUS_HELLO, nonce=nonce, certificate=certificate, wants_tls=wants_tls)
@@ -149,12 +154,12 @@ class Handshake:
         certificate: bytes = b"",
         wants_tls: bool = False,
     ) -> tuple[bytes, int]:
-        """Return a packed profile for one connection, and the epoch that it announces.
+        """Return the encoded hello for one connection, and the epoch that it announces.
 
         Args:
-            receiver: the id of the other side; empty if any replica will do.
-            to: the profile of the other side, if it has come already.
-            certificate: the hash of the one that was shown on this connection.
+            receiver: the id of the other side; empty for any replica.
+            peer_hello: the other side's hello, if it has arrived.
+            certificate: the hash of the certificate presented on this connection.
             wants_tls: see `PeerHello`.
         """
         self._epoch += 1
@@ -188,16 +193,16 @@ class Handshake:
     def make_probe_hello(
         self, peer_hello: PeerHello | None = None, *, certificate: bytes = b"", is_authenticated: bool = True
     ) -> bytes:
-        """Return a profile that others answer with their proof, and of which no connection comes.
+        """Return a hello that makes the other side authenticate, but never leads to a connection.
 
-        It looks like that of a member, so that members of all releases answer. It says that its folder lacks
-        what the other side remembers. So a dialer proves itself, and refuses; an acceptor waits for a proof
-        that never comes. Neither stores anything.
+        It looks like a member's hello, so that members of every release respond, and it says that our boot
+        history lacks the boot that they remember. A dialer therefore sends its proof and then rejects us; an
+        acceptor waits for a proof that never comes. Neither stores anything.
 
         Args:
-            to: the profile of a dialer that knows this replica by another identity; None to ask an acceptor.
-            is_proven: whether the other side has proved the secret. Else a guarded replica only repeats what
-                it was told.
+            peer_hello: the hello of a dialer that knows us by another identity; None to probe an acceptor.
+            is_authenticated: whether the other side has authenticated. If not, a replica that requires
+                pre-authentication only echoes what it was told.
         """
         self._epoch += 1
         known = None if peer_hello is None else self._admission.identity_known_to(peer_hello)
@@ -238,10 +243,10 @@ class Handshake:
         return encode_hello(hello)
 
     def make_eviction_hello(self, peer_hello: PeerHello, *, certificate: bytes = b"") -> bytes:
-        """Return a hello that tells a member of an older cluster (`Admission.is_predecessor_member`) that it was removed.
+        """Return a hello that tells a member of the predecessor cluster that it was removed.
 
-        It says nothing that the other side has not said itself: so it may leave before a proof. Members of
-        all releases believe whoever answers with the proof, and as the replica that they seek.
+        It only echoes what the other side said, so it may be sent before authentication. Members of every
+        release accept it if it has a valid proof and comes from the id that they dialled.
         """
         known = (
             peer_hello.receiver_identity
@@ -251,7 +256,7 @@ class Handshake:
         sender = peer_hello.receiver or id_of(name, known, joins=True)
         eviction = replace(
             _ANONYMOUS_HELLO,
-            proves_first=False,  # else a dialer that has told all begins again
+            proves_first=False,  # otherwise a dialer that skipped pre-authentication would start over
             sender=sender,
             name=name,
             receiver=peer_hello.sender,
@@ -263,7 +268,10 @@ class Handshake:
         return encode_hello(eviction)
 
     def should_evict(self, hello: PeerHello) -> bool:
-        """Whether the sender belongs to an older cluster, and must hear that. Only a secret proves it."""
+        """Whether the sender belongs to the predecessor cluster and must be told to stop.
+
+        Eviction is permanent, so it requires a secret. A copy never evicts members of its original.
+        """
         return (
             any(self._secrets)
             and not self._admission.is_copy
@@ -271,90 +279,100 @@ class Handshake:
         )
 
     def has_identity_mismatch(self, hello: PeerHello) -> bool:
-        """Whether a member of another cluster seeks this replica, and knows it by another identity."""
+        """Whether the sender belongs to another cluster that knows this replica by another identity."""
         return self._admission.identity_known_to(hello) is not None
 
     def handle_identity_mismatch(self, hello: PeerHello) -> None:
-        """A member has answered such a question with its proof.
+        """Act on an identity mismatch once the sender has authenticated.
 
         Raises:
-            FatalError: this replica ends so, for good or to take its old place.
-            Refused: it waits for that place, or its cluster has got other members meanwhile.
+            FatalError: this replica must stop permanently, or restart to rejoin.
+            PeerRejected: it must wait for approval to rejoin, or its own cluster has gained members
+                meanwhile.
         """
         if not self.has_identity_mismatch(hello):
             raise PeerRejected("this replica belongs to another cluster")
-        if self._bootstrap.can_rejoin:  # those of whom it was told first may have gone meanwhile
+        if self._bootstrap.can_rejoin:  # the members that it learned of first may be gone by now
             self.address_book.add_hints({hello.sender: hello.peer_address, **hello.addresses})
         self._admission.handle_rejoin_offer(hello, self.address_book.own_address)
 
     def proof(
         self, role: bytes, dialer_hello: bytes, acceptor_hello: bytes, secret: bytes | None = None
     ) -> bytes:
-        """Return the HMAC of these two profiles under a secret, or under the one that release 0.1.0 knows."""
+        """Return the HMAC of `role` and both hellos. `secret` defaults to the one that a 0.1.0 peer has."""
         return compute_proof(
             self._secrets[0] if secret is None else secret, role, (dialer_hello, acceptor_hello)
         )
 
     def proofs(self, role: bytes, dialer_hello: bytes, acceptor_hello: bytes) -> bytes:
-        """Return such a proof for each secret, in one text."""
+        """Return the concatenated proofs for all accepted secrets."""
         return b"".join(self.proof(role, dialer_hello, acceptor_hello, secret) for secret in self._secrets)
 
     def check_proof(self, role: bytes, dialer_hello: bytes, acceptor_hello: bytes, given: Any) -> bytes:
-        """Return the secret that the other side has proved; raise Refused if it proves none."""
+        """Return the secret that `given` proves. Raises PeerUnauthenticated if it matches none."""
         if type(given) is bytes and len(given) <= _PROOFS_BYTES_MAX:
             proofs = [given[at : at + _PROOF_BYTES] for at in range(0, len(given), _PROOF_BYTES)]
             for secret in self._secrets:
                 if contains_proof(proofs, self.proof(role, dialer_hello, acceptor_hello, secret)):
                     return secret
         raise PeerUnauthenticated(
-            "the secrets of the replicas differ; give all of them the same one. "
-            "While you change it, set the one before as secret_old"
+            "the replicas' secrets differ: set the same secret on all of them; during a rotation, "
+            "set the previous one as secret_old"
         )
 
     def reject_legacy_peer(self) -> None:
-        """Raise Refused if this replica tells nothing to a dialer whose release cannot prove itself first."""
+        """Raise PeerUnauthenticated if pre-authentication is required. Called for dialers that lack it."""
         if self.requires_preauth:
             raise PeerUnauthenticated(
                 "this cluster needs a newer release: install raftcoord 0.3.0 or newer on this host"
             )
 
     def check_certificate(self, hello: PeerHello, certificate: bytes, *, wants_tls: bool) -> None:
-        """Raise Refused if somebody in between decrypts the connection, or prevents that it is encrypted.
+        """Verify channel binding. Raises PeerUnauthenticated on TLS interception or a forced downgrade.
 
         Args:
-            profile: of the other side, which has proved the secret, if perhaps through somebody in between.
-            certificate: the hash of the one that was shown on this connection, as this side knows it.
+            hello: the other side's hello. It is authenticated, but may have been relayed.
+            certificate: the hash of the certificate presented on this connection, as seen from this side.
             wants_tls: whether the dialer wanted TLS.
         """
+        # A man in the middle can terminate TLS and relay both proofs, but the two sides then see different
+        # certificates, and it cannot alter the hellos (invariant 4).
         if hello.certificate != certificate:
-            raise PeerUnauthenticated("somebody in between has shown a certificate of their own")
+            raise PeerUnauthenticated(
+                "the replicas saw different TLS certificates: a proxy or a man in the middle intercepts "
+                "the connection"
+            )
         if certificate:
             return
         if self.certificate.has_ca:
-            raise PeerUnauthenticated("tls_ca is set here, so replicas must speak TLS")
+            raise PeerUnauthenticated("tls_ca is set on this replica, so peers must use TLS")
         if wants_tls and hello.knows_tls:
-            raise PeerUnauthenticated("both replicas know TLS, but somebody in between prevents it")
+            raise PeerUnauthenticated(
+                "both replicas support TLS, but the connection was downgraded to plaintext: check for a "
+                "proxy or a man in the middle"
+            )
 
     def check_hello(self, hello: PeerHello) -> None:
-        """Raise Refused if the sender of `profile` cannot be a peer.
+        """Raise PeerRejected if the sender of `hello` cannot be a peer.
 
-        One that was removed may seek only replicas that have gone, too: whoever it finds instead tells it so.
+        A removed replica may know only ids that no longer exist, so it passes regardless of the id that it
+        dialled, and learns of its removal.
         """
         if hello.receiver not in ("", self.id) and hello.identity not in self._membership_log.removed:
             raise PeerRejected(
                 f"this is replica {self.id!r}, not {hello.receiver!r}: check the peer addresses"
             )
         if hello.sender == self.id:
-            raise PeerRejected(f"replica {hello.sender!r} has connected to itself: check the peer addresses")
+            raise PeerRejected(f"replica {hello.sender!r} connected to itself: check the peer addresses")
         rejection_reason = self._admission.rejection_reason(hello)
         if rejection_reason is not None:
             raise PeerRejected(rejection_reason)
 
     def should_invite(self, hello: PeerHello) -> bool:
-        """Whether the sender wants to form a cluster with members of this one, and may join it instead.
+        """Whether the sender is trying to bootstrap with our members, and is approved to join instead.
 
         Raises:
-            Refused: an operator must add it first.
+            PeerRejected: an operator must add it first.
         """
         if not self._admission.is_newcomer(hello):
             return False
@@ -363,44 +381,51 @@ class Handshake:
         return True
 
     def accept_invitation(self, hello: PeerHello) -> None:
-        """Raise the error with which this replica begins again if the sender, a member, awaits it."""
+        """If the sender's cluster expects this empty replica, raise the error that restarts it as a
+        joiner.
+        """
         if hello.awaits and self._bootstrap.can_rejoin and not self._bootstrap.joins:
             self._admission.handle_rejoin_offer(hello, self.address_book.own_address)
 
     def reject_removed_peer(self, hello: PeerHello) -> None:
-        """Raise Refused if the sender was removed; our profile has told it so."""
+        """Raise PeerRejected if the sender was removed. Our hello has already told it so."""
         if hello.identity in self._membership_log.removed:
             raise PeerRejected(f"replica {hello.sender!r} was removed from the cluster")
 
     def apply_peer_claims(self, hello: PeerHello) -> None:
-        """The sender has proved itself: believe what it says of this replica.
+        """Act on what an authenticated peer says about this replica (invariant 3).
 
         Raises:
-            FatalError: this replica was removed, or its folder is an older copy.
+            FatalError: this replica was removed, or its data directory was rolled back.
         """
         if hello.removed:
             self._admission.apply_policy(Condition.REMOVED)
+        # The peer saw a boot of ours that this directory has no record of. Any vote or acknowledgement from
+        # that boot is forgotten, so this replica must not be active under its id again.
         if not self.boot_history.contains_boot(hello.remembers):
             self._admission.apply_policy(Condition.ROLLED_BACK, self.address_book.own_address)
-        if not (hello.holds or hello.members):  # such a question, from the place of a member
+        if not (hello.holds or hello.members):  # a probe hello from a wiped replica at a member's address
             self.address_book.record_wiped_peer(hello)
 
     def store_peer_boot_id(
         self, hello: PeerHello, expected_boot: list[str], *, has_stored: bool = False
     ) -> None:
-        """Store the start of the sender, which holds what it was asked for.
+        """Durably store the boot id of a sender that has passed the rollback check.
 
         Args:
-            has_stored: the sender has stored the start of this replica.
+            expected_boot: what we remembered of the sender when we sent our hello.
+            has_stored: whether the sender has stored this replica's boot id.
 
         Raises:
-            Refused: a later start was met since then, over another connection.
+            PeerRejected: another boot of the sender was stored meanwhile, through another connection.
         """
+        # Compare and swap. Two copies of one directory both pass the check against boot 7. Once the first
+        # copy's boot is stored, the second must fail, or both would vote under one id.
         if self.boot_history.last_boot_of(hello.sender) not in (expected_boot, [hello.identity, hello.start]):
-            raise PeerRejected(f"another process of replica {hello.sender!r} has connected meanwhile")
+            raise PeerRejected(f"another process of replica {hello.sender!r} connected during the handshake")
         self.boot_history.record_peer_boot(hello.sender, hello.identity, hello.start, has_stored=has_stored)
 
     def admit_peer(self, hello: PeerHello) -> None:
-        """The sender has proved that it knows the secret: store its identity."""
+        """Record the identity and addresses of a peer that has completed the handshake."""
         self._bootstrap.learn_identity(hello.sender, hello.identity, hello.members)
         self.address_book.record_hello(hello)

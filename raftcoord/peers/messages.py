@@ -1,18 +1,20 @@
-"""Messages between replicas: their shape on the wire and its check.
+"""The wire format of peer messages: encoding, decoding and validation.
 
-A message is a msgpack map `{term, epoch, number, echo, body}`:
-  term    the sender's current term
-  epoch   the sender's number for this connection, as in its profile
-  number  the number of this sender's newest append request, counted since its start
-  echo    [term, number] of the append that a reply answers, else None
-  body    a map with a `type` and the keys that `_SCHEMAS` lists for it, no others
+A message is a MessagePack map, the *envelope*:
 
-Appends and their answers are most of all messages. They travel in a fixed layout (`AppendRequest`, `AppendResponse`), which
-replicas of release 0.1.0 do not know.
+    term    the sender's current term
+    epoch   the sender's number for this connection, as announced in its hello
+    number  the sequence number of the sender's latest append or snapshot chunk, counted since boot
+    echo    the [term, number] of the request that this message responds to, or None
+    body    a map with a `type` and exactly the keys that `_SCHEMAS` lists for that type
+
+Appends and their responses are most of the traffic, so they have a compact fixed layout (`AppendRequest`,
+`AppendResponse`). Release 0.1.0 does not support it.
 
 Invariants:
-  1. What `decode` returns has exactly the keys and types of its schema; anything else raises `FrameError`.
-  2. The entries of an append are contiguous after `prevLogIdx`, and their terms never fall.
+  1. A message returned by `decode` has exactly the keys and types of its schema. Anything else raises
+     `FrameError`.
+  2. The entries of an append are contiguous after `prevLogIdx`, and their terms never decrease.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ BOOT_IDS_MAX: Final = 4096
 TEXT_LENGTH_MAX: Final = 1024
 _MISSING: Final = object()
 
-# Names that the library uses on the wire, too; the rest are ours.
+# Message types. The first five are PySyncObj's wire names; the rest are ours.
 APPEND: Final = "append_entries"
 APPEND_REPLY: Final = "next_node_idx"
 VOTE_REQUEST: Final = "request_vote"
@@ -58,17 +60,18 @@ PING: Final = "ping"
 
 Body = dict[str, Any]
 Envelope = dict[str, Any]
-Handler = Callable[[str, Envelope, Body], None]  # the sender, its message, and the body of that
+Handler = Callable[[str, Envelope, Body], None]  # called with (sender, envelope, body)
 
 _Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INDEX_MAX)]
 _Command: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=1)]
-_Entries: TypeAlias = Annotated[
-    list[tuple[_Command, _Number, _Number]], msgspec.Meta(max_length=ENTRIES_MAX)
-]  # command, index, term
+# Each entry is (command, index, term).
+_Entries: TypeAlias = Annotated[list[tuple[_Command, _Number, _Number]], msgspec.Meta(max_length=ENTRIES_MAX)]
 
 
 class AppendRequest(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
-    """The fixed layout of an append. Its sender leads, so there is one term."""
+    """The fixed layout of AppendEntries. Envelope and body share one term, because the sender is the
+    leader.
+    """
 
     epoch: _Number
     number: _Number
@@ -80,7 +83,7 @@ class AppendRequest(msgspec.Struct, array_like=True, forbid_unknown_fields=True,
 
 
 class AppendResponse(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=2):
-    """The fixed layout of the answer to an append."""
+    """The fixed layout of an AppendEntries response."""
 
     epoch: _Number
     number: _Number
@@ -96,7 +99,7 @@ _ARRAYS: Final = frozenset(bytes((first,)) for first in range(0x90, 0xA0))
 
 def _is_entry_list(value: Any) -> bool:
     try:
-        msgspec.convert(value, _Entries, builtin_types=(bytes,))  # else texts are taken for base64
+        msgspec.convert(value, _Entries, builtin_types=(bytes,))  # otherwise a str is decoded as base64
     except msgspec.ValidationError:
         return False
     return True
@@ -118,7 +121,7 @@ def _is_boot_id_list(value: Any) -> bool:
     return type(value) is list and 0 < len(value) <= BOOT_IDS_MAX and all(map(_is_short_text, value))
 
 
-# What each value must be. An `int` is at least 0, and at most `INDEX_MAX`.
+# The type or validator of each body field. An `int` must be between 0 and `INDEX_MAX`.
 _SCHEMAS: Final[dict[str, dict[str, type | Callable[[Any], bool]]]] = {
     APPEND: {
         "term": int,
@@ -159,19 +162,20 @@ _SCHEMAS: Final[dict[str, dict[str, type | Callable[[Any], bool]]]] = {
 
 
 def _check_order(body: Body) -> str | None:
+    """Return how an append violates invariant 2, or None. The follower stores its entries unchecked."""
     expected, term = body["prevLogIdx"], body["prevLogTerm"]
     for _, index, entry_term in body["entries"]:
         expected += 1
         if index != expected:
             return "entries are not contiguous"
         if entry_term < term:
-            return "terms of entries fall"
+            return "entry terms decrease"
         term = entry_term
-    return "an entry is newer than its sender" if term > body["term"] else None
+    return "an entry's term is higher than the sender's" if term > body["term"] else None
 
 
 def check(envelope: Any) -> str | None:
-    """Return None if a decoded message is well formed, else what is wrong with it."""
+    """Return why a decoded message is malformed, or None if it is valid."""
     if type(envelope) is not dict or envelope.keys() != {"term", "epoch", "number", "echo", "body"}:
         return "not an envelope"
     echo = envelope["echo"]
@@ -201,10 +205,10 @@ def check(envelope: Any) -> str | None:
 
 
 def require_valid(envelope: Any) -> Envelope:
-    """Return `envelope` unchanged if it is well formed.
+    """Return `envelope` unchanged if it is valid.
 
     Raises:
-        FrameError: it is not.
+        FrameError: it is malformed.
     """
     reason = check(envelope)
     if reason is not None:
@@ -214,10 +218,10 @@ def require_valid(envelope: Any) -> Envelope:
 
 
 def encode(envelope: Envelope, *, is_fixed: bool) -> bytes:
-    """Return a message as a frame.
+    """Encode a message as a frame.
 
     Args:
-        is_fixed: whether the receiver knows the fixed layout.
+        is_fixed: whether the receiver supports the fixed layout.
     """
     if is_fixed:
         body = envelope["body"]
@@ -248,7 +252,7 @@ def encode(envelope: Envelope, *, is_fixed: bool) -> bytes:
 
 
 def decode(payload: bytes) -> Envelope:
-    """Return the message that a frame's payload carries, in either form.
+    """Decode and validate a frame's payload, in either layout.
 
     Raises:
         FrameError: it is malformed.

@@ -1,12 +1,11 @@
-"""One TCP connection to another replica: handshake first, then messages both ways.
+"""One TCP connection to a peer: the handshake (`handshake.py`), then messages in both directions.
 
 Invariants:
-  1. Before the end of the handshake a frame has at most `HELLO_BYTES_MAX` bytes, and only messages of the
-     handshake are accepted.
-  2. Every later message carries the epoch that its sender announced; another epoch closes the connection.
-  3. What the other side says of itself, or as a reason, is heeded only after its proof. `PeerUnauthenticated` is the one
-     refusal before that.
-  4. At most `WRITE_BUFFER_BYTES_MAX` bytes wait to be written; beyond that the connection is closed.
+  1. Until the handshake ends, only handshake messages are accepted, in frames of at most `HELLO_BYTES_MAX`.
+  2. Every later message carries the epoch that its sender announced. Any other epoch closes the connection.
+  3. The other side's claims and rejection reasons are trusted only after it has authenticated. Before that,
+     `PeerUnauthenticated` is the only rejection whose reason is reported.
+  4. The connection is closed if more than `WRITE_BUFFER_BYTES_MAX` bytes are waiting to be written.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 HELLO_BYTES_MAX: Final = 64 * 1024
 UNAUTHENTICATED_REASON: Final = (
-    "it has not proved that it knows the secret, so its reasons do not count; its log has them"
+    "the peer has not authenticated, so the reason is not shown here; see the peer's log"
 )
 WRITE_BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024
 
@@ -43,14 +42,14 @@ class PeerLink(asyncio.Protocol):
     """Either end of a connection between two replicas.
 
     Args:
-        on_up: called with (link, profile of the other side) after the handshake.
-        on_down: called with (link, reason) when the connection is closed.
-        on_message: called with (name of the other side, envelope) for every well-formed message.
-        objection: returns why the other side cannot be connected now, or None.
-        on_fatal: called when this replica cannot store the identity of a peer, and so must stop.
-        dial: id of the replica that was dialled, empty if any one will do; None on the accepting side.
-        tells: whether the dialled replica may learn of this one before a proof on this connection.
-        frame_bytes_max: bound on one frame once the handshake is done.
+        on_up: called with (link, the peer's hello) after the handshake.
+        on_down: called with (link, reason) when the connection closes.
+        on_message: called with (peer id, envelope) for every valid message.
+        on_fatal: called when this replica must stop, for example because it cannot store a peer's identity.
+        rejection_reason: returns why the other side may not connect right now, or None.
+        dial: the id of the dialled replica; empty for any replica; None on the accepting side.
+        skips_preauth: whether to send the real hello before the dialled replica has authenticated.
+        frame_bytes_max: the frame size limit after the handshake.
     """
 
     def __init__(
@@ -71,26 +70,26 @@ class PeerLink(asyncio.Protocol):
         self._on_peer_message, self._on_fatal, self._rejection_reason = on_message, on_fatal, rejection_reason
         self._handshake = handshake
         self._dial = dial
-        self._decoder = FrameDecoder(HELLO_BYTES_MAX, bytes)  # what a payload is depends on those before it
+        self._decoder = FrameDecoder(HELLO_BYTES_MAX, bytes)  # raw payloads: decoding depends on the state
         self._frame_bytes_max = frame_bytes_max
         self._transport: Any = None
         self._own_hello = b""
         self._own_epoch = self._peer_epoch = 0
-        self._uses_fixed_layout = False  # whether the other side knows the fixed layout of messages
+        self._uses_fixed_layout = False  # whether the peer supports the fixed message layout
         self._peer_hello: tuple[bytes, PeerHello] | None = None
         self._frame_handler: Callable[[bytes], None] = (
             self._on_dialer_hello if dial is None else self._on_welcome
         )
         self._reason = "closed by the other side"
         self.peer = dial or ""
-        self.address = ""  # that was dialled
-        self.wants_tls = False  # for this address
-        self._remembered_boot: list[str] = []  # of the other side, when our profile was made
+        self.address = ""  # the dialled address
+        self.wants_tls = False  # whether that address calls for TLS
+        self._remembered_boot: list[str] = []  # the peer's last boot, as sent in our hello
         self.is_up = False
         self.was_up = False
         self.was_refused = False
-        self.is_authenticated = False  # the other side knows the secret
-        self.is_legacy_peer = False  # and must be told all before it goes on
+        self.is_authenticated = False
+        self.is_legacy_peer = False  # authenticated, but must be redialled without pre-authentication
         self.is_closed = False
         self.received_since_check = True
 
@@ -99,29 +98,29 @@ class PeerLink(asyncio.Protocol):
 
     @property
     def dialled(self) -> str | None:
-        """The id that this side has dialled, empty for any; None if the other side has dialled."""
+        """The dialled id; empty for any replica; None for an inbound connection."""
         return self._dial
 
     @property
     def host(self) -> str:
-        """Where the other side is; empty if that is unknown."""
+        """The remote host; empty if it is unknown."""
         return peer_host(self._transport)
 
     @property
     def is_unauthenticated(self) -> bool:
-        """Whether somebody has dialled who has not proved that he knows the secret."""
+        """Whether this is an inbound connection that has not authenticated yet."""
         return self._dial is None and not self.is_authenticated
 
     @property
     def is_unused(self) -> bool:
-        """Whether the connection was never made (the dial failed)."""
+        """Whether the connection was never established."""
         return self._transport is None
 
-    # asyncio
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
-        if self.is_closed:  # closed before it was made
+        if self.is_closed:  # closed while still connecting
             transport.close()
             return
         if self._dial is not None:
@@ -135,7 +134,7 @@ class PeerLink(asyncio.Protocol):
                 self._write([self._own_hello])
 
     def _send_hello(self, dial: str) -> None:
-        """Tell the acceptor who has dialled."""
+        """Send the dialer's real hello."""
         self._own_hello, self._own_epoch = self._handshake.make_hello(
             dial, certificate=self._certificate, wants_tls=self.wants_tls
         )
@@ -155,7 +154,8 @@ class PeerLink(asyncio.Protocol):
             is_trusted = self.is_authenticated or isinstance(refusal, PeerUnauthenticated)
             self.close(f"refused: {refusal if is_trusted else UNAUTHENTICATED_REASON}")
         except FatalError as error:
-            self.close(f"{self._handshake.id} has failed")  # which is told as a problem of the other side
+            # name ourselves: this is shown as the peer's error
+            self.close(f"{self._handshake.id} has failed")
             self._on_fatal(error)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -169,7 +169,7 @@ class PeerLink(asyncio.Protocol):
             self._on_down(self, self._reason)
 
     def close(self, reason: str) -> None:
-        """Close once, and report the reason."""
+        """Close the connection and report `reason`. Later calls do nothing."""
         if not self.is_closed:
             self._reason = reason
             if self._transport is not None:
@@ -188,7 +188,7 @@ class PeerLink(asyncio.Protocol):
 
     def _parse_peer_hello(self, packed: Any) -> PeerHello:
         if type(packed) is not bytes:
-            raise FrameError("not a profile of a replica")
+            raise FrameError("not a peer hello")
         hello = parse_hello(packed)
         self._peer_hello = (packed, hello)
         return hello
@@ -206,6 +206,7 @@ class PeerLink(asyncio.Protocol):
         return frame
 
     def _on_dialer_hello(self, payload: bytes) -> None:
+        """Acceptor: reply to a hello with pre-authentication, an eviction, a probe, or our real hello."""
         (packed,) = self._decode_handshake_frame(payload, 1)
         hello = self._parse_peer_hello(packed)
         if hello.proves_first and not self.is_authenticated:
@@ -213,6 +214,7 @@ class PeerLink(asyncio.Protocol):
             self._write([self._own_hello, self._proofs_for(hello, packed)])
             self._frame_handler = self._on_preauth_proof
             return
+        # Split-brain protection: stop a member of the cluster from which ours was restored.
         if self._handshake.should_evict(hello):
             self._own_hello = self._handshake.make_eviction_hello(hello, certificate=self._certificate)
             self._write([self._own_hello, self._proofs_for(hello, packed)])
@@ -220,6 +222,8 @@ class PeerLink(asyncio.Protocol):
             if self.is_authenticated:
                 logger.warning("older_cluster_sent_away peer=%s host=%s", hello.sender, self.host)
             return
+        # We may be a wiped member of the dialer's cluster. Make it authenticate before we act on that, or
+        # anyone who can reach this port could stop us (`handshake.py`, invariant 3).
         if self._handshake.has_identity_mismatch(hello):
             self._own_hello = self._handshake.make_probe_hello(
                 hello, certificate=self._certificate, is_authenticated=self.is_authenticated
@@ -234,7 +238,7 @@ class PeerLink(asyncio.Protocol):
                 hello.sender, hello, certificate=self._certificate
             )
             self._write([self._own_hello, self._proofs_for(hello, packed)])
-            self.close("it begins again, to join")  # nothing of the replica that it was is stored here
+            self.close("the peer is restarting to join")  # store nothing: its id is about to change
             return
         self._handshake.check_hello(hello)
         self.peer = hello.sender
@@ -247,12 +251,12 @@ class PeerLink(asyncio.Protocol):
         self._frame_handler = self._on_dialer_proof
 
     def _proofs_for(self, hello: PeerHello, packed: bytes) -> bytes:
-        """Return the proof of each secret, or one for a dialer that knows no other form."""
+        """Return a proof for each secret, or a single proof for a 0.1.0 dialer."""
         make = self._handshake.proofs if hello.knows_tls else self._handshake.proof
         return make(b"acceptor", packed, self._own_hello)
 
     def _verify_dialer_proof(self, payload: bytes) -> PeerHello:
-        """Return the profile of the dialer, which has proved that it knows the secret."""
+        """Authenticate the dialer and return its hello."""
         assert self._peer_hello is not None
         (proof,) = self._decode_handshake_frame(payload, 1)
         packed, hello = self._peer_hello
@@ -261,50 +265,57 @@ class PeerLink(asyncio.Protocol):
         return hello
 
     def _on_preauth_proof(self, payload: bytes) -> None:
-        """The dialer may say who it is."""
+        """Acceptor: finish pre-authentication, then wait for the dialer's real hello."""
         hello = self._verify_dialer_proof(payload)
         self._handshake.check_certificate(hello, self._certificate, wants_tls=hello.wants_tls)
         self._frame_handler = self._on_dialer_hello
 
     def _on_probe_proof(self, payload: bytes) -> None:
-        """A member proves that it knows this replica by another identity."""
+        """Acceptor: authenticate a member that knows this replica by another identity, and act on it."""
         self._handshake.handle_identity_mismatch(self._verify_dialer_proof(payload))
 
     def _on_eviction_ack(self, payload: bytes) -> None:
         raise PeerRejected("this replica was removed: its cluster was restored without it")
 
     def _on_acceptor_hello(self, payload: bytes) -> None:
+        """Dialer: authenticate the acceptor, check its hello, and send our proof."""
         packed, proof = self._decode_handshake_frame(payload, 2)
         hello = self._parse_peer_hello(packed)
         secret = self._handshake.check_proof(b"acceptor", self._own_hello, packed, proof)
         self._handshake.check_certificate(hello, self._certificate, wants_tls=self.wants_tls)
         was_authenticated, self.is_authenticated = self.is_authenticated, True
-        if hello.proves_first and not was_authenticated:  # it may be told all now
+        if hello.proves_first and not was_authenticated:  # now it is safe to identify ourselves
             self._write([self._handshake.proof(b"dialer", self._own_hello, packed, secret)])
             self._send_hello(self._dial or "")
             return
         if not (self._skips_preauth or was_authenticated):
             self.is_legacy_peer = True
-            self.close("its release is older than that of the cluster")
+            self.close("the peer runs a release that is too old for this cluster")
             return
         self._handshake.accept_invitation(hello)
-        # Whoever has that place now may know that this replica was removed: `heed` ends it after a proof.
+        # A different replica at this address may still know that we were removed. In that case
+        # `apply_peer_claims` stops us below.
         if self._dial and hello.sender != self._dial and not hello.removed:
             raise PeerRejected(f"expected replica {self._dial!r}, found {hello.sender!r}")
         self.peer = hello.sender
         self._handshake.check_hello(hello)
         self._handshake.apply_peer_claims(hello)
+        # Our hello named no receiver, so it carried no remembered boot id, and the peer has skipped the
+        # rollback check. Redial under its id.
         if not self._dial and self._handshake.boot_history.last_boot_of(hello.sender):
-            raise PeerRejected(f"found {hello.sender!r}, which is known: it is dialled again under its id")
+            raise PeerRejected(f"found known replica {hello.sender!r}; redialling it by id")
+        # The peer takes our proof as confirmation of its boot id, so store that first. Otherwise a crash here
+        # could let an older copy of the peer pass later (`handshake.py`, invariant 5).
         if hello.holds:
             self._store_peer_boot_id(hello)
         self._write([self._handshake.proof(b"dialer", self._own_hello, packed, secret)])
-        if not hello.holds:  # with the proof, it sees that itself
-            raise PeerRejected(f"the folder of {hello.sender!r} is empty, or older than what it acknowledged")
+        if not hello.holds:  # our proof lets it reach the same conclusion
+            raise PeerRejected(f"the data directory of {hello.sender!r} is empty or was rolled back")
         self._decoder.frame_bytes_max = self._frame_bytes_max
         self._frame_handler = self._on_welcome
 
     def _on_dialer_proof(self, payload: bytes) -> None:
+        """Acceptor: authenticate the dialer, store its boot id, and only then send the welcome."""
         hello = self._verify_dialer_proof(payload)
         self._handshake.check_certificate(hello, self._certificate, wants_tls=hello.wants_tls)
         self._handshake.reject_removed_peer(hello)
@@ -322,7 +333,7 @@ class PeerLink(asyncio.Protocol):
         self._complete_handshake()
 
     def _store_peer_boot_id(self, hello: PeerHello, *, has_stored: bool = False) -> None:
-        self._reject_duplicate_process(hello)  # which must not be remembered
+        self._reject_duplicate_process(hello)  # a duplicate's boot id would lock out the original
         self._handshake.store_peer_boot_id(hello, self._remembered_boot, has_stored=has_stored)
 
     def _reject_duplicate_process(self, hello: PeerHello) -> None:
@@ -332,21 +343,22 @@ class PeerLink(asyncio.Protocol):
     def _complete_handshake(self) -> None:
         assert self._peer_hello is not None
         hello = self._peer_hello[1]
-        # Another connection may have changed meanwhile who is known, and who is connected.
+        # Check again: another handshake may have changed the known identities or links since the hello.
         self._handshake.check_hello(hello)
         self._reject_duplicate_process(hello)
         self._handshake.admit_peer(hello)
+        # The fixed layout came in the same release as TLS.
         self._peer_epoch, self._uses_fixed_layout = (
             hello.epoch,
             hello.knows_tls,
-        )  # they came in the same release
+        )
         self.is_up = self.was_up = True
         self._frame_handler = self._on_message
         self._on_up(self, hello)
 
     @property
     def peer_boot_id(self) -> str:
-        """The start of the other side; empty before its profile."""
+        """The peer's boot id; empty until its hello arrives."""
         return "" if self._peer_hello is None else self._peer_hello[1].start
 
     # Messages
@@ -354,7 +366,7 @@ class PeerLink(asyncio.Protocol):
     def _on_message(self, payload: bytes) -> None:
         envelope = m.decode(payload)
         if envelope["epoch"] != self._peer_epoch:
-            raise FrameError("a message of another connection")
+            raise FrameError("message epoch does not match this connection")
         if self.is_up:
             self._on_peer_message(self.peer, envelope)
 
@@ -365,4 +377,4 @@ class PeerLink(asyncio.Protocol):
         envelope["epoch"] = self._own_epoch
         self._transport.write(m.encode(envelope, is_fixed=self._uses_fixed_layout))
         if self._transport.get_write_buffer_size() > WRITE_BUFFER_BYTES_MAX:
-            self.close("the other side does not read")
+            self.close("write buffer full: the peer is not reading")

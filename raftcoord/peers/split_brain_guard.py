@@ -1,11 +1,13 @@
-"""Keeps a replica from serving beside a cluster that lives.
+"""Split-brain protection: startup checks that keep a replica from serving beside a live cluster.
 
-It may have begun one by mistake where it is to join another one, or may have the data of one that was taken
-for lost. Both clusters would serve the clients, and give the same locks to them.
+A replica may have bootstrapped by mistake when it should have joined, or may have been restored from a
+cluster that was wrongly presumed lost. Both clusters would then serve clients and grant the same locks. Raft
+cannot prevent this, because each cluster has its own quorum. See also `members/bootstrap.py` and
+`members/admission.py`.
 
 Invariants:
-  1. Only a replica that has proved the secret is believed when it says to which cluster it belongs.
-  2. A replica that asks stores nothing, and neither does the one that answers.
+  1. A replica's claim to belong to a cluster is trusted only after it has authenticated.
+  2. A probe stores nothing on either side.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 PROBE_TIMEOUT_S = 2.0
 PROBE_INTERVAL_S = 0.5
-PREDECESSOR_RESTART_S = 10.0  # as a restart takes
+PREDECESSOR_RESTART_S = 10.0  # time allowed for the predecessor's members to restart
 _HELLO_BYTES_MAX = 64 * 1024
 
 
@@ -47,11 +49,11 @@ async def check_join_target(
     handshake: Handshake,
     network: Network,
 ) -> None:
-    """Raise DataFolderError if `join` names another cluster than the one that this replica has begun.
+    """Raise DataDirectoryError if `join` points to a different cluster than this replica bootstrapped.
 
-    If it names any member of the own cluster, all is well: it is in the settings for the day on which the
-    folder is lost. Members may have moved. So whoever is at an address that is not known is asked; if nobody
-    answers, the replica goes on.
+    `join` may name members of this replica's own cluster, in case its data directory is lost one day. Members
+    can move, so unknown addresses are probed, and the replica continues if none responds. A replica that
+    never had another member stops without probing.
     """
     others = [address for address in join if address != address_book.own_address]
     if (
@@ -72,12 +74,13 @@ async def check_join_target(
 async def probe_predecessor(
     directory: DataDirectory, admission: Admission, own_address: str, handshake: Handshake, runtime: Runtime
 ) -> None:
-    """Raise FatalError if the cluster from which this one was restored still runs.
+    """Raise FatalError if the cluster from which this one was restored is still running.
 
-    It is asked only before this one first serves: from then on, members of the older one are sent away. If
-    some of them run, others may just restart: so they are asked for a while.
+    The check runs only before this cluster first serves. After that, the predecessor's members are evicted
+    when they connect. If only a minority responds, the rest may be restarting, so probing continues for up to
+    `PREDECESSOR_RESTART_S`.
     """
-    voters = directory.owner.older  # their last known addresses; the replicas that respond may know more
+    voters = directory.owner.older  # their last known addresses; responses may reveal more
     until = runtime.clock.now() + PREDECESSOR_RESTART_S
     while True:
         probed, responses = {own_address, ""}, list[PeerHello]()
@@ -110,6 +113,8 @@ def check_predecessor(
         FatalError: this replica must not serve.
     """
     is_copy = 2 * len(live_members) > len(directory.owner.older)
+    # A live quorum of the predecessor can still commit. If its clients could reach us too, one client could
+    # acquire a lock there while another acquires the same lock here.
     if is_copy:
         member_list = ", ".join(sorted(f"{each.name} ({each.peer_address})" for each in live_members))
         is_same = any(is_same_host(own_address, address) for address in directory.owner.older)
@@ -121,20 +126,20 @@ def check_predecessor(
 
 
 async def _probe(address: str, handshake: Handshake, network: Network) -> PeerHello | None:
-    """Return what the member at an address says of itself; None if there is none."""
+    """Return the authenticated hello of the replica at `address`, or None if the probe fails."""
     probe = _ProbeProtocol(handshake)
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             await dial(network, probe, address, handshake.certificate)
             return await probe.response
-    except (OSError, ValueError):  # the latter if a host cannot be a name
+    except (OSError, ValueError):  # ValueError: invalid host name
         return None
     finally:
         probe.close()
 
 
 class _ProbeProtocol(asyncio.Protocol):
-    """A handshake that ends when the other side has said who it is, and has proved the secret."""
+    """A partial handshake that ends once the acceptor has authenticated and identified itself."""
 
     def __init__(self, handshake: Handshake) -> None:
         self.response: asyncio.Future[PeerHello | None] = asyncio.get_running_loop().create_future()
@@ -169,7 +174,7 @@ class _ProbeProtocol(asyncio.Protocol):
         was_authenticated, self._is_authenticated = self._is_authenticated, True
         if was_authenticated or not hello.proves_first:
             self._finish(hello)
-        else:  # it says who it is once this side has proved itself, too
+        else:  # it identifies itself only after we have authenticated too
             proof = self._handshake.proof(b"dialer", self._own_hello, frame[0], secret)
             self._transport.write(encode_frame([proof]))
             self._send_hello(is_anonymous=False)

@@ -1,14 +1,14 @@
-"""Connections to other replicas: one per peer.
+"""The peer transport: keeps one connection to each other replica.
 
-The replica whose id comes first dials. If there is no connection for about a second, the other one dials as
-well: so it is enough that one of them can reach the other.
+The replica with the lower id dials. After about a second without a connection the other side dials too, so it
+is enough for one of them to reach the other.
 
 Invariants:
-  1. At most one link per peer is up; a newer link replaces it.
-  2. Every `peer_up` is followed by exactly one `peer_down` before the next `peer_up` of that peer.
-  3. A link on which no message arrives for `IDLE_TIMEOUT_S` is closed, and so is one that takes longer to come up.
-  4. At most `STRANGERS_MAX` connections are in their handshake. Whoever has proved the secret, or was
-     dialled, keeps his place.
+  1. At most one link per peer is up. A newer link replaces the older one.
+  2. Every `peer_up` is followed by exactly one `peer_down` before the next `peer_up` for that peer.
+  3. A link is closed if it receives nothing for `IDLE_TIMEOUT_S`, or if its handshake takes longer than that.
+  4. At most `STRANGERS_MAX` connections are in the handshake. Only unauthenticated inbound connections are
+     evicted to keep this bound.
 """
 
 from __future__ import annotations
@@ -36,19 +36,18 @@ IDLE_TIMEOUT_S: Final = 4.0
 PING_PERIOD_S: Final = 1.0
 CONNECT_TIMEOUT_S: Final = 2.0
 RETRY_S: Final = (0.02, 0.5)
-BACKOFF_FACTOR: Final = (
-    1.3  # so that a replica that comes back waits for a fraction of the time that it was away
-)
+# Gentle backoff, so that a returning replica waits for only a fraction of its downtime.
+BACKOFF_FACTOR: Final = 1.3
 REFUSED_RETRY_S: Final = 1.0
 STRANGERS_MAX: Final = 64
 PEER_BOUNDS: Final = ListenerLimits(pending_max=32, accepts_per_turn=1)
-# What this port can keep open: connections of members, of those that are no peers yet, and such that wait.
+# File descriptors of the peer port: established links, handshakes, and pending connections.
 PEER_PORT_FDS: Final = NAMES_MAX + STRANGERS_MAX + PEER_BOUNDS.pending_max
-ANY_PEER: Final = ""  # in place of the id of a replica that is not known yet
+ANY_PEER: Final = ""  # the dial target when any replica will do
 
 
 class PeerListener(Protocol):
-    """The callbacks of the transport to the engine."""
+    """The transport's callbacks into the engine."""
 
     def peer_up(self, peer: str, boot_id: str) -> None: ...
 
@@ -57,19 +56,19 @@ class PeerListener(Protocol):
     def peer_message(self, peer: str, envelope: m.Envelope) -> None: ...
 
     def fail(self, error: BaseException) -> None:
-        """This replica has failed."""
+        """Stop this replica because of a fatal error."""
 
 
 class PeerTransport:
-    """Listens for and dials other replicas.
+    """Accepts and dials peer connections, and reconnects with backoff.
 
     Args:
-        addresses: whom to be connected with, by id, and where they may be; see `seek`.
-        join: where to find any member, as long as there is no connection.
-        listen: own peer address, "host:port".
+        addresses: the peers to connect to, with their candidate addresses, by id; see `set_peers`.
+        join: addresses at which to look for any member while there is no connection.
+        listen: the "host:port" to bind.
 
     Attributes:
-        handshake: makes and checks its messages for all connections of this replica.
+        handshake: builds and verifies handshake messages for all links.
     """
 
     def __init__(
@@ -93,14 +92,14 @@ class PeerTransport:
         self._links: dict[str, PeerLink] = {}
         self._handshaking: dict[PeerLink, float] = {}
         self._retries: dict[str, asyncio.Event] = {}
-        self._attempts: dict[str, int] = {}  # since there was a connection
-        self._peer_by_address: dict[str, str] = {}  # by address: a replica that was found there and is known
+        self._attempts: dict[str, int] = {}  # dial attempts since each peer was last connected
+        self._peer_by_address: dict[str, str] = {}  # the id last found at each `join` address
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._server: asyncio.AbstractServer | None = None
         self._is_dialling = False
         self._last_reason: dict[str, str] = {}
-        self._legacy_addresses: set[str] = set()  # addresses where one has proved itself; see `handshake.py`
+        self._legacy_addresses: set[str] = set()  # redial without pre-authentication; see `handshake.py`
         self._log_throttle, self._unauthenticated_log_throttle = (
             LogThrottle(runtime.clock.now),
             LogThrottle(runtime.clock.now),
@@ -112,11 +111,11 @@ class PeerTransport:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether every other member is connected, once, and nobody else is."""
+        """Whether exactly the wanted peers are connected, and no handshake is in progress."""
         return self._links.keys() == self._addresses.keys() and not self._handshaking
 
     async def start(self) -> None:
-        """Listen, and begin to dial. Raises OSError if listening fails."""
+        """Start listening and dialling. Raises OSError if the address cannot be bound."""
         host, port = parse_address(self._listen)
         self._server = await self._runtime.network.listen(
             lambda: self._new_link(None, skips_preauth=False),
@@ -132,7 +131,7 @@ class PeerTransport:
         self._tasks.append(asyncio.create_task(self._monitor_links(), name="watch links"))
 
     def set_peers(self, addresses: Mapping[str, Sequence[str]]) -> None:
-        """Be connected with these replicas from now on, by id. Their addresses are tried in turn."""
+        """Set the peers to stay connected to, by id. Each peer's addresses are tried in turn."""
         self._addresses = dict(addresses)
         if not self._is_dialling:
             return
@@ -148,7 +147,7 @@ class PeerTransport:
                 self._dialers[peer] = asyncio.create_task(self._dial(peer), name=f"dial {peer}")
 
     async def stop(self) -> None:
-        """Close everything, without further callbacks."""
+        """Stop listening and dialling, and close all links. No callback follows once this has returned."""
         if self._server is not None:
             self._server.close()
         self._is_dialling = False
@@ -157,10 +156,10 @@ class PeerTransport:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self.close_links(f"{self.handshake.id} stops")
+        self.close_links(f"{self.handshake.id} is shutting down")
 
     def close_links(self, reason: str) -> None:
-        """Close every connection at once."""
+        """Close every connection immediately."""
         for link in [*self._links.values(), *self._handshaking]:
             link.close(reason)
 
@@ -171,10 +170,10 @@ class PeerTransport:
             link.send(envelope)
 
     def last_error(self, peer: str) -> str | None:
-        """Return why the latest connection to a peer ended, or None while it is up."""
+        """Return why the last connection to `peer` failed; None if it is up or has never failed."""
         return None if peer in self._links else self._last_reason.get(peer)
 
-    # Links report here.
+    # Link callbacks
 
     def _new_link(self, dial: str | None, *, skips_preauth: bool) -> PeerLink:
         link = PeerLink(
@@ -194,25 +193,26 @@ class PeerTransport:
         return link
 
     def _evict_unauthenticated(self, newest: PeerLink) -> None:
-        """Have the address with most connections that prove nothing lose the oldest one (invariant 4)."""
+        """Close the oldest unauthenticated connection of the host that has the most (invariant 4)."""
         unauthenticated = [
             each for each in self._handshaking if each.is_unauthenticated and each is not newest
         ]
         if unauthenticated:
-            from_busiest_host(unauthenticated)[0].close("too many connections without a handshake")
+            from_busiest_host(unauthenticated)[0].close("too many unauthenticated connections")
 
     def _duplicate_process_reason(self, hello: PeerHello) -> str | None:
-        """Object to a second process of a replica while the first one is connected.
+        """Reject a second process of a replica while the first is connected. Return None if there is none.
 
-        If it is the same replica, started again, and the end of its connection has not been noticed, that
-        takes up to `IDLE_TIMEOUT_S`.
+        A restarted replica is rejected too, until its old connection is found dead, which takes up to
+        `IDLE_TIMEOUT_S`.
         """
         link = self._links.get(hello.sender)
+        # Two processes with one id, as from a cloned disk, could each cast that id's vote in the same term.
         if link is None or link.peer_boot_id == hello.start:
             return None
         known = self.handshake.address_book.peer_contacts.get(hello.sender)
         where = known.peer_address if known is not None else "another address"
-        return f"replica {hello.name!r} already runs at {where}: stop one of the two processes"
+        return f"replica {hello.name!r} is already running at {where}: stop one of the two processes"
 
     def _link_up(self, link: PeerLink, hello: PeerHello) -> None:
         self._handshaking.pop(link, None)
@@ -221,7 +221,7 @@ class PeerTransport:
             older.close("replaced by a newer connection")
         self._links[link.peer] = link
         for pending_link in [each for each in self._handshaking if each.dialled == link.peer]:
-            pending_link.close("another connection came first")
+            pending_link.close("another connection completed first")
         for peer in (link.peer, ANY_PEER):
             self._last_reason.pop(peer, None)
             self._attempts.pop(peer, None)
@@ -240,6 +240,7 @@ class PeerTransport:
             peer = "?" if link.is_unauthenticated else link.peer or "?"
             if throttle.should_log(text := f"peer={peer} reason={reason}"):
                 logger.warning("peer_refused %s host=%s", text, link.host)
+        # An unauthenticated connection can claim any id, so it must not affect that peer's state.
         if link.is_unauthenticated:
             return
         if link.is_legacy_peer:
@@ -255,7 +256,7 @@ class PeerTransport:
         if retry is not None:
             retry.set()
 
-    # Background work.
+    # Background tasks
 
     async def _dial(self, peer: str) -> None:
         delay_s = RETRY_S[0]
@@ -274,21 +275,21 @@ class PeerTransport:
             delay_s = min(BACKOFF_FACTOR * delay_s, RETRY_S[1])
 
     async def _dial_join_addresses(self) -> None:
-        """Find the cluster, or find it again."""
+        """Dial the `join` addresses whenever no peer is connected."""
         while True:
             if not self._links:
                 await self._connect(ANY_PEER, self._join)
             await asyncio.sleep(REFUSED_RETRY_S)
 
     async def _connect(self, peer: str, addresses: Sequence[str]) -> PeerLink | None:
-        """Try the next one of the addresses."""
+        """Dial the next of `addresses`, round robin. Return None if no connection was made."""
         if not addresses:
-            self._last_reason.setdefault(peer, "its address is not known")
+            self._last_reason.setdefault(peer, "address unknown")
             return None
         attempt = self._attempts[peer] = self._attempts.get(peer, -1) + 1
         address = addresses[attempt % len(addresses)]
         skips_preauth = address in self._legacy_addresses or not self.handshake.requires_preauth
-        self._legacy_addresses.discard(address)  # another one may be there the next time
+        self._legacy_addresses.discard(address)  # a different replica may be there next time
         link = self._new_link(
             peer or self._peer_by_address.get(address, ANY_PEER), skips_preauth=skips_preauth
         )
@@ -297,8 +298,8 @@ class PeerTransport:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 await dial(self._runtime.network, link, address, certificate)
-        except (OSError, ValueError) as error:  # the latter if a host cannot be a name
-            if address == addresses[0] or peer not in self._last_reason:  # the others may be old
+        except (OSError, ValueError) as error:  # ValueError: invalid host name
+            if address == addresses[0] or peer not in self._last_reason:  # later hints may be outdated
                 self._last_reason[peer] = f"{address}: {type(error).__name__}: {error}"
             return None
         finally:
@@ -307,7 +308,10 @@ class PeerTransport:
         return link
 
     def _dial_absent(self, absent: dict[str, int]) -> None:
-        """Dial those who should have dialled, and have not for about a second. `absent` counts the checks."""
+        """Dial peers that should have dialled us, but have not for about a second.
+
+        `absent` counts each peer's consecutive checks without a connection.
+        """
         for peer, addresses in self._addresses.items():
             if peer in self._links or peer in self._dialers:
                 absent.pop(peer, None)
@@ -329,8 +333,8 @@ class PeerTransport:
             now = self._runtime.clock.now()
             self._dial_absent(absent)
             for link, since in list(self._handshaking.items()):
-                if now - since > IDLE_TIMEOUT_S:  # also if it was accepted and broke before it could be used
-                    link.close("handshake took too long")
+                if now - since > IDLE_TIMEOUT_S:  # also covers links that broke before they could be used
+                    link.close("handshake timed out")
             counts = {
                 link: 0 if link.received_since_check else silent.get(link, 0) + 1
                 for link in self._links.values()
@@ -339,6 +343,6 @@ class PeerTransport:
             for link, count in counts.items():
                 link.received_since_check = False
                 if count >= checks_of_silence:
-                    link.close("silent for too long")
+                    link.close("idle timeout: no message received")
                 else:
                     link.send({"term": 0, "number": 0, "echo": None, "body": {"type": m.PING}})

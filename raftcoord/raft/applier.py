@@ -1,12 +1,11 @@
-"""Applies every committed entry to the state machine, once and in order, in slices.
+"""The apply loop: feeds committed entries to the state machine, once and in order, in time slices.
 
 Invariants:
-  1. The applied index moves only after the state machine has applied the entry. An exception stops the
-     replica, so that no entry is ever applied twice or skipped.
-  2. One call blocks the event loop for about `SLICE_S` at most, even if a whole log is replayed after a
-     restart.
-  3. A token is returned only with an entry of the term in which it was proposed.
-  4. An entry of an unknown kind stops the replica: it belongs to a newer release, for which it has a meaning.
+  1. The applied index advances only after the state machine has applied the entry. An exception stops the
+     replica, so no entry is applied twice or skipped.
+  2. One call blocks the event loop for at most about `SLICE_S`, even when a restart replays the whole log.
+  3. A proposal's token is returned only with an entry of the term in which it was proposed.
+  4. An entry of an unknown kind stops the replica. A newer release wrote it, and skipping it would diverge.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ _NOT_PROPOSED: Final = (0, None)  # no entry has term 0
 
 
 class Applier:
-    """Applies the log of one replica.
+    """Applies committed entries and matches their results to this replica's proposals.
 
     Attributes:
-        proposed: (term, token) of the entries that this replica proposed in its present leadership, by index.
+        proposed: the (term, token) of each pending proposal of the current leadership, by log index.
     """
 
     def __init__(
@@ -50,11 +49,15 @@ class Applier:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether all that is committed is applied, and no proposal is remembered."""
+        """Whether every committed entry is applied and no proposal is pending."""
         return not self.proposed and self._journal.applied_index == self._journal.commit_index
 
     def apply_slice(self) -> list[tuple[Any, object]]:
-        """Apply entries up to the commit index, or until the slice ends; return results with their tokens."""
+        """Apply entries until the commit index or the end of the time slice is reached.
+
+        Returns:
+            A (result, token) pair per command. The token is None unless this replica proposed the entry.
+        """
         journal = self._journal
         results: list[tuple[Any, object]] = []
         applied, commit = journal.applied_index, journal.commit_index
@@ -67,11 +70,14 @@ class Applier:
             if command[0] == COMMAND[0]:
                 result = self._apply(index, memoryview(command)[1:])
                 own_term, token = self.proposed.pop(index, _NOT_PROPOSED)
+                # An index alone does not identify an entry (invariant 3). If a later leader overwrote our
+                # proposal, its client must not get the result of the other command.
                 results.append((result, token if own_term == term else None))
             elif command[0] not in (NO_OP[0], MEMBERS):
                 raise FatalError(
-                    f"entry {index} of the log is of kind {command[0]}, which this release does not know: "
-                    "install the release that the other replicas run, and start this one again"
+                    f"log entry {index} is of kind {command[0]}, which this release does not "
+                    "support: install the release that the other replicas run, then restart this "
+                    "replica"
                 )
             journal.applied_index = index
             self._compaction.bytes_since_snapshot += len(command)

@@ -1,17 +1,17 @@
-"""Keeps the log short: writes snapshots, drops old entries, and runs the journal's background work.
+"""Log compaction (Raft, 7): writes snapshots, discards old entries, and maintains the journal's files.
 
 Invariants:
-  1. The log is compacted only behind a snapshot that is durable.
-  2. Some entries before the snapshot are kept. So a follower that is only a little late gets entries, and not
-     a whole snapshot. While a follower is given an older snapshot, the entries behind that are kept as well:
-     under steady writes it would never catch up otherwise.
-  3. A snapshot has the members as of its last entry, also if later ones are in force by now.
-  4. If a snapshot fails, the log and the older snapshot are unchanged, and the replica stops. But if the disk
-     has no room, it is tried again later.
-  5. A snapshot begins only once all is applied that was known to be committed when it was asked for. After a
-     restart, the state in the middle of the replay may be much larger than the one at its end.
-  6. After a start, clients come first: the next snapshot waits for as long as it takes to write one slowly,
-     but not while the log gets twice as long, or the disk has no room.
+  1. The log is compacted only up to a durable snapshot.
+  2. Some entries before the snapshot are kept, so a slightly lagging follower gets entries rather than a
+     whole snapshot. While a follower catches up from an older snapshot, the entries after that snapshot are
+     retained too. Otherwise it would never catch up under steady writes.
+  3. A snapshot has the configuration as of its last entry, even if the log has a later one.
+  4. A failed snapshot leaves the log and the previous snapshot unchanged, and stops the replica. If the cause
+     is a full disk, the snapshot is retried instead.
+  5. A snapshot starts only after applying everything that was known to be committed when it was requested.
+     Midway through the replay after a restart, the state may be much larger than at the end.
+  6. After startup, clients take priority: the first snapshot is deferred for as long as a slow write of one
+     would take, unless the log reaches twice its usual size or the disk is full.
 """
 
 from __future__ import annotations
@@ -33,31 +33,30 @@ from raftcoord.storage.journal.synced_mark import SyncedBatch, SyncedMark
 from raftcoord.storage.snapshot.store import SnapshotFailed, SnapshotStore
 from raftcoord.storage.space_reserve import RETRY_S, Reserves, is_out_of_space
 
-ENTRY_OVERHEAD_BYTES: Final = 100  # what an entry takes in memory beside its command
-RETAINED_LOG_FACTOR: Final = (
-    4  # times `snapshot_log_bytes` are kept for followers that catch up, or the store's size
-)
-RETRY_S_MAX: Final = 60.0  # between two tries to write a snapshot while the disk has no room
-SYNCED_MARK_IDLE_S: Final = 0.1  # without a write
-STARTUP_DELAY_BYTES_PER_S: Final = (
-    40 * 1024 * 1024
-)  # of the newest snapshot, until the first one after a start
-STARTUP_LOG_FACTOR: Final = 2  # times the usual log: so much does not wait
+ENTRY_OVERHEAD_BYTES: Final = 100  # memory per entry, in addition to its command
+# The log retained for lagging followers is limited to this many times `snapshot_log_bytes`, or to the size of
+# the latest snapshot if that is larger.
+RETAINED_LOG_FACTOR: Final = 4
+RETRY_S_MAX: Final = 60.0  # longest backoff between snapshot attempts on a full disk
+SYNCED_MARK_IDLE_S: Final = 0.1  # idle time before the synced mark is written
+# The latest snapshot's size divided by this rate is the startup delay of invariant 6.
+STARTUP_DELAY_BYTES_PER_S: Final = 40 * 1024 * 1024
+STARTUP_LOG_FACTOR: Final = 2  # a log this many times its usual size ends the startup delay
 logger = logging.getLogger(__name__)
 
 
 class Compaction:
-    """Snapshots of one replica's state machine, and the journal's housekeeping.
+    """Schedules and writes snapshots, compacts the log, and runs the journal's background work.
 
     Args:
-        snapshot_in_use: returns the index of the oldest snapshot from which a follower still goes on.
-        spawn: runs a coroutine as a task of the engine; an exception in it stops the engine.
+        snapshot_in_use: returns the index of the oldest snapshot that a follower is catching up from.
+        spawn: runs a coroutine as an engine task, in which an exception stops the engine.
 
     Attributes:
-        bytes_since: the size of the entries that were applied since the last snapshot began; set by the
-            applier.
-        snapshot_index: the last entry that the newest snapshot covers.
-        problem: why the last snapshot was not written, if the disk had no room for it.
+        bytes_since_snapshot: the size of the entries applied since the last snapshot started. The applier
+            adds to it.
+        snapshot_index: the last index that the latest snapshot covers.
+        last_error: why the last snapshot failed, if the disk was full; otherwise None.
     """
 
     def __init__(
@@ -77,7 +76,7 @@ class Compaction:
         self._store, self._journal, self._membership_log = store, journal, membership_log
         self._state_machine = state_machine
         self._reserves, self._snapshot_in_use, self._spawn = reserves, snapshot_in_use, spawn
-        self._retained_bytes = 0  # the log that is kept only for followers which catch up
+        self._retained_bytes = 0  # log kept only for lagging followers
         self._task: asyncio.Task[None] | None = None
         self._retry_at, self._delay_s = 0.0, RETRY_S
         self._awaited_index = 0
@@ -99,19 +98,21 @@ class Compaction:
         return f"<Compaction snapshot_index={self.snapshot_index} bytes_since={self.bytes_since_snapshot}>"
 
     def on_snapshot_installed(self, index: int) -> None:
-        """A snapshot from the leader has replaced the state."""
+        """Record that a snapshot from the leader has replaced the state."""
         self.snapshot_index = index
         self.bytes_since_snapshot = 0
 
     def written_index(self) -> int:
-        """Return the index of the snapshot that was asked for. Raises RequestImpossible if it had no room."""
+        """Return the latest snapshot's index. Raises RequestImpossible if the last attempt hit a full
+        disk.
+        """
         if self.last_error is not None:
             raise RequestImpossible(self.last_error)
         return self.snapshot_index
 
     @property
     def is_due(self) -> bool:
-        """Whether enough entries were applied since the last snapshot: fewer if the disk has no room."""
+        """Whether the log has grown enough for a snapshot. The threshold is lower on a full disk."""
         config, entries = self._config, self._journal.applied_index - self.snapshot_index
         if not self._reserves.has_room and self.bytes_since_snapshot >= config.segment_bytes // 2:
             return True
@@ -125,12 +126,12 @@ class Compaction:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether the newest snapshot is recent, the log begins where that allows it to, and none is held."""
+        """Whether no snapshot or segment is pending, and the log is fully compacted."""
         is_short = self._journal.first_index >= self._first_index_to_keep(self.snapshot_index)
         return not (self.is_due or self.is_preparing or self._retained_bytes) and is_short
 
     def start_due_work(self, *, may_write: bool) -> None:
-        """Begin background work that is due, a snapshot only if `may_write`; called once per heartbeat."""
+        """Start any background work that is due; a snapshot only if `may_write`. Called every heartbeat."""
         if self._journal.applied_index >= self._awaited_index:
             self._has_caught_up.set()
         self._mark_when_idle()
@@ -148,7 +149,7 @@ class Compaction:
             self._spawn(self._reserves.resize(next_bytes))
 
     def _mark_when_idle(self) -> None:
-        """Begin to note how far the journal is synced, if nothing was written for a while."""
+        """Write the synced mark in the background once the journal has been idle for a while."""
         now, last_batch = self._clock.now(), self._journal.synced.number
         if last_batch != self._last_batch:
             self._last_batch, self._mark_at = last_batch, now + SYNCED_MARK_IDLE_S
@@ -157,7 +158,7 @@ class Compaction:
             self._spawn(self._write_mark(self._journal.synced))
 
     async def _write_mark(self, synced: SyncedBatch) -> None:
-        with contextlib.suppress(OSError):  # an older one proves less, and no more
+        with contextlib.suppress(OSError):  # an outdated mark is safe: it only proves less
             await run_to_end(self._disk, partial(self._mark.write, synced))
 
     @property
@@ -165,15 +166,15 @@ class Compaction:
         return self._task is not None and not self._task.done()
 
     def start_snapshot(self) -> asyncio.Task[None]:
-        """Begin to write a snapshot, unless one is being written; return its task."""
+        """Start a snapshot unless one is in progress, and return its task."""
         if self._task is None or self._task.done():
             self._task = self._spawn(self.take_snapshot())
         return self._task
 
     async def rewrite_from_memory(self) -> bool:
-        """Write state and log anew from memory, because one of their files is damaged.
+        """Replace corrupt files by rewriting the snapshot and the log from memory.
 
-        Returns False if there was no room for that.
+        Returns False if there is not enough disk space.
         """
         while self._task is not None and not self._task.done():
             await asyncio.wait([self._task])
@@ -188,10 +189,10 @@ class Compaction:
         return True
 
     async def take_snapshot(self, *, overwrite: bool = False) -> None:
-        """Write a snapshot of the present state, then compact the log. Only one may run at a time.
+        """Snapshot the current state, then compact the log. Calls must not overlap.
 
         Args:
-            anew: also if there is one of this state, whose file is damaged.
+            overwrite: write even if a snapshot of this index exists, because its file is corrupt.
         """
         await self._wait_for_apply()
         index = self._journal.applied_index
@@ -202,6 +203,8 @@ class Compaction:
         slices = self._state_machine.begin_snapshot()
         bytes_since, self.bytes_since_snapshot = self.bytes_since_snapshot, 0
         try:
+            # Store the configuration as of `index` (invariant 3). A later one may be uncommitted, and if a
+            # new leader truncated its entry, the snapshot would bring it back.
             await self._store.write(
                 index, term, slices, self._membership_log.encoded_at(index), overwrite=overwrite
             )
@@ -209,7 +212,7 @@ class Compaction:
             if not is_out_of_space(error):
                 raise
             self.bytes_since_snapshot += bytes_since
-            # Each try writes as much as fits: on a large store not every second.
+            # Each attempt fills the remaining space, which is costly for a large store, so back off.
             self.last_error, self._retry_at = str(error), self._clock.now() + self._delay_s
             self._delay_s = min(2 * self._delay_s, RETRY_S_MAX)
             self._reserves.on_disk_full(error)
@@ -217,11 +220,13 @@ class Compaction:
         self.last_error, self._delay_s = None, RETRY_S
         if self._retained_bytes or self._snapshot_in_use() is not None:
             self._retained_bytes += bytes_since + ENTRY_OVERHEAD_BYTES * (index - self.snapshot_index)
-        if index > self.snapshot_index:  # else a newer snapshot from the leader was installed meanwhile
+        if index > self.snapshot_index:  # unless the leader sent a newer snapshot during the write
             self.snapshot_index = index
+            # The order matters (invariant 1). Compacting before the snapshot is durable would let a crash
+            # lose both copies, and compaction may discard the latest membership entry.
             self._membership_log.on_snapshot_written(index)
             self.compact_log()
-            if not self._can_retain_log:  # nothing is held now: begin anew
+            if not self._can_retain_log:  # the retained log was just dropped
                 self._retained_bytes = 0
         self.snapshots_written += 1
         self.snapshot_total_s += self._clock.now() - started_at
@@ -229,18 +234,18 @@ class Compaction:
         await self.collect_garbage()
 
     async def _wait_for_apply(self) -> None:
-        """Wait for the entries that are known to be committed now (invariant 5)."""
+        """Wait until everything that is known to be committed now is applied (invariant 5)."""
         self._awaited_index = self._journal.commit_index
         if self._journal.applied_index < self._awaited_index:
             self._has_caught_up.clear()
             await self._has_caught_up.wait()
 
     async def collect_garbage(self) -> None:
-        """Remove the files of the journal that are not needed any more."""
+        """Delete the journal segments that are no longer needed."""
         await run_to_end(self._disk, self._journal.collect_garbage)
 
     def compact_log(self) -> None:
-        """Forget what the newest snapshot covers and no follower is likely to ask for."""
+        """Discard entries that the latest snapshot covers and that no follower is likely to need."""
         self._journal.compact_to(self._first_index_to_keep(self.snapshot_index))
 
     def _first_index_to_keep(self, snapshot_index: int) -> int:
@@ -255,20 +260,20 @@ class Compaction:
 
     @property
     def _can_retain_log(self) -> bool:
-        """Whether there is room to keep more of the log for followers that catch up."""
+        """Whether the log retained for lagging followers is within its limit, and the disk is not full."""
         latest = self._store.latest
         store_bytes = 0 if latest is None else latest.size_bytes
         held_bytes_max = max(RETAINED_LOG_FACTOR * self._config.snapshot_log_bytes, store_bytes)
         return self._retained_bytes <= held_bytes_max and self._reserves.has_room
 
     async def _release_retained_log(self) -> None:
-        """No follower needs the log that was held for it."""
+        """Discard the retained log once no follower needs it."""
         self._retained_bytes = 0
         self.compact_log()
         await self.collect_garbage()
 
     async def prepare_segment(self) -> None:
-        """Make the journal's next file before it is needed."""
+        """Create the journal's next segment file ahead of time."""
         self.is_preparing = True
         try:
             await run_to_end(self._disk, self._journal.prepare_segment)

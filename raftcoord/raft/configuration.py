@@ -1,11 +1,13 @@
-"""With whom a replica keeps its log: it goes by the members in that log, and takes part as soon as it may.
+"""Applies the cluster configuration in the log to this replica, and decides when it becomes active.
+
+A replica is *active* once it may vote, acknowledge appends and campaign.
 
 Invariants:
-  1. When the log names other members, every part goes by that at once: who counts, who gets the log, and with
-     whom to be connected.
-  2. A replica votes, acknowledges and campaigns only once its cluster has formed, and a majority knows this
-     start of it (`storage/boot_history.py`).
-  3. Whoever was removed is told so, but only once that is committed (`membership_log.py`, invariant 3).
+  1. A membership change takes effect everywhere as soon as it is in the log: in quorums, in replication, and
+     in the set of peer connections.
+  2. A replica becomes active only after bootstrap, and after a quorum has stored its current boot id
+     (`storage/boot_history.py`).
+  3. A removed replica is notified, but only once its removal is committed (`membership_log.py`, invariant 3).
 """
 
 from __future__ import annotations
@@ -28,12 +30,12 @@ from raftcoord.storage.snapshot.store import SnapshotMeta
 
 
 class Configuration:
-    """One replica's part in its cluster. `begin` is called once, before anything else.
+    """Keeps elections, replication and the transport in step with the membership. Call `start` first.
 
     Attributes:
-        contacts: where replicas may be found.
-        witnesses: let members store this start that are not connected.
-        handlers: for messages about members, by type.
+        address_book: the known addresses of replicas.
+        boot_id_relay: gets this replica's boot id to members that it has no connection to.
+        handlers: the handlers of membership messages, by message type.
     """
 
     def __init__(
@@ -53,7 +55,7 @@ class Configuration:
         self._membership_log = recovered.membership_log
         self.address_book, self._transport, self._outbox = address_book, transport, outbox
         self._elections, self._replication = elections, replication
-        self._notified_index = -1  # the newest membership whose removals were told
+        self._notified_index = -1  # log index of the last configuration whose removals were announced
         self.boot_id_relay = BootIdRelay(
             self._id, self._boot_history, self._membership_log, address_book, outbox.put, clock
         )
@@ -69,33 +71,38 @@ class Configuration:
         }
 
     def __repr__(self) -> str:
-        return f"<Configuration {self._elections.is_active} in {self._membership_log!r}>"
+        return f"<Configuration active={self._elections.is_active} {self._membership_log!r}>"
 
-    # Who the members are.
+    # Membership
 
     def start(self) -> None:
-        """Go by the members that the disk knows, and take part if that needs nobody else."""
+        """Apply the recovered configuration, and become active if that needs no other replica."""
         self.apply_configuration()
         self.notify_removed()
         self.maybe_activate()
 
     def tick(self) -> None:
-        """Do what new addresses, starts that others have stored, and commits allow."""
+        """React to new addresses, boot id confirmations and newly committed configurations."""
         if self.address_book.has_new_addresses:
             self.update_dial_targets()
         if not self._elections.is_active:
             self.maybe_activate()
+        # Wait for the commit (invariant 3). A replica that is told of its removal stops permanently, and a
+        # new leader could still truncate the entry and need that replica for its quorum.
         if self._notified_index < self._membership_log.index <= self._journal.commit_index:
             self._notified_index = self._membership_log.index
             self.notify_removed()
 
     def on_log_changed(self) -> None:
-        """The log has changed. It may say that others are members (invariant 1)."""
+        """Apply the configuration if an append or a truncation has changed it (invariant 1)."""
+        # Do not wait for the commit (thesis, 4.1). The leader starts the next change as soon as it has
+        # committed the previous change, which we may learn late. We would then be two changes behind, and our
+        # quorum might not overlap the leader's.
         if self._membership_log.refresh():
             self.apply_configuration()
 
     def apply_configuration(self) -> None:
-        """Have every part go by the members that are in force now."""
+        """Reconfigure elections, replication and peer connections for the latest configuration."""
         self._membership_log.publish_latest()
         membership = self._membership_log.latest
         voters = [voter for voter in membership.voters if voter != self._id]
@@ -104,30 +111,30 @@ class Configuration:
         self._elections.set_voters(membership.voters)
         self._replication.set_members(voters=voters, learners=learners)
         self.update_dial_targets()
-        # If this log is still empty, it has the founders only, who may all have gone.
+        # A joiner with an empty log knows only the initial members, which may all have been replaced.
         known = self.address_book.member_addresses(membership)
         for newcomer in sorted(self._replication.connected - {*others}) if known else ():
-            # It may know replicas only that have gone meanwhile, and would wait for them for ever.
+            # Without current addresses it could wait indefinitely for replicas that no longer exist.
             self._outbox.put(newcomer, {"type": m.ADDRESSES, "addresses": known})
 
     def on_snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """A snapshot from the leader has replaced the log, and with it the members."""
+        """Switch to the configuration in a snapshot that has replaced the log."""
         self._membership_log.on_snapshot_installed(meta.index, meta.members)
         self.apply_configuration()
         self.notify_removed()
 
     def notify_removed(self) -> None:
-        """Tell replicas that they were removed (invariant 3)."""
+        """Notify connected replicas whose removal is committed (invariant 3)."""
         self._membership_log.publish_committed()
         for former in self._membership_log.committed.removed:
             if former.id in self._replication.connected:
                 self._outbox.put(former.id, {"type": m.REMOVED})
 
     def other_voters(self, name: str | None) -> list[str]:
-        """Return the ids of the other voters, or that of the one with this name.
+        """Return the ids of the other voters, or only of those with the name or id `name`.
 
         Raises:
-            ValueError: there is no other voter with this name.
+            ValueError: no other voter has that name.
         """
         others = [
             member.id
@@ -135,33 +142,32 @@ class Configuration:
             if name in (None, member.name, member.id) and member.id in self._elections.other_voters
         ]
         if name is not None and not others:
-            raise ValueError(f"{name!r} is not another member with a vote")
+            raise ValueError(f"{name!r} is not one of the other voters")
         return others
 
-    # Where they are.
+    # Addresses
 
     def update_dial_targets(self) -> None:
-        """Be connected with all other members, at the addresses that are known now."""
+        """Give the transport the current set of peers and their known addresses."""
         self.address_book.has_new_addresses = False
         self._transport.set_peers(self.address_book.dial_targets(self._id, self._membership_log.latest))
 
     def on_peer_up(self, peer: str) -> None:
-        """A replica has connected: it may be the last one that was missing, or have moved.
+        """Handle a new connection, which may complete the bootstrap or reveal a new address.
 
-        If it was removed while it connected, our profile did not say so yet.
+        Removals are announced again, because the peer's may have been committed after our hello was sent.
         """
         contact = self.address_book.peer_contacts.get(peer)
         if contact is not None:
-            self._bootstrap.learn_identity(
-                peer, contact.identity, {}
-            )  # again: an older link may have ended since
+            # The handshake recorded this identity, but closing an older link may have dropped it since.
+            self._bootstrap.learn_identity(peer, contact.identity, {})
         self.update_dial_targets()
         self._broadcast_address(peer)
         self.notify_removed()
         self.maybe_activate()
 
     def _broadcast_address(self, peer: str) -> None:
-        """Tell others where a member is that has moved: they may have no leader to tell them."""
+        """If `peer` has moved, tell the other peers its new address. They may have no leader to do so."""
         member, contact = self._membership_log.latest.find(peer), self.address_book.peer_contacts.get(peer)
         if member is None or contact is None or member.peer_address in ("", contact.peer_address):
             return
@@ -169,7 +175,7 @@ class Configuration:
             self._outbox.put(other, {"type": m.ADDRESSES, "addresses": {peer: contact.peer_address}})
 
     def client_addresses(self, own: str) -> tuple[str, ...]:
-        """Return where members listen for clients."""
+        """Return the known client addresses of all members, using `own` for this replica."""
         addresses = {
             own
             if member.id == self._id
@@ -178,10 +184,10 @@ class Configuration:
         }
         return tuple(sorted(addresses - {""}))
 
-    # Taking part.
+    # Activation
 
     def maybe_activate(self) -> None:
-        """Take part from now on if this replica may (invariant 2)."""
+        """Become active if invariant 2 allows it. Otherwise keep announcing the boot id."""
         self._bootstrap.maybe_bootstrap()
         if self._elections.is_active or not self._bootstrap.is_bootstrapped:
             return
@@ -190,19 +196,23 @@ class Configuration:
         membership = self._membership_log.latest
         is_member = membership.find(self._id) is not None
         voters = membership.voters if is_member else [*self.address_book.dial_targets(self._id, membership)]
-        # This log may be old, and most of its voters replaced: then those count of whom a member tells.
-        # The same holds for a newcomer: it seeks learners, too, and these must not keep it out if down.
+        # Our log may be so old that most of its voters were replaced, so a quorum of the voters that a member
+        # reports counts too. So it does for a joiner, whose dial targets include learners, which must not
+        # block it by being down.
         is_new = not (is_member or self._boot_history.was_bootstrapped)
         reported_views = [
             view for view in self.address_book.voter_views.values() if self._id in view or (is_new and view)
         ]
+        # Rollback detection. Otherwise: r2 votes for r1 in term 5, is restored from an older disk image, and
+        # votes for r3 in term 5. Waiting for a quorum lets the peers that remember a later boot reject it
+        # first; `storage/boot_history.py` lists the cases that go undetected.
         if any(self._boot_history.can_activate(self._id, each) for each in (voters, *reported_views)):
             self._elections.activate()
         else:
             self.boot_id_relay.announce_boot_id(self._replication.connected)
 
     def _announce_bootstrap(self) -> None:
-        """The cluster has formed, or was found: tell all who are connected."""
+        """Adopt the initial members, and tell connected peers that the cluster is bootstrapped."""
         self._bootstrap.is_announced = True
         self._membership_log.set_initial_members(self._bootstrap.initial_members)
         self.apply_configuration()
@@ -218,14 +228,16 @@ class Configuration:
         self._admission.apply_policy(Condition.REMOVED)
 
     def _on_rolled_back(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
+        # The leader found acknowledged entries missing from our log. That is expected after a repair, and we
+        # ask for them again. In any other case the directory was rolled back, and the policy raises.
         damaged = Condition.CATCHING_UP.when(self._elections.was_repaired)
         self._admission.apply_policy(Condition.ROLLED_BACK | damaged, self.address_book.own_address)
         self._outbox.put(peer, {"type": m.LOG_REPAIRED})
 
-    # For people.
+    # Status reporting
 
     def peer_statuses(self, *, is_leader: bool) -> tuple[PeerStatus, ...]:
-        """Return what this replica knows of the other members."""
+        """Return the status of each other member, as seen from this replica."""
         return tuple(
             self._status_of(member, is_leader=is_leader)
             for member in self._membership_log.latest.members
@@ -246,7 +258,7 @@ class Configuration:
         )
 
     def waiting_for(self, *, has_leader: bool) -> list[str]:
-        """Say what a replica waits for that does not take part, or has lost the others."""
+        """Describe what an inactive or leaderless replica needs. Each text completes "waiting for ..."."""
         bootstrap = self._bootstrap
         if bootstrap.is_bootstrapped:
             if not self._elections.is_active:
@@ -257,11 +269,14 @@ class Configuration:
         if bootstrap.joins:
             return [f"a cluster to join: {self._disconnect_reason(ANY_PEER)}"]
         if wait_s := bootstrap.objection_remaining_s:
-            return [f"members of an older cluster; if none objects within {ceil(wait_s)} s, a new one begins"]
+            return [
+                f"members of an existing cluster; bootstrapping a new cluster in {ceil(wait_s)} s if "
+                "none objects"
+            ]
         missing = []
         for name in bootstrap.missing_members:
             addresses = ", ".join(self.address_book.addresses_of(name, name)) or "no address"
-            problem = self._transport.last_error(name) or "it has not connected yet"
+            problem = self._transport.last_error(name) or "not connected yet"
             missing.append(f"{name} ({addresses}): {problem}")
         return missing
 
@@ -269,17 +284,17 @@ class Configuration:
         return self._transport.last_error(peer) or "connecting"
 
     def _describe_unconfirmed(self) -> list[str]:
-        """Say which members have not accepted this start of the replica yet, and why."""
+        """List the members that have not confirmed this replica's boot id, with their connection errors."""
         accepted = (self._id, *self._boot_history.confirmed_by)
         peers = [member.id for member in self._membership_log.latest.members if member.id not in accepted]
         problems = [f"{peer}: {self._disconnect_reason(peer)}" for peer in peers]
-        return [f"a majority of the members to accept this folder; {'; '.join(problems)}"]
+        return [f"a quorum of members to accept this data directory; {'; '.join(problems)}"]
 
     def _describe_quorum_loss(self) -> list[str]:
-        """Say which voters are not connected, and why, if no majority of them is."""
+        """List the disconnected voters with their connection errors; empty if a quorum is connected."""
         membership, connected = self._membership_log.latest, {self._id, *self._replication.connected}
         if has_quorum(membership, connected):
             return []
         absent = [member for member in membership.members if member.id in {*membership.voters} - connected]
         problems = [f"{peer.name}: {self._disconnect_reason(peer.id)}" for peer in absent]
-        return [f"a majority of the voters; {'; '.join(problems)}"]
+        return [f"a quorum of voters; {'; '.join(problems)}"]

@@ -1,17 +1,18 @@
-"""Elections: who campaigns, who votes for whom, and whether the leader is alive.
+"""Leader election with pre-vote (Raft, 5.2; thesis, 9.6), and detection of a failed leader.
 
-The library (`pysyncobj_adapter.py`) counts votes, and trusts every message. So what it may see is decided here. It could
-start an election whenever its deadline passes. Here a pre-vote comes first (Ongaro, "Consensus: Bridging
-Theory and Practice", section 9.6), so that a replica that cannot win never raises the term. A broken
-connection to the leader starts an election at once, because a killed process closes its sockets.
+PySyncObj (`pysyncobj_adapter.py`) casts and counts votes, but trusts every message and would campaign
+whenever its deadline passes. This module filters its input and runs a pre-vote first, so a replica that
+cannot win never increments the term. Losing the connection to the leader starts a *fast election* without
+waiting for the timeout, because a killed process closes its sockets.
 
 Invariants:
-  1. An election starts only after a majority has answered, for this term, that it hears no leader and would
-     vote; or because the leader itself has asked for it (a transfer).
-  2. A replica that does not take part yet neither votes nor campaigns.
-  3. Only voters, by this replica's own log, are asked and counted, each once a term; only a voter campaigns.
-     Every replica answers whoever asks: the log of a candidate may be ahead, and say that it is a voter.
-  4. A replica that hears a leader gives no vote, unless that leader transfers its leadership.
+  1. An election starts only after a quorum has granted a pre-vote for that term (it hears no leader and would
+     vote), or when the leader requests it for a leadership transfer.
+  2. An inactive replica neither votes nor campaigns.
+  3. Only the voters in this replica's latest configuration are asked and counted, each once per term, and
+     only a voter campaigns. Every replica responds to any candidate, whose log may have a newer configuration
+     in which that replica is a voter.
+  4. A replica that hears from a leader grants no vote, except during a leadership transfer.
 """
 
 from __future__ import annotations
@@ -31,27 +32,27 @@ from raftcoord.storage.vote_floor import VoteFloor
 
 logger = logging.getLogger(__name__)
 
-# After the connection to the leader broke: the delay between members, and between attempts.
+# Fast elections: the stagger between consecutive voters, the retry delay, and how long fast timeouts apply.
 _RANK_DELAY_S: Final = 0.02
-_PREFERRED_ATTEMPTS: Final = 3  # attempts for which the first by name is preferred to others that campaign
+_PREFERRED_ATTEMPTS: Final = 3  # pre-vote attempts during which the lower id wins a tie
 _FAST_RETRY_S: Final = (0.015, 0.035)
 _FAST_PERIOD_S: Final = 2.0
-_LAG_GRACE_S: Final = 1.0  # entries are always on their way to a follower while clients write
+_LAG_GRACE_S: Final = 1.0  # under write load, a healthy follower always trails a little
 _NEVER: Final = float("-inf")
 
 
 class Elections:
-    """One replica's part in elections. Nobody is a voter before `set_voters`.
+    """The election state of one replica. There are no voters until `set_voters` is called.
 
     Args:
         name: this replica's id.
 
     Attributes:
-        takes_part: whether this replica votes, acknowledges and campaigns.
-        was_routine: whether the newest message of a leader has only said that it is still there.
-        was_damaged: when it was started: then it had a reason to lack what it acknowledged.
-        others: the voters except for this replica.
-        handlers: for the messages that elections need, by type.
+        is_active: whether this replica votes, acknowledges appends and campaigns.
+        was_routine: whether the leader's last message only renewed contact, and so needs no housekeeping.
+        was_repaired: whether the replica booted with a repaired log, which may lack acknowledged entries.
+        other_voters: the ids of all voters except this replica.
+        handlers: the handlers of election messages, by message type.
     """
 
     def __init__(
@@ -78,12 +79,11 @@ class Elections:
         self._forced_term = -1
         self._transfer_term = -1
         self._pre_vote_term = -1
-        self._attempts = 0  # for this term
+        self._attempts = 0  # pre-vote rounds for `_pre_vote_term`
         self._pre_votes: set[str] = set()
-        self._votes_received: tuple[int, set[str]] = (0, set())  # a term, and who has given its vote in it
-        self._rejected_pre_votes: dict[
-            str, m.Body
-        ] = {}  # the last pre-vote of each replica, while the leader was heard
+        self._votes_received: tuple[int, set[str]] = (0, set())  # a term, and who voted for us in it
+        # Each peer's last pre-vote request that arrived while the leader seemed alive.
+        self._rejected_pre_votes: dict[str, m.Body] = {}
         self._retry_at = _NEVER
         self.pre_votes_started = 0
         self.handlers: dict[str, m.Handler] = {
@@ -96,10 +96,10 @@ class Elections:
         }
 
     def __repr__(self) -> str:
-        return f"<Elections asked_term={self._pre_vote_term} granted={sorted(self._pre_votes)}>"
+        return f"<Elections pre_vote_term={self._pre_vote_term} pre_votes={sorted(self._pre_votes)}>"
 
     def set_voters(self, names: Collection[str]) -> None:
-        """Ask and count these from now on; what others agreed to is void."""
+        """Switch to a new set of voters, discarding any pre-votes collected from the old set."""
         if sorted(names) != self._voters:
             self._voters = sorted(names)
             self.other_voters = [other for other in self._voters if other != self._name]
@@ -108,34 +108,39 @@ class Elections:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica is a voter by its own log."""
+        """Whether this replica is a voter in its latest configuration."""
         return self._name in self._voters
 
     @property
     def _is_promotable(self) -> bool:
-        """Whether this replica may lead: a voter that lacks nothing which it promised to have."""
+        """Whether this replica may become leader: it is a voter, and its log reaches the vote floor."""
+        # A candidate votes for itself, so the floor binds it too. Otherwise: r1 and r2 commit entry 9, a
+        # repair cuts r2 back to 8, and r3, which also ends at 8, elects r2. Entry 9 is lost.
         return (
             self.is_voter
             and (self._journal.last_term, self._journal.last_index) >= self._vote_floor.last_entry
         )
 
-    # Liveness of the leader.
+    # Leader liveness
 
     def accept_leader(self, peer: str, term: int, *, committed: int) -> bool:
-        """Follow the sender of an append, unless it leads no more. Return whether this replica follows it.
+        """Follow the sender of an append or snapshot chunk. Return False if its message must be ignored.
 
         Args:
-            committed: how far the leader has committed its log at least.
+            committed: a lower bound on the leader's commit index.
         """
         now = self._clock.now()
         self.was_routine = now < self._routine_until and term == self._routine_term == self._core.term
-        if self.was_routine:  # a term has one leader
+        if self.was_routine:  # a term has at most one leader, so the sender needs no check
             self._core.postpone_election(now - self._leader_heard_at)
             self._leader_heard_at = now
             return True
+        # A deposed leader must not overwrite its successor's entries, or count us towards a commit or a read.
+        # The reply carries our term, which makes it step down (Raft, 5.1).
         if term < self._core.term:
             self._outbox.put(peer, {"type": m.STALE_TERM})
             return False
+        # Two leaders in one term violate election safety (Raft, 5.2). Do not let their logs mix.
         if term == self._core.term and self._core.role is Role.LEADER:
             logger.error("second_leader peer=%s term=%d", peer, term)
             return False
@@ -145,11 +150,12 @@ class Elections:
         return True
 
     def record_leader_contact(self, *, committed: int) -> None:
-        """A valid message of the present leader has arrived, which says that entries are `committed`."""
+        """Record a valid message from the current leader, whose commit index is at least `committed`."""
         now = self._clock.now()
         if not self.leader_is_alive():
             self._contact_resumed_at = now
-        # For an election timeout, what comes may have been on its way since before a connection was cut.
+        # For one election timeout after contact resumes, messages may predate the outage, so their commit
+        # indexes do not show that we have caught up.
         is_steady = (
             self._due_index <= self._journal.applied_index
             and now - self._contact_resumed_at >= self._timeout_s
@@ -159,31 +165,36 @@ class Elections:
             self._leader_commit_index, self._leader_commit_at = committed, now
             self._routine_until = _NEVER
         elif self._transfer_term != self._core.term:
-            # Until then, no timeout can pass, and no message of this leader changes anything above.
+            # Until then no timeout can expire and the state above cannot change, so `accept_leader` may take
+            # its fast path.
             self._routine_until = min(self._leader_commit_at + _LAG_GRACE_S, now + self._timeout_s / 2)
         self._leader_heard_at = now
         self._core.fast_election_until = _NEVER
-        self._pre_vote_term = -1  # what others agreed to while the leader was silent is void
+        # The leader is back. Pre-votes granted during its silence must not be used to depose it.
+        self._pre_vote_term = -1
         if self._transfer_term != self._core.term:
             self._core.clear_transfer()
 
     def leader_is_alive(self) -> bool:
-        """Whether this replica leads, or heard its leader within the election timeout."""
+        """Whether this replica is the leader, or has heard from the leader within the election timeout."""
         if self._core.role is Role.LEADER:
             return True
         return self._core.leader is not None and self._clock.now() - self._leader_heard_at < self._timeout_s
 
     @property
     def lag_entries(self) -> int:
-        """How many entries this replica lacks.
+        """The replication lag: how many committed entries this replica has not applied.
 
-        While it keeps up with its leader, it may lack what was committed within the last second.
+        While the replica keeps up with its leader, entries committed within the last second do not count.
         """
         return max(0, self._due_index - self._journal.applied_index)
 
     @property
     def staleness_s(self) -> float | None:
-        """How old the applied state is at most, about; None: it lacks more than what came last."""
+        """An approximate upper bound on the age of the applied state.
+
+        None if the replica lags or has never heard from a leader.
+        """
         if self._core.role is Role.LEADER:
             return 0.0
         if self._leader_commit_at == _NEVER or self.lag_entries:
@@ -192,10 +203,11 @@ class Elections:
         return self._clock.now() - self._leader_commit_at + (0.0 if is_whole else _LAG_GRACE_S)
 
     def on_leader_disconnected(self, leader: str) -> None:
-        """The connection to the leader broke: do not wait for the election timeout.
+        """Start a fast election because the connection to the leader was lost.
 
-        The members campaign in the order of their names, so that the first one usually wins before the next
-        one tries. If its connection broke a moment earlier, it has asked already, and need not ask again.
+        Voters campaign in id order, so the first usually wins before the second starts. A peer that noticed
+        the disconnect before us has had its pre-vote rejected. We answer that request again, so the peer need
+        not retry.
         """
         self._leader_heard_at = self._routine_until = _NEVER
         self._start_fast_election([other for other in self._voters if other != leader])
@@ -204,9 +216,10 @@ class Elections:
             self._reply_to_pre_vote(peer, body)
 
     def activate(self) -> None:
-        """Take part from now on: after a restart, or once all members have connected for the first time.
+        """Start voting and campaigning, after a restart or once bootstrap is complete.
 
-        This does not wait for the messages of a leader: if there is one, the others refuse the pre-vote.
+        The replica campaigns without waiting to hear from a leader. If there is one, the pre-vote fails
+        harmlessly.
         """
         self.is_active = True
         self._start_fast_election(self._voters)
@@ -219,10 +232,10 @@ class Elections:
         self._retry_at = _NEVER
         self._core.election_deadline = now + candidates.index(self._name) * _RANK_DELAY_S
 
-    # Campaigning.
+    # Campaigning
 
     def tick(self) -> None:
-        """Unless this replica leads, begin an election if it is due."""
+        """Start an election if this replica is not the leader and one is due."""
         core = self._core
         if (
             core.role is not Role.LEADER
@@ -232,15 +245,22 @@ class Elections:
             self._send(core.become_candidate())
 
     def may_campaign(self) -> bool:
-        """Decide, with the deadline expired, whether to start an election now (invariant 1)."""
+        """Return whether to start an election now that the deadline has passed (invariant 1).
+
+        If a quorum of pre-votes is still missing, request them when a retry is due.
+        """
         term = self._core.term + 1
         if not self.is_active or not self._is_promotable:
             return False
+        # A transfer skips the pre-vote, which would fail because the leader is alive (thesis, 3.10). The
+        # request holds only for its own term, or it could later depose a healthy leader.
         if self._core.transfer_requested and self._transfer_term == self._core.term:
             self._forced_term = term
             return True
         if not self.other_voters:
             return True
+        # Pre-vote (thesis, 9.6). Without it, a partitioned replica would increment its term at every timeout
+        # and depose a healthy leader when the partition heals.
         if self._pre_vote_term == term and 2 * len(self._pre_votes) > len(self._voters):
             self._pre_vote_term = -1
             logger.info("election_started term=%d pre_votes=%s", term, sorted(self._pre_votes))
@@ -268,12 +288,13 @@ class Elections:
             )
 
     def grants_pre_vote(self, peer: str, term: int, last: tuple[int, int]) -> bool:
-        """Decide whether `peer`, whose last entry is (term, index) `last`, may start an election."""
+        """Return whether to grant `peer` a pre-vote for `term`. `last` is its last entry's (term, index)."""
         own = max((self._journal.last_term, self._journal.last_index), self._vote_floor.last_entry)
+        # Apply the conditions of a real vote, but leave the hard state unchanged.
         if term <= self._core.term or self.leader_is_alive() or last < own:
             return False
-        # Two replicas that campaign at the same time would split the votes: the first by name continues. But
-        # perhaps it cannot win, because it does not reach a majority.
+        # Two simultaneous candidates with equal logs would split the vote, so the lower id goes first. It
+        # yields after a few attempts, because it may be unable to reach a quorum.
         return not (
             self._is_pre_candidate()
             and last == own
@@ -285,16 +306,16 @@ class Elections:
         return self._pre_vote_term == self._core.term + 1 and self._clock.now() < self._retry_at
 
     def next_event_at(self) -> float:
-        """Return when the election deadline, or the next attempt after it, is due."""
+        """Return the time of the election deadline, or of the next pre-vote retry."""
         if not self._is_promotable:
-            return self._clock.now() + self._timeout_s  # its deadline may have passed long ago
+            return self._clock.now() + self._timeout_s  # an expired deadline would make the timer spin
         deadline = self._core.election_deadline
         return max(deadline, self._retry_at) if self._pre_vote_term == self._core.term + 1 else deadline
 
-    # Messages.
+    # Message handlers
 
     def _send(self, votes: list[tuple[str, m.Body]]) -> None:
-        """Send votes, and requests for them; with these, whether the leader has asked for this election."""
+        """Queue votes and vote requests, flagging the requests that belong to a leadership transfer."""
         for peer, body in votes:
             if body["type"] == m.VOTE_REQUEST:
                 body = {**body, "transfer": body["term"] == self._forced_term}
@@ -313,18 +334,25 @@ class Elections:
         granted = self.grants_pre_vote(peer, body["term"], last)
         self._outbox.put(peer, {"type": m.PRE_VOTE_REPLY, "term": body["term"], "granted": granted})
         own, now = (self._journal.last_term, self._journal.last_index), self._clock.now()
-        if last < own and now < self._core.fast_election_until:  # it waits for one that cannot win
+        if last < own and now < self._core.fast_election_until:  # the peer cannot win: do not wait for it
             self._core.election_deadline = min(self._core.election_deadline, now)
 
     def _on_pre_vote_reply(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         term = self._core.term
         if envelope["term"] > term:
             self._core.observe_term(envelope["term"])
+        # A delayed grant for an earlier term says nothing about the current leader, and a learner's grant is
+        # no part of a quorum (invariants 1 and 3).
         elif body["granted"] and body["term"] == self._pre_vote_term == term + 1 and peer in self._voters:
             self._pre_votes.add(peer)
 
     def _on_vote_request(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
+        # After a repair our log may be shorter than what we acknowledged, so the election restriction (Raft,
+        # 5.4.1) must use its old end. Otherwise: r1 and r2 commit entry 9, r2 loses it, and r2 elects r3,
+        # which ends at 8.
         reaches_floor = (body["last_log_term"], body["last_log_index"]) >= self._vote_floor.last_entry
+        # Ignore candidates while a leader is alive, unless it is transferring leadership. A removed replica
+        # gets no heartbeats, and would otherwise depose the leader repeatedly (thesis, 4.2.3).
         if reaches_floor and (body["transfer"] or not self.leader_is_alive()):
             self._send(self._core.handle_vote_request(peer, body))
 
@@ -333,13 +361,14 @@ class Elections:
         if self._votes_received[0] != term:
             self._votes_received = (term, set())
         voted = self._votes_received[1]
-        # The core would count a repeated vote twice, and those of learners.
+        # PySyncObj counts every reply. With five voters, our own vote plus r2's vote delivered twice would
+        # elect us while r3, r4 and r5 elect another leader. So would a learner's vote.
         if body["term"] == term and peer not in voted and peer in self.other_voters:
             voted.add(peer)
             self._core.count_vote(peer, body)
 
     def _on_timeout_now(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        """The leader asks this replica to take over; that counts for its term only."""
+        """Handle TimeoutNow, the leader's request to campaign at once. It holds for this term only."""
         if self.is_voter:
             if peer == self._core.leader:
                 self._transfer_term, self._routine_until = self._core.term, _NEVER

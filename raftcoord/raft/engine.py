@@ -1,27 +1,27 @@
-"""The engine: one replica's part in consensus, one turn of work at a time (`Engine` in `interface.py`).
+"""The Raft engine: runs one replica's consensus loop, one turn at a time (`Engine` in `interface.py`).
 
-Messages, timers and finished background work only record what to do, and ask for a turn:
+Messages, timers and finished background tasks only record work and request a turn:
 
-    begin_turn  1. sync new entries of the journal, then send the answers;
-                2. one tick: as leader, commit; else begin an election if it is due. Apply. Sync a vote.
-    (the user)  handles what happened, and proposes new entries.
-    end_turn    3. as leader, send new entries to followers, and start a round of reads;
-                4. sync the own journal while the followers do so.
+    begin_turn  1. sync new entries and hard state, then send responses;
+                2. tick: commit (leader) or campaign if due; apply; sync a new vote.
+    (caller)    handles the `TurnEvents` and proposes entries.
+    end_turn    3. leader: send new entries and start a ReadIndex round;
+                4. sync the local journal while the followers sync theirs.
 
-Most turns are routine: commands came, or appends of the same leader, or answers to appends. They skip the
-*chores*: deadlines, reports, files, and the like in the user. Every other event asks for those, and so does
-the time, once in a heartbeat.
+Most turns are routine: they handle only commands, appends from the same leader, or append responses. They
+skip *housekeeping* (deadlines, reports, file maintenance, and the caller's equivalents), which runs after any
+other event and once per heartbeat interval.
 
 Invariants:
-  1. No answer, vote or request for votes is sent before the state behind it is synced. Only appends are: a
-     leader syncs while its followers do. That ends before the next tick, the first that counts its own copy.
-  2. Entries that the user proposes between the two halves of a turn are sent and synced by that turn.
-  3. After a failure no message is sent any more, and all open proposals end with an unknown outcome.
-  4. Before this replica takes part, only messages about members and reports are heard.
-  5. Any number of proposals may be open. Each is synced here by its own turn, so the leader's copy counts for
-     all of them. They are committed and returned in the order of the log, or lost together.
-  6. Open proposals hold up no read: it waits for what was committed when its round began. They hold up no
-     snapshot, which has what is applied. A transfer refuses new ones, and waits until its target has all.
+  1. No response, vote or vote request is sent before the state behind it is synced. Appends are exempt: the
+     leader syncs in parallel, and finishes before the next tick, the first to count its own copy.
+  2. Entries proposed between `begin_turn` and `end_turn` are sent and synced in that turn.
+  3. After a failure no message is sent, and every pending proposal ends with an unknown outcome.
+  4. An inactive replica handles only membership messages and reports.
+  5. Any number of proposals may be pending. Each is synced in its own turn, so the leader's copy counts for
+     all of them. They are committed and returned in log order, or lost together.
+  6. Pending proposals delay neither reads, which wait for the commit index at the start of their round, nor
+     snapshots, which cover applied state. A transfer refuses new proposals until its target has them all.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ from raftcoord.storage.errors import FatalError
 from raftcoord.storage.journal.memory_log import COMMAND
 from raftcoord.storage.snapshot.store import SnapshotMeta
 
-PEER_FILES: Final = PEER_PORT_FDS  # that connections with replicas can take
-_FRAME_OVERHEAD_BYTES: Final = 2 * 1024 * 1024  # an append has one large entry, or many within its own bound
+PEER_FILES: Final = PEER_PORT_FDS  # file descriptors that peer connections may use
+_FRAME_OVERHEAD_BYTES: Final = 2 * 1024 * 1024  # an append is one large entry or a bounded batch
 _ACCEPTED_WHILE_INACTIVE: Final = frozenset(
     {m.ADDRESSES, m.BOOTSTRAPPED, m.BOOT_IDS, m.BOOT_ID_STORED, m.REPORT}
 )
@@ -82,11 +82,11 @@ logger = logging.getLogger(__name__)
 
 
 class RaftEngine:
-    """The `Engine` of `interface.py`.
+    """The implementation of `Engine`, whose docstrings describe the public methods.
 
     Args:
-        has_applied: whether a replica that reports this has applied its log, and can lead at once. Without a
-            report, it is asked about an empty one.
+        has_applied: tells from a replica's report, which is empty if there is none, whether the replica has
+            applied its log and could lead at once.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class RaftEngine:
         self._housekeeping_at = float("-inf")
         self._failure: BaseException | None = None
         self._running = self._is_recovered = False
-        self._is_open = False  # also after a failure, until `stop`: files, their lock, timers
+        self._is_open = False  # files, lock and timers are held until `stop`, even after a failure
         self._stopping: asyncio.Future[None] | None = None
         self._sync_s = Histogram(LATENCY_S_BOUNDS)
         self._wake: Callable[[], None]
@@ -117,10 +117,9 @@ class RaftEngine:
     def __repr__(self) -> str:
         return f"<RaftEngine {self.config.name} running={self._running} failure={self._failure!r}>"
 
-    # Start and stop.
+    # Startup and shutdown
 
     async def start(self, wake: Callable[[], None]) -> None:
-        """See `Engine.start`."""
         self._wake = wake
         self._recovered = recovered = recover(self.config, self._runtime, self._state_machine)
         self._build_log()
@@ -130,7 +129,7 @@ class RaftEngine:
         self._is_recovered = self._running = self._is_open = True
         try:
             self._configuration.start()
-            self._compaction.compact_log()  # files are kept whole: more than needed was read from them
+            self._compaction.compact_log()  # recovery reads whole segments, so it loads too much
             self._background.spawn(self._compaction.collect_garbage())
             await self._check_split_brain()
             await self._transport.start()
@@ -141,12 +140,12 @@ class RaftEngine:
         self._wake()
 
     async def _check_split_brain(self) -> None:
-        """Raise FatalError if this replica would serve beside the cluster to which it belongs."""
+        """Split-brain protection: raise FatalError if this replica would serve beside its real cluster."""
         recovered, address_book = self._recovered, self._configuration.address_book
         handshake, network, own = self._transport.handshake, self._runtime.network, address_book.own_address
         if recovered.directory.owner.older:
             await probe_predecessor(recovered.directory, recovered.admission, own, handshake, self._runtime)
-        if recovered.vote_floor.durable_mark is None:  # else its log may end before the others came
+        if recovered.vote_floor.durable_mark is None:  # a repaired log may predate the other members
             await check_join_target(
                 self.config.join,
                 bootstrap=recovered.bootstrap,
@@ -158,7 +157,7 @@ class RaftEngine:
             )
 
     def _build_log(self) -> None:
-        """Build what elects, replicates, applies and stores."""
+        """Create the components for elections, replication, applying and storage."""
         config, runtime, recovered, machine = self.config, self._runtime, self._recovered, self._state_machine
         clock, journal, spawn = runtime.clock, recovered.journal, self._background.spawn
         self._journal = journal
@@ -203,7 +202,7 @@ class RaftEngine:
         self._applier = Applier(journal, machine, clock, self._compaction)
 
     def _build_members(self) -> None:
-        """Build what knows the other replicas, and what this one does while it leads them."""
+        """Create the transport, membership and leadership components."""
         config, runtime, recovered = self.config, self._runtime, self._recovered
         own = self._own_contact
         address_book = AddressBook(own.peer_address, config.peers, own.folder)
@@ -271,7 +270,7 @@ class RaftEngine:
         )
 
     def _build_handlers(self, address_book: AddressBook) -> None:
-        """Build what hands each message to the part that it is for."""
+        """Create the table that dispatches peer messages by type."""
         recovered = self._recovered
         self._follower_reads = FollowerReadRounds(
             core=self._core,
@@ -280,7 +279,7 @@ class RaftEngine:
             clock=self._clock,
             elections=self._elections,
             connected=self._replication.connected,
-            read_index_capable=address_book.relay_capable,  # these messages came in the same release
+            read_index_capable=address_book.relay_capable,  # both features came in the same release
             boot_id=recovered.boot_history.boot_id,
         )
         self._handlers: dict[str, m.Handler] = {
@@ -294,7 +293,6 @@ class RaftEngine:
         }
 
     async def stop(self) -> None:
-        """See `Engine.stop`."""
         if self._is_open:
             self._running = self._is_open = False
             self._end_leadership()
@@ -304,7 +302,7 @@ class RaftEngine:
             await asyncio.shield(self._stopping)
 
     async def _close(self) -> None:
-        """Close the files once no thread works with them any more, and then unlock the folder."""
+        """Wait for background disk work, close the files, and only then unlock the data directory."""
         await self._transport.stop()
         await self._background.stop()
         self._follower.abort_snapshot_receive()
@@ -330,15 +328,16 @@ class RaftEngine:
         self._running = False
         if isinstance(error, RestartRequired):
             logger.warning("begins_again text=%r", str(error))
-        elif not is_out_of_memory(error):  # else the process says so while it ends
+        elif not is_out_of_memory(error):  # the process reports that itself when it exits
             logger.critical("engine_failed name=%s error=%r", self.config.name, describe_error(error))
         self._transport.close_links(f"{self._recovered.directory.id} has failed")
+        # Queued votes and acknowledgements may rest on state that never reached the disk.
         self._outbox.waiting.clear()
         self._end_leadership()
         refused = [
             (token, False) for token, _ in self._events.follower_reads
         ] + self._follower_reads.reject_all()
-        # Instead of unreported results.
+        # Discard unreported results: their outcome is now unknown.
         self._events = TurnEvents(leadership_lost=True, follower_reads=refused, failure=error)
         self._wake()
         self._background.spawn(self._transport.stop())
@@ -347,22 +346,23 @@ class RaftEngine:
         if self._running:
             self._request_tick()
 
-    # The turn.
+    # Turns
 
     def _request_tick(self) -> None:
-        """Ask for a turn with a tick and chores, after a deadline, a change of peers, or a rare message."""
+        """Request a turn with a tick and housekeeping."""
         self._tick_requested = self._needs_housekeeping = True
         self._wake()
 
     def begin_turn(self) -> TurnEvents:
-        """See `Engine.begin_turn`."""
         self._turn_at = self._clock.now()
         if self._turn_at >= self._housekeeping_at:
             self._needs_housekeeping = True
         if self._running:
             try:
+                # Sync before sending (invariant 1). Otherwise we could vote, crash, forget the hard state and
+                # vote again in the same term, or acknowledge an entry that a crash then loses.
                 if self._journal.pending:
-                    if self._core.is_leader:  # since just now: this entry begins its term
+                    if self._core.is_leader:  # just elected: the pending entry is the term's no-op
                         self._send_appends()
                     self._sync()
                 if self._outbox.waiting:
@@ -389,6 +389,7 @@ class RaftEngine:
         if journal.applied_index < journal.commit_index:
             events.applied = self._applier.apply_slice()
             self._needs_housekeeping = self._needs_housekeeping or self._compaction.is_due
+        # A new candidate's term and vote must be durable before `end_turn` sends its vote requests.
         if journal.pending:
             self._sync()
         self._configuration.tick()
@@ -398,39 +399,36 @@ class RaftEngine:
             self._tick_requested = True
 
     def propose(self, parts: Sequence[bytes | memoryview], token: object) -> bool:
-        """See `Engine.propose`."""
         command = b"".join((COMMAND, *parts))
         if len(command) - len(COMMAND) > self.config.entry_bytes_max:
-            raise ValueError(f"entry of {len(command)} bytes is over {self.config.entry_bytes_max}")
-        # No new entries during a transfer: the target must get the whole log.
+            raise ValueError(
+                f"entry of {len(command)} bytes exceeds the limit of {self.config.entry_bytes_max} bytes"
+            )
+        # Refuse proposals during a transfer, so that the target can catch up (thesis, 3.10).
         if not self._leadership.ready_term or self._leadership.transfer is not None:
             return False
         try:
             index = self._journal.append(command)
-        except FatalError as error:  # it may need a new file
+        except FatalError as error:  # creating a segment file can fail
             self.fail(error)
             return False
         self._applier.proposed[index] = (self._core.term, token)
         return True
 
     def expect_read(self) -> None:
-        """See `Engine.expect_read`."""
         if not self._is_recovered or (self._leader_reads.has_room and self._follower_reads.has_room):
             self._wake()
 
     def read_barrier(self, token: object) -> bool:
-        """See `Engine.read_barrier`."""
         if not self.is_ready_leader:
             return False
         self._leader_reads.queued.append(token)
         return True
 
     def follower_read_barrier(self, token: object) -> bool:
-        """See `Engine.follower_read_barrier`."""
         return self._running and self._follower_reads.add(token)
 
     def end_turn(self) -> None:
-        """See `Engine.end_turn`."""
         if not self._running:
             return
         try:
@@ -450,6 +448,8 @@ class RaftEngine:
                     self._follower_reads.start_round()
             if self._outbox.waiting:
                 self._flush_outbox()
+            # Appends go out before this sync (thesis, 10.2.1). That is safe because no tick can count our
+            # copy towards a quorum until the sync has returned (invariant 1).
             if self._journal.pending:
                 self._sync()
             now = self._clock.now()
@@ -458,7 +458,7 @@ class RaftEngine:
                 if now >= self._housekeeping_at or self._compaction.is_due:
                     self._housekeeping_at = now + self.config.heartbeat_ms / 1000
                     self._maintain_files()
-                self._arm_timer()  # routine only puts deadlines off
+                self._arm_timer()  # routine turns only postpone deadlines
         except Exception as error:
             self.fail(error)
             return
@@ -466,18 +466,16 @@ class RaftEngine:
             self._wake()
 
     def _maintain_files(self) -> None:
-        """Begin the work on files that is due; once per heartbeat, and as soon as a snapshot is due."""
+        """Start due file maintenance. Runs once per heartbeat interval, and when a snapshot is due."""
         self._recovered.admission.set_cluster_version(self._state_machine.version)
-        if (
-            self._recovered.vote_floor.durable_mark is not None
-        ):  # the log may reach as far again as before a damage
+        if self._recovered.vote_floor.durable_mark is not None:
             self._recovered.vote_floor.clear_if_caught_up((self._journal.last_term, self._journal.last_index))
         self._compaction.start_due_work(may_write=not self._follower.is_installing)
         if not self._follower.is_installing:
             self._scrubber.start_due_work(refused_index=self._replication.take_refused_snapshot_index())
 
     def _send_appends(self) -> None:
-        """Send the followers what they lack, before the answers that wait for a sync."""
+        """Send appends ahead of the queued messages that must wait for the sync."""
         waiting, self._outbox.waiting = self._outbox.waiting, []
         self._replication.send()
         self._flush_outbox()
@@ -502,15 +500,13 @@ class RaftEngine:
             due = self._clock.now() + self.config.heartbeat_ms / 1000
         self._timer.arm(due)
 
-    # Other calls of the user.
+    # Queries and administrative calls
 
     @property
     def is_ready_leader(self) -> bool:
-        """See `Engine.is_ready_leader`."""
         return self._is_recovered and self._leadership.ready_term != 0
 
     def leader_hint(self) -> str | None:
-        """See `Engine.leader_hint`."""
         if not self._running:
             return None
         leader = self._core.leader
@@ -522,49 +518,40 @@ class RaftEngine:
 
     @property
     def expects_leader(self) -> bool:
-        """See `Engine.expects_leader`."""
         if not self._running or self.is_ready_leader:
             return False
         return self._core.role is not Role.FOLLOWER or self._clock.now() < self._core.fast_election_until
 
     def client_addresses(self) -> tuple[str, ...]:
-        """See `Engine.client_addresses`."""
         return self._configuration.client_addresses(self.config.client_address) if self._is_recovered else ()
 
     @property
     def has_leader_contact(self) -> bool:
-        """See `Engine.has_leader_contact`."""
         return self._running and self._elections.leader_is_alive()
 
     @property
     def is_behind(self) -> bool:
-        """See `Engine.is_behind`."""
         return self._running and not self._core.is_leader and self._elections.lag_entries > 0
 
     @property
     def staleness_s(self) -> float | None:
-        """See `Engine.staleness_s`."""
         return self._elections.staleness_s if self._running else None
 
     @property
     def has_room(self) -> bool:
-        """See `Engine.has_room`."""
         return not self._running or self._recovered.reserves.has_room
 
     def report(self, data: bytes) -> None:
-        """See `Engine.report`."""
-        if self._is_recovered:  # else there was no room to start, and nobody is connected
+        if self._is_recovered:  # a full disk can prevent recovery; there are no peers then
             self._reports.own, self._needs_housekeeping = data, True
             self._wake()
 
     def reports(self) -> Mapping[str, bytes]:
-        """See `Engine.reports`."""
         return self._reports.all_reports(self._recovered.directory.id)
 
     async def transfer_leadership(self, target: str | None = None) -> bool:
-        """See `Engine.transfer_leadership`."""
         if not self._running or not self._core.is_leader:
-            raise NotLeaderError("this replica does not lead")
+            raise NotLeaderError("this replica is not the leader")
         self._wake()
         try:
             return await self._leadership.transfer_to(target)
@@ -572,27 +559,24 @@ class RaftEngine:
             self._wake()
 
     async def snapshot(self) -> int:
-        """See `Engine.snapshot`."""
         if not self._running:
             raise FatalError("the engine is not running")
-        await asyncio.wait([self._compaction.start_snapshot()])  # does not cancel the task with the caller
+        # cancelling the caller leaves the task running
+        await asyncio.wait([self._compaction.start_snapshot()])
         if not self._running:
             raise FatalError(f"no snapshot was written: {self._failure or 'the engine has stopped'}")
         return self._compaction.written_index()
 
     async def change_members(self, change: MembershipChange) -> None:
-        """See `Engine.change_members`."""
         if not self.is_ready_leader:
-            raise NotLeaderError("this replica does not lead")
+            raise NotLeaderError("this replica is not the leader")
         self._wake()
         await self._leadership.member_changes.request(change)
 
     def open_snapshot(self) -> OpenSnapshot:
-        """See `Engine.open_snapshot`."""
         return self._recovered.store.open_reader()
 
     def status(self) -> EngineStatus:
-        """See `Engine.status`."""
         if not self._is_recovered:
             return EngineStatus(name=self.config.name)
         core, journal, recovered, elections = self._core, self._journal, self._recovered, self._elections
@@ -644,7 +628,6 @@ class RaftEngine:
         }
 
     def at_work(self) -> list[object]:
-        """See `Engine.at_work`."""
         transfer = self._leadership.transfer
         return [
             *self._background.tasks,
@@ -664,17 +647,15 @@ class RaftEngine:
             ),
         ]
 
-    # Called by the transport.
+    # Transport callbacks (`PeerListener`)
 
     def peer_up(self, peer: str, boot_id: str) -> None:
-        """A connection to a peer is up (`PeerListener`)."""
         self._replication.peer_up(peer, boot_id)
         self._leadership.member_changes.on_peer_up()
         self._configuration.on_peer_up(peer)
         self._request_tick()
 
     def peer_down(self, peer: str) -> None:
-        """The connection to a peer has ended (`PeerListener`)."""
         self._recovered.bootstrap.on_peer_down(peer)
         self._replication.peer_down(peer)
         self._reports.on_peer_down(peer)
@@ -689,13 +670,12 @@ class RaftEngine:
             self._request_tick()
 
     def peer_message(self, peer: str, envelope: m.Envelope) -> None:
-        """A well-formed message of a peer (`PeerListener`)."""
         if not self._running:
             return
         kind = envelope["body"]["type"]
         try:
             self._receive(peer, envelope)
-            if kind == m.APPEND:  # others do not change the log
+            if kind == m.APPEND:  # no other message can add or truncate a membership entry
                 self._configuration.on_log_changed()
         except Exception as error:
             self.fail(error)
@@ -709,25 +689,28 @@ class RaftEngine:
         self._wake()
 
     def _receive(self, peer: str, envelope: m.Envelope) -> None:
-        """Hand a message to the part that it is for (invariant 4).
+        """Dispatch a message to its handler.
 
         Raises:
-            FatalError: the message would make this replica truncate committed entries, or says that it was
-                removed or has an older copy of its folder.
+            FatalError: the message conflicts with committed entries, or says that this replica was removed or
+                rolled back.
         """
         body = envelope["body"]
         handle = self._handlers.get(body["type"])
+        # An inactive replica may be running on a rolled-back directory, and have forgotten a vote or an
+        # acknowledged entry. It must not be part of any quorum yet (invariant 4).
         if handle is not None and (self._elections.is_active or body["type"] in _ACCEPTED_WHILE_INACTIVE):
             handle(peer, envelope, body)
 
     def _on_read_index(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        """A follower asks up to where it must apply the log, before it answers reads."""
         self._leader_reads.on_read_index_request(
             peer, envelope["term"], body["number"], is_ready=self.is_ready_leader
         )
 
     def _is_redundant_ack(self, peer: str) -> bool:
-        """Whether nothing follows from this follower's answer, such as the second one to the same append."""
+        """Whether this follower's append response needs no turn, as when its entries are already
+        committed.
+        """
         return (
             self._replication.is_up_to_date(peer)
             and not (self._leader_reads.in_flight or self._outbox.waiting)
@@ -735,12 +718,13 @@ class RaftEngine:
             and self._leadership.member_changes.is_idle
         )
 
-    # Called by the parts.
+    # Component callbacks
 
     def _on_role_changed(self, old: Role, new: Role) -> None:
-        """The core's role changes, in the middle of a tick or of a message."""
+        """Reset role-specific state. The core calls this in the middle of a tick or a message."""
         logger.info("role_changed from=%s to=%s %r", old.value, new.value, self._core)
         self._needs_housekeeping = True
+        # Match indexes from an earlier term are void: another leader may have overwritten those entries.
         self._replication.reset()
         if new is Role.LEADER:
             self._follower.abort_snapshot_receive()
@@ -748,15 +732,15 @@ class RaftEngine:
             self._end_leadership()
 
     def _end_leadership(self) -> None:
-        """Leadership is lost: so are all open proposals and reads."""
+        """Abandon pending proposals and reads, and report the loss if the leader was ready."""
         if self._leadership.end():
             self._events.leadership_lost = True
 
     def _on_snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """A snapshot from the leader has replaced state machine and log."""
+        """Update the other components after a snapshot has replaced the state machine and the log."""
         self._compaction.on_snapshot_installed(meta.index)
         self._configuration.on_snapshot_installed(meta)
         self._events.restored = True
-        self._sync()  # from now on the old files of the log are not needed
+        self._sync()  # the log reset must be durable before the old segments are deleted
         self._background.spawn(self._compaction.collect_garbage())
         self._request_tick()

@@ -1,13 +1,13 @@
-"""The follower's side of replication: a leader's appends go into the log, and its snapshots replace that.
+"""The follower's side of log replication: AppendEntries (Raft, 5.3) and InstallSnapshot (Raft, 7).
 
-Invariants (`tests/unit/raft/test_follower.py` cites them):
-  1. Entries that match the leader's are never truncated, and nothing at or below the commit index ever is.
-  2. A positive answer to an append covers exactly the entries that were compared with that append.
+Invariants (cited by `tests/unit/raft/test_follower.py`):
+  1. Entries that match the leader's are never truncated, nor is any entry at or below the commit index.
+  2. A successful response covers exactly the entries that were checked against that append.
   3. The commit index never passes the last entry that was verified to match the leader's log.
-  4. A snapshot never replaces newer state: it must end above the commit index, with an entry that the log
-     does not have.
-  5. The old snapshot stays valid until the new one is verified and durable; the log is reset only then.
-  6. During an install no entry is added to the log.
+  4. A snapshot never replaces newer state: its last entry must be above the commit index and absent from the
+     log.
+  5. The old snapshot stays valid until the new one is verified and durable. Only then is the log reset.
+  6. No entry is appended while a snapshot is being installed.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ logger = logging.getLogger(__name__)
 
 
 class Follower:
-    """What one replica does with the messages of its leader.
+    """Handles the leader's appends and snapshot chunks.
 
     Args:
-        spawn: runs a coroutine as a task of the engine; an exception in it stops the engine.
-        installed: called when state machine and log are at a new snapshot.
+        spawn: runs a coroutine as an engine task, in which an exception stops the engine.
+        on_installed: called after a snapshot has replaced the state machine and the log.
 
     Attributes:
-        is_installing: a snapshot has arrived, and replaces state and log.
-        handlers: for the messages of a leader, by type.
+        is_installing: whether a fully received snapshot is being installed.
+        handlers: the handlers of the leader's messages, by message type.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class Follower:
         self._state_machine, self._outbox = state_machine, outbox
         self._spawn, self._on_installed = spawn, on_installed
         self._receiver: SnapshotReceiver | None = None
-        self._sender_name: str  # of the snapshot that is coming in
+        self._sender_name: str  # the peer that `_receiver` is receiving from
         self.is_installing = False
         self.handlers: dict[str, m.Handler] = {
             m.APPEND: self._on_append,
@@ -69,24 +69,26 @@ class Follower:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no snapshot is coming in, and no file is kept for one."""
+        """Whether no snapshot is being received or installed."""
         return not self.is_installing and self._receiver is None
 
     def _on_append(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         if not self._elections.accept_leader(peer, body["term"], committed=body["commit_index"]):
             return
+        # The install ends by resetting the log. An entry accepted now would count towards a commit on the
+        # leader and then be discarded here (invariant 6).
         if self.is_installing:
             reply = append_reply(self._journal.last_index + 1, success=False)
         else:
             reply = append_entries(self._journal, peer, body)
             if self._receiver is not None and reply["success"]:
-                self.abort_snapshot_receive()  # of an earlier leader, whose log was shorter
+                self.abort_snapshot_receive()  # it came from an earlier leader with a shorter log
         self._outbox.put(peer, reply, [body["term"], envelope["number"]])
 
-    # Snapshots.
+    # Snapshots
 
     def _on_snapshot_chunk(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        # The next append says how far the leader has committed really.
+        # Assume that the leader has committed more than the snapshot. Its next append has the real index.
         if not self._elections.accept_leader(peer, body["term"], committed=body["index"] + 1):
             return
         reply = self._receive_chunk(peer, body)
@@ -94,7 +96,7 @@ class Follower:
             self._outbox.put(peer, {"type": m.SNAPSHOT_REPLY, **reply}, [body["term"], envelope["number"]])
 
     def _receive_chunk(self, peer: str, body: m.Body) -> m.Body | None:
-        """Handle one chunk; return the answer, or None if that comes after the install."""
+        """Handle one chunk and return the response, or None if an install is in progress or starts now."""
         if self.is_installing:
             return None
         index, term = body["index"], body["index_term"]
@@ -113,11 +115,14 @@ class Follower:
         return None
 
     def _next_index_if_redundant(self, index: int, term: int) -> int:
+        """Return the index at which replication can resume without this snapshot, or 0 if it is needed."""
         journal = self._journal
+        # A delayed snapshot must not roll back entries that were committed since (invariant 4).
         if index <= journal.commit_index:
             return journal.commit_index + 1
         if journal.first_index <= index <= journal.last_index and journal.term_at(index) == term:
-            # The same entry means the same log up to there, all of it committed: keep the log and go on.
+            # By log matching, our log equals the leader's up to this entry, which is committed. Keep the log:
+            # the entries after it may be acknowledged, and a reset would lose them (Raft, 7).
             journal.commit_index = index
             return index + 1
         return 0
@@ -131,13 +136,14 @@ class Follower:
                 index=body["index"], term=body["index_term"], size_bytes=body["size_bytes"]
             )
             logger.info("snapshot_receiving peer=%s index=%d", peer, body["index"])
+        # Never splice chunks of different senders or snapshots. Offset 0 makes the leader start over.
         if receiver is None or self._sender_name != peer:
             return None
         same = (receiver.index, receiver.term) == (body["index"], body["index_term"])
         return receiver if same else None
 
     def abort_snapshot_receive(self) -> None:
-        """Give up the snapshot that is coming in, if there is one."""
+        """Discard the partially received snapshot, if any."""
         if self._receiver is not None:
             self._receiver.discard()
             self._receiver = None
@@ -148,16 +154,20 @@ class Follower:
         except SnapshotDamaged as error:
             logger.warning("snapshot_refused peer=%s error=%s", peer, error)
             self.is_installing = False
-            # A leader of release 0.1.0 closes the connection for this, and begins again as it would anyway.
+            # A 0.1.0 leader does not know this message. It disconnects and resends, as it would anyway.
             self._outbox.put(peer, {"type": m.SNAPSHOT_REFUSED, "index": receiver.index})
             return
         try:
+            # An election may have been won during the await. A leader never discards entries, and a snapshot
+            # never replaces newer committed state (invariant 4).
             if self._core.role is Role.LEADER or self._journal.commit_index >= meta.index:
-                return  # the store keeps it, and the newer log goes on
+                return  # the store keeps the snapshot, and the newer log stays
             with closing(self._store.read()) as chunks:
                 self._state_machine.restore(chunks)
         except ValueError as error:
-            raise FatalError(f"the snapshot of {peer} at index {meta.index} is unusable: {error}") from error
+            raise FatalError(
+                f"cannot restore the snapshot from {peer} at index {meta.index}: {error}"
+            ) from error
         finally:
             self.is_installing = False
         self._journal.reset_to(meta.index, meta.term)
@@ -166,38 +176,46 @@ class Follower:
 
 
 def append_entries(journal: Journal, leader: str, body: m.Body) -> m.Body:
-    """Add the entries that the log lacks, commit what the leader has committed, and return the answer.
+    """Handle AppendEntries: store missing entries, advance the commit index, and return the response.
 
     Raises:
-        FatalError: the leader asks to replace committed entries.
+        FatalError: the append conflicts with a committed entry.
     """
     log, commit = journal.entries, journal.commit_index
     first, last = log[0][1], log[-1][1]
     previous, entries = body["prevLogIdx"], body["entries"]
+    # The consistency check (Raft, 5.3): accept entries only after one that matches the leader's log.
+    # Otherwise a deposed leader's entry could stay below them and be committed along with them.
     if previous > last:
         return append_reply(last + 1, success=False)
     if previous > commit and log[previous - first][2] != body["prevLogTerm"]:
-        return append_reply(commit + 1, success=False)  # all entries up to the commit index match
+        return append_reply(commit + 1, success=False)  # committed entries always match: resume there
     match, matched_count = previous, 0
     for _, index, term in entries:
         if index > commit and (index > last or log[index - first][2] != term):
             break
         match, matched_count = index, matched_count + 1
-    if matched_count < len(entries):  # else the log has all of them, and perhaps later ones, which stay
+    # Truncate only at a conflict (invariant 1). If we acknowledged entries 5 to 9 and then get a resent
+    # append with only 5 and 6, cutting the log after 6 would lose entries that the leader has counted.
+    if matched_count < len(entries):
+        # Leader completeness (Raft, 5.4) rules this out unless a replica has lost durable state. Stop rather
+        # than overwrite an acknowledged write.
         if match < commit:
             raise FatalError(
-                f"leader {leader} asks to replace the committed entry {match + 1} (commit index {commit}): "
-                "this replica's log and that of its leader have diverged"
+                f"leader {leader} tried to overwrite committed entry {match + 1} (commit index "
+                f"{commit}): this replica's log and the leader's log have diverged"
             )
         if match < last:
             journal.truncate(match + 1 - first)
         for entry in entries[matched_count:]:
             journal.add(*entry)
         match = entries[-1][1]
+    # Commit and acknowledge only up to `match` (invariants 2 and 3). If our entry 8 is from a deposed leader,
+    # a heartbeat that matches at 7 and carries commit index 8 must not commit it.
     journal.commit_index = max(commit, min(body["commit_index"], match))
     return append_reply(match + 1, success=True)
 
 
 def append_reply(next_index: int, *, success: bool) -> m.Body:
-    """Return the answer that names the entry to continue with."""
+    """Build an append response that tells the leader to continue at `next_index`."""
     return {"type": m.APPEND_REPLY, "next_node_idx": next_index, "reset": not success, "success": success}

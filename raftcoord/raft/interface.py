@@ -1,20 +1,21 @@
-"""The interface of consensus for the rest of the system, which does not know the library behind it.
+"""The consensus interface that the rest of the server uses. It hides the Raft library behind it.
 
-The user of an engine drives it, turn by turn (`turns.py` does that for a replica):
+The caller drives an engine turn by turn, like the `Ready` loop of etcd/raft (see `turns.py`):
 
-    happened = engine.begin_turn()     results, reads, leadership: handle them, and answer clients
-    engine.propose(parts, token)       add an entry to the log; `read_barrier(token)` requests a read, and
-                                       `follower_read_barrier(token)` one of a replica that does not lead
-    engine.end_turn()                  send and sync the new entries
+    events = engine.begin_turn()    results, confirmed reads and leadership changes
+    engine.propose(parts, token)    append an entry; or request a linearizable read with
+                                    `read_barrier(token)` or `follower_read_barrier(token)`
+    engine.end_turn()               send and sync the new entries
+
+A *token* is any object of the caller's. It comes back in the events to identify the request.
 
 Invariants:
-  1. `StateMachine.apply_entry` is called once for each entry, in the order of the log, on every replica.
-  2. An accepted proposal ends once. Either it is committed and applied here, and `TurnEvents.applied` has its
-     token. Or `TurnEvents.leadership_lost` is set, and this replica will not learn the outcome.
-  3. A read barrier is passed only if this replica was leader at some moment after the call, has applied an
-     entry of its own term, and has applied everything that was committed at the moment of the call.
-  4. A read at a follower is confirmed only if this replica has applied everything that was acknowledged
-     before the call.
+  1. Every replica calls `StateMachine.apply_entry` once per entry, in log order.
+  2. An accepted proposal ends exactly once. Either it is committed and applied here, and its token is in
+     `TurnEvents.applied`; or `TurnEvents.leadership_lost` is set, and its outcome stays unknown.
+  3. A read barrier passes only if this replica was the leader at some moment after the call, has applied an
+     entry of its own term, and has applied everything that was committed at the time of the call.
+  4. A follower read is confirmed only if this replica has applied every write acknowledged before the call.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from raftcoord.storage.errors import ConsensusError
 
 
 class Role(Enum):
-    """The role of a replica in the present term."""
+    """A replica's Raft role in the current term."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -40,47 +41,50 @@ class Role(Enum):
 
 
 class NotLeaderError(ConsensusError):
-    """This replica is not a ready leader."""
+    """This replica is not the leader, or is not ready to serve yet."""
 
 
 class StateMachine(Protocol):
-    """The replicated state. Deterministic and total: an exception stops the replica."""
+    """The replicated state machine. It must be deterministic and total: an exception stops the replica."""
 
     @property
     def version(self) -> int:
-        """The cluster's version, as far as the log is applied: it decides what new files look like."""
+        """The cluster version as of the applied index. It selects the format of new files."""
 
     def apply_entry(self, payload: bytes | memoryview) -> Any:
-        """Apply one committed entry; `TurnEvents.applied` has the return value."""
+        """Apply one committed entry. The result is delivered in `TurnEvents.applied`."""
 
     def begin_snapshot(self) -> Iterator[bytes]:
-        """Freeze the state as of now; return its bytes in slices, each cheap to produce.
+        """Freeze the current state and return its serialization as slices that are each cheap to produce.
 
-        Entries may be applied between two slices; the bytes must not show them. Only one snapshot is
-        under way at a time; closing the iterator (`close()`) abandons it.
+        Entries applied between slices must not appear in the output. Only one snapshot is in progress at a
+        time. Calling `close()` on the iterator abandons it.
         """
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the whole state by a snapshot. Raises ValueError if that is damaged."""
+        """Replace the whole state with a snapshot. Raises ValueError if the snapshot is corrupt."""
 
     def clear(self) -> None:
-        """Forget the whole state, also one that was restored in part."""
+        """Discard all state, including a partially restored one."""
 
 
 class TurnEvents(msgspec.Struct):
-    """All events since the last turn. The user handles them in the order of the fields.
+    """The events since the last turn, like `Ready` in etcd/raft. Handle them in field order.
 
-    leadership_lost  This replica was a ready leader and is not any more, or it has stopped. If a proposal was
-                     not applied, its outcome is unknown: a later leader may or may not commit it. Reads fail.
-    restored         A snapshot from the leader has replaced the state machine.
-    applied          For each entry, in the order of the log: the return value of `apply_entry`, and the token
-                     if this replica proposed it in its present leadership, else None.
-    reads            The tokens of the read barriers that were passed.
-    follower_reads   The tokens of reads at a follower, each with whether the state may be read for it now. If
-                     not, only the leader can answer it.
-    ready_term       Not 0: this replica is leader in this term, and has applied an entry of it. It may serve.
-    failure          The engine has stopped with this error, and will not acknowledge anything any more.
-    has_chores       Look after what seldom changes. Set once in a heartbeat, and after any rare event.
+    Attributes:
+        leadership_lost: this replica is no longer a ready leader, or has stopped. Pending reads fail.
+            Unapplied proposals have an unknown outcome: a later leader may or may not commit them.
+        restored: a snapshot from the leader has replaced the state machine.
+        applied: a (result, token) pair per applied command, in log order. The token is None unless this
+            replica proposed the entry in its current leadership.
+        reads: the tokens of the read barriers that have passed.
+        follower_reads: a (token, confirmed) pair per finished follower read. Only the leader can serve a read
+            that was not confirmed.
+        ready_term: nonzero if this replica has just become ready: it is the leader in that term and has
+            applied an entry of it, so it may serve clients.
+        failure: the error that stopped the engine. Nothing more will be acknowledged.
+        needs_housekeeping: the caller should run its periodic checks. Set once per heartbeat interval, and
+            after any non-routine event.
     """
 
     leadership_lost: bool = False
@@ -94,12 +98,12 @@ class TurnEvents(msgspec.Struct):
 
 
 class EngineConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of one replica.
+    """The settings of one replica's engine.
 
-    `peers` maps names to peer addresses "host:port", this replica's included. It says who forms a new
-    cluster. Once the cluster has formed, the members are in its log, and these addresses are hints. A
-    replica that joins a cluster has the peer address of any member in `join` instead. The other members learn
-    `client_address`, so that each can name the leader to a client.
+    `peers` maps names to "host:port" peer addresses, and includes this replica. It lists the initial members
+    for bootstrap. After that the membership is in the log, and these addresses are only hints. A replica that
+    joins an existing cluster has any member's peer address in `join` instead. `client_address` is advertised
+    to the other members, so that they can redirect clients to the leader.
     """
 
     name: str
@@ -107,11 +111,11 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True):
     peers: Mapping[str, str]
     client_address: str
     secret: str = ""
-    secret_old: str | None = None  # accepted as well, while the secret is changed
+    secret_old: str | None = None  # also accepted during secret rotation
     tls: TlsFiles = NO_FILES
     join: tuple[str, ...] = ()
-    found: bool = False  # a cluster of this replica alone, without time for others to object
-    listen: str | None = None  # where to accept peers; the own entry in `peers` if None
+    found: bool = False  # bootstrap a single-replica cluster without the objection period
+    listen: str | None = None  # bind address of the peer port; defaults to this replica's entry in `peers`
     heartbeat_ms: int = 75
     election_timeout_ms: int = 400
     segment_bytes: int = 16 * 1024 * 1024
@@ -121,15 +125,18 @@ class EngineConfig(msgspec.Struct, frozen=True, kw_only=True):
     entry_bytes_max: int = 12 * 1024 * 1024
     snapshot_chunk_bytes: int = 256 * 1024
     scrub_every_s: float = 86_400
-    heal: bool = True  # go on with a damaged or lost disk, if the others can send what it lacks
-    heal_pause_s: float = 60.0  # before the same replica gets its place back again; then four times as long
+    heal: bool = True  # recover from a corrupt or lost disk if the other replicas have the data
+    heal_pause_s: float = 60.0  # delay before a replica's second automatic rejoin; quadruples each time
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
-    """A replica's knowledge of another one.
+    """Another member, as seen from this replica.
 
-    `id` is its name for the consensus: while a member is replaced, there are two with the same name.
-    `match_index` is None except on the leader; `problem` says why the last connection ended.
+    Attributes:
+        id: its unique Raft id. During a replacement, two members share a `name`.
+        match_index: the last entry known to be replicated on it; None except on the leader.
+        problem: why the last connection failed; None while connected.
+        standing: its suffrage.
     """
 
     name: str
@@ -143,15 +150,20 @@ class PeerStatus(msgspec.Struct, frozen=True):
 
 
 class EngineStatus(msgspec.Struct, frozen=True):
-    """A consistent view of one replica. Indexes count log entries. Before it has recovered, it has a `name`.
+    """A consistent view of one replica. Only `name` is set until recovery has finished.
 
-    `leader` is None if the replica has not heard from one within the election timeout. `behind` is how many
-    entries it lacks of those that its leader had committed a second ago. `standing` is None if the replica is
-    no member by its own log. `expected` are the names of replicas that may join. `missing` says, before this
-    replica takes part, what it waits for. `founded` are the names of those who began the cluster, if that was
-    while this process ran. `founders` are the identities of all who began it, by name. No other cluster has
-    the same ones, also if it was restored from a backup of this one. `sync_s` has the times that the syncs of
-    its log took. `disk_checked_ago_s` is None until all files were read again once.
+    Attributes:
+        leader: the leader's name; None if no leader was heard within the election timeout.
+        formed: whether this replica has completed bootstrap.
+        behind: replication lag: unapplied entries that the leader had committed a second ago.
+        standing: this replica's suffrage; None if it is not in its own latest configuration.
+        expected: the (name, peer address) of each replica that is approved to join.
+        missing: what an inactive or leaderless replica is waiting for, as text.
+        founded: the names of the initial members, if the cluster was bootstrapped while this process ran.
+        founders: the identities of the initial members, by name. They are unique to this cluster: even one
+            restored from its backup has different identities.
+        disk_checked_ago_s: the time since the last complete scrub; None before the first.
+        sync_s: the latency of journal syncs.
     """
 
     name: str
@@ -182,10 +194,10 @@ class EngineStatus(msgspec.Struct, frozen=True):
     sync_s: Histogram = msgspec.field(default_factory=lambda: Histogram(LATENCY_S_BOUNDS))
 
     def members(self, *, voters: bool = False) -> dict[str, str]:
-        """Return the names of all replicas that apply the log, or of the voters among them, by their ids.
+        """Map the ids of all members, or only of the voters, to display names.
 
-        While a member is replaced, two have the same name. Then their ids take its place: operators must see
-        which of them is meant.
+        Two members share a name during a replacement. They are then shown by id, so that operators can tell
+        them apart.
         """
         replicas = [(self.id, self.name, self.standing)]
         replicas += [(peer.id, peer.name, peer.standing) for peer in self.peers]
@@ -198,163 +210,167 @@ class EngineStatus(msgspec.Struct, frozen=True):
 
 
 class OpenSnapshot(Protocol):
-    """The file of a snapshot, open for reading."""
+    """A snapshot file, open for reading."""
 
     @property
     def index(self) -> int:
-        """The last entry that it covers."""
+        """The index of the last entry that the snapshot covers."""
 
     @property
     def term(self) -> int:
-        """The term of that entry."""
+        """The term of the entry at `index`."""
 
     @property
     def size_bytes(self) -> int: ...
 
     @property
     def path(self) -> str:
-        """Where the file is, until a newer snapshot replaces it."""
+        """The file's path, valid until a newer snapshot replaces it."""
 
     async def read_in_thread(self, offset: int, length: int) -> bytes:
-        """Return `length` bytes from `offset`; fewer only at the end.
+        """Read `length` bytes at `offset` in a worker thread; fewer only at the end of the file.
 
-        However this ends, nothing reads from the file any more. Raises FatalError.
+        The thread has finished with the file when this call ends, even if it is cancelled. Raises FatalError
+        if the read fails.
         """
 
     def close(self) -> None: ...
 
 
 class Engine(Protocol):
-    """One replica's part in the consensus.
+    """One replica's Raft node.
 
     Attributes:
-        busy_s: how long its turns have taken so far, with what its user did in them.
+        busy_s: the total time spent in turns, including the caller's work within them.
     """
 
     busy_s: float
 
     async def start(self, wake: Callable[[], None]) -> None:
-        """Recover from disk, then listen and connect.
+        """Recover from disk, then listen on the peer port and connect to the peers.
 
         Args:
-            wake: asks for a turn in a later iteration of the event loop. A call during a turn, before
-                `end_turn`, needs no other turn.
+            wake: schedules a turn in a later iteration of the event loop. A call during a turn, before
+                `end_turn`, needs no further turn.
 
         Raises:
-            FatalError: the data folder cannot be used; the message says why and what to do.
-            OSError: listening on the peer address failed.
+            FatalError: the data directory is unusable. The message says why and what to do.
+            OSError: the peer address cannot be bound.
         """
 
     async def stop(self) -> None:
-        """Stop at once. A leader should transfer its leadership before that.
+        """Stop immediately. A leader should transfer leadership first.
 
-        One more turn reports how everything has ended. This returns after the disk work that is under way:
-        then the data folder can be used again. If the caller is cancelled, the stop continues, and a second
-        call waits for it.
+        One last turn reports the final events. The call waits for disk work in flight, so the data directory
+        can be reopened afterwards. If the caller is cancelled, the shutdown continues, and a second call
+        waits for it.
         """
 
     def fail(self, error: BaseException) -> None:
-        """Stop permanently, as after a failure of its own. Must not be called within a turn."""
+        """Stop permanently, as on an internal failure. Must not be called during a turn."""
 
     def begin_turn(self) -> TurnEvents:
-        """Handle messages, apply committed entries, and return all events since the last turn."""
+        """Send pending responses, commit and apply entries, and return the events since the last turn."""
 
     def propose(self, parts: Sequence[bytes | memoryview], token: object) -> bool:
-        """Between the two halves of a turn: append one entry, whose payload these parts are together.
+        """Append one entry whose payload is the concatenation of `parts`. Call only during a turn.
 
-        `token` comes back with its result (invariant 2).
+        `token` is returned with the entry's result (invariant 2).
 
-        Returns False if this replica is not a ready leader, transfers its leadership, or fails.
-        The caller may try again in a later turn.
+        Returns False if this replica is not a ready leader, is transferring leadership, or has failed. The
+        caller may retry in a later turn.
         """
 
     def expect_read(self) -> None:
-        """A read waits for a turn: ask for one, unless the read must wait for a round that is under way."""
+        """Request a turn for a waiting read, unless the read must wait for a round in flight anyway."""
 
     def read_barrier(self, token: object) -> bool:
-        """Between the two halves of a turn: `token` comes back when a read is linearizable (invariant 3).
+        """Request a linearizable read on the leader (ReadIndex). Call only during a turn.
 
-        Returns False if this replica is not a ready leader.
+        `token` appears in `TurnEvents.reads` once the state may be read (invariant 3). Returns False if this
+        replica is not a ready leader.
         """
 
     def follower_read_barrier(self, token: object) -> bool:
-        """Between the two halves of a turn: `token` comes back when a read of this follower is linearizable.
+        """Request a linearizable read on a follower (invariant 4). Call only during a turn.
 
-        If that takes too long, or the leader is lost, it comes back as refused (`TurnEvents.follower_reads`).
-
-        Returns False if this replica leads, is behind, or has no leader that it can ask.
+        `token` appears in `TurnEvents.follower_reads`, as rejected if the request times out or the leader is
+        lost. Returns False if this replica is the leader, lags, or has no leader to ask.
         """
 
     def end_turn(self) -> None:
-        """Send and sync new entries, and arrange for the next turn."""
+        """Send and sync new entries, and schedule the next turn."""
 
     @property
     def is_ready_leader(self) -> bool:
-        """Whether this replica leads and has applied an entry of its own term."""
+        """Whether this replica is the leader and has applied an entry of its own term."""
 
     def leader_hint(self) -> str | None:
         """Return the client address of the leader, or None if it is unknown."""
 
     @property
     def expects_leader(self) -> bool:
-        """Whether an election goes on, and probably ends soon, perhaps with this replica as leader."""
+        """Whether an election is in progress and likely to end soon, possibly with this replica winning."""
 
     def client_addresses(self) -> tuple[str, ...]:
-        """Return the client addresses of all members, as far as they are known."""
+        """Return the known client addresses of all members."""
 
     @property
     def has_leader_contact(self) -> bool:
-        """Whether this replica leads, or heard its leader within the election timeout."""
+        """Whether this replica is the leader, or has heard from the leader within the election timeout."""
 
     @property
     def is_behind(self) -> bool:
-        """Whether this replica has not applied what its leader had committed a second ago."""
+        """Whether this replica has yet to apply entries that its leader had committed a second ago."""
 
     @property
     def staleness_s(self) -> float | None:
-        """How old the state of this replica is at most, about; None if it lacks an unknown part."""
+        """An approximate upper bound on the age of the applied state; None if there is no known bound."""
 
     @property
     def has_room(self) -> bool:
-        """Whether the disk of this replica has room for its next snapshot."""
+        """Whether the local disk has space for the next snapshot."""
 
     def report(self, data: bytes) -> None:
-        """Tell the present leader, and each later one, facts of this replica. The newest report counts."""
+        """Publish this replica's report to the current and all later leaders, replacing the previous one."""
 
     def reports(self) -> Mapping[str, bytes]:
-        """Return the newest report of this replica and, on the leader, of each connected one, by name."""
+        """Return the latest reports by replica id: this replica's and, on the leader, each connected
+        peer's.
+        """
 
     async def transfer_leadership(self, target: str | None = None) -> bool:
-        """Let `target`, or the most up-to-date follower, take over; return whether that succeeded in time.
+        """Transfer leadership to `target` or the most up-to-date voter. Return whether it succeeded in time.
 
         Raises:
             NotLeaderError: this replica is not the leader.
-            ValueError: `target` is not another member.
+            ValueError: `target` is not one of the other voters.
         """
 
     async def change_members(self, change: MembershipChange) -> None:
-        """As leader, change the members: return when that is committed. What follows from it needs no more
-        calls.
+        """Propose a membership change and wait until it is committed.
+
+        The leader carries out any later steps, such as promoting a joiner, automatically.
 
         Args:
-            change: makes the next value of the present one; see `membership.py`.
+            change: computes the next configuration from the current one; see `membership.py`.
 
         Raises:
-            NotLeaderError: this replica is not the leader, or lost the leadership; the change may take
+            NotLeaderError: this replica is not the leader, or lost leadership. The change may still take
                 effect.
-            RequestImpossible: the change would do harm, or cannot be made; nothing was changed.
+            RequestImpossible: the change is unsafe or invalid. Nothing was changed.
         """
 
     async def snapshot(self) -> int:
-        """Write a snapshot now and return its index. If one is being written, wait for that.
+        """Write a snapshot, or wait for the one in progress, and return its index.
 
         Raises:
-            FatalError: the engine is not running, or the snapshot failed, which stops it.
-            RequestImpossible: the disk has no room for it.
+            FatalError: the engine is not running, or the snapshot failed and stopped it.
+            RequestImpossible: there is not enough disk space.
         """
 
     def open_snapshot(self) -> OpenSnapshot:
-        """Open the newest snapshot's file, which stays readable when a newer one replaces it.
+        """Open the latest snapshot file. It stays readable even after a newer snapshot replaces it.
 
         Raises:
             FatalError: there is no snapshot, or the file cannot be opened.
@@ -363,4 +379,4 @@ class Engine(Protocol):
     def status(self) -> EngineStatus: ...
 
     def at_work(self) -> list[object]:
-        """Return the parts that are not at rest; none when all work is done."""
+        """Return the components and tasks that are busy; empty if the engine is quiescent."""

@@ -1,14 +1,14 @@
-"""What a replica does only while it leads: open proposals, reads, changes of the members, a transfer.
+"""Leader-only state: pending proposals, reads, membership changes and leadership transfer.
 
-`engine.py` runs the turns, and asks this module for the leader's part of them. `replication.py` sends the
-log, and `read_index.py` confirms reads.
+`engine.py` calls this module for the leader's part of each turn. `replication.py` sends the log, and
+`read_index.py` confirms reads.
 
 Invariants:
-  1. When a leadership ends, nothing of it remains: no proposal, read, request or transfer.
-  2. Clients are served only after an entry of the leader's own term is applied.
-  3. Leadership is transferred only to a follower that has applied the log, and until there is one, the leader
-     serves clients. A follower that was just started may hold the whole log, and need seconds to apply it. As
-     leader, it would let all clients wait for so long.
+  1. No proposal, read, membership request or transfer outlives the leadership in which it started.
+  2. The leader serves clients only after it has applied an entry of its own term. It is then *ready*.
+  3. Leadership is transferred only to a follower that has applied its log, and the leader keeps serving until
+     there is one. A freshly restarted follower may hold the whole log yet need seconds to apply it, which
+     would stall every client.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from raftcoord.storage.journal.journal import Journal
 logger = logging.getLogger(__name__)
 
 TRANSFER_TIMEOUT_S: Final = 2.0
-TRANSFEREE_WAIT_S: Final = 5.0  # with followers that apply their log
+TRANSFEREE_WAIT_S: Final = 5.0  # how long to wait for a follower to apply its log
 _POLL_INTERVAL_S: Final = 0.05
 
 
 class LeadershipTransfer:
-    """One attempt. It ends when leadership is lost, when the target disconnects, or after a timeout.
+    """One leadership transfer attempt (thesis, 3.10).
 
-    The leader waits until the target has the whole log, then asks it to take over. Meanwhile it adds no
-    entries, so the wait takes one round trip.
+    The leader sends TimeoutNow once the target has the whole log. It accepts no proposals meanwhile, so that
+    takes one round trip. The attempt ends when leadership is lost, the target disconnects, or it times out.
     """
 
     def __init__(self, target: str) -> None:
@@ -48,10 +48,10 @@ class LeadershipTransfer:
         self._done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     def __repr__(self) -> str:
-        return f"<LeadershipTransfer target={self.target} asked={self._timeout_now_sent}>"
+        return f"<LeadershipTransfer target={self.target} timeout_now_sent={self._timeout_now_sent}>"
 
     async def wait(self) -> bool:
-        """Return whether this replica has lost leadership in time."""
+        """Return whether this replica lost leadership within `TRANSFER_TIMEOUT_S`."""
         logger.info("transfer_started target=%s", self.target)
         try:
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):
@@ -61,28 +61,29 @@ class LeadershipTransfer:
             return False
 
     def maybe_send_timeout_now(self, replication: Replication, journal: Journal) -> None:
-        """Ask the target to take over as soon as it has the whole log."""
+        """Send TimeoutNow, once, as soon as the target has the whole log."""
+        # A target with a shorter log could lose the election after deposing us, leaving no leader.
         if not self._timeout_now_sent and replication.match_index(self.target) == journal.last_index:
             self._timeout_now_sent = True
             replication.send_timeout_now(self.target)
 
     def end(self, *, succeeded: bool) -> None:
-        """Leadership is lost, which is a success, or the target has disconnected."""
+        """Resolve the attempt, unless it is already resolved. Losing leadership counts as success."""
         if not self._done.done():
             self._done.set_result(succeeded)
 
 
 class Leadership:
-    """The leader's part in the turns of one replica, for one leadership after the other.
+    """The leader's work in each turn. One instance serves all of a replica's terms as leader.
 
     Args:
-        has_applied: whether a replica with this report has applied its log.
+        has_applied: tells from a replica's report whether it has applied its log.
 
     Attributes:
-        ready_term: the term of the leadership that was reported as ready; 0 if there is none.
-        changes: those of the members.
-        reads: those that wait for a round.
-        transfer: that of the present leadership to another replica, while it is under way.
+        ready_term: the term in which this replica is a ready leader, or 0.
+        member_changes: pending membership changes; at most one is uncommitted.
+        reads: ReadIndex requests that wait for a quorum to acknowledge a heartbeat.
+        transfer: the leadership transfer in progress, or None. Proposals are refused meanwhile.
     """
 
     def __init__(
@@ -101,7 +102,7 @@ class Leadership:
         self._configuration, self.member_changes, self._applier = configuration, member_changes, applier
         self._reports, self._has_applied = reports, has_applied
         self.ready_term = 0
-        self._ended_count = 0  # how many leaderships have
+        self._ended_count = 0  # lets a coroutine detect that leadership ended during an await
         self.reads = reads
         self.transfer: LeadershipTransfer | None = None
 
@@ -109,11 +110,13 @@ class Leadership:
         return f"<Leadership ready_term={self.ready_term} {self.reads!r} {self.transfer!r}>"
 
     def has_applied_own_term(self) -> bool:
-        """Whether this leader has applied the entry with which its term began."""
+        """Whether the leader has applied the no-op entry that starts its term."""
         return self._journal.term_at(self._journal.applied_index) == self._core.term
 
     def tick(self, events: TurnEvents) -> None:
-        """As leader, report that it may serve (invariant 2), and the reads that may be answered now."""
+        """Add to `events` that the leader became ready (invariant 2), and any confirmed reads."""
+        # A new leader holds every committed entry, but its commit index may lag its predecessor's. A read
+        # served before the no-op is applied could miss an acknowledged write (Raft, 8).
         if not self.ready_term and self.has_applied_own_term():
             self.ready_term = events.ready_term = self._core.term
             logger.info("leader_ready term=%d", self._core.term)
@@ -121,9 +124,9 @@ class Leadership:
             events.reads = self.reads.take_passed()
 
     def replicate(self) -> bool:
-        """As leader, send entries to the followers, and begin a round of reads.
+        """Advance a transfer or membership change, start a read round, and send appends.
 
-        Return whether the next tick should come at once.
+        Returns True if another tick is needed immediately.
         """
         journal, reads, member_changes, replication = (
             self._journal,
@@ -133,21 +136,24 @@ class Leadership:
         )
         if self.transfer is not None:
             self.transfer.maybe_send_timeout_now(replication, journal)
+        # No membership change before an entry of this term is committed (`member_changes.py`, invariant 2).
+        # Otherwise, with voters r1 to r4: r1 logs "add r5" and reaches only r5; r2 is elected and commits
+        # "remove r1" with r3; r1 is elected by r4 and r5 and overwrites that commit.
         elif self.ready_term and not member_changes.is_idle and member_changes.propose_next_change():
             self._configuration.on_log_changed()
         if reads.queued:
             reads.start_round()
         replication.send()
-        # Without a follower to wait for, the next tick commits.
+        # A sole voter gets no acknowledgement that would trigger the tick that commits.
         return replication.is_sole_voter and (
             bool(reads.in_flight) or journal.commit_index < journal.last_index
         )
 
     async def transfer_to(self, name: str | None) -> bool:
-        """Let a voter take over, or the most up-to-date one; return whether that succeeded in time.
+        """Transfer leadership to `name`, or to the most up-to-date voter. Return whether it succeeded.
 
         Raises:
-            ValueError: there is no other voter with this name.
+            ValueError: no other voter has that name.
         """
         candidates = self._configuration.other_voters(name)
         if not candidates:
@@ -160,14 +166,14 @@ class Leadership:
         try:
             return await transfer.wait()
         finally:
-            transfer.end(succeeded=False)  # for everyone who waits for the same one
+            transfer.end(succeeded=False)  # releases concurrent callers that share this attempt
             if self.transfer is transfer:
                 self.transfer = None
 
     async def _choose_transferee(self, candidates: Collection[str]) -> str | None:
-        """Return who of these can take over at once, as soon as there is one (invariant 3).
+        """Wait for a candidate that has applied its log, and return its id (invariant 3).
 
-        None: that takes too long, or this replica does not lead any more.
+        Returns None after `TRANSFEREE_WAIT_S`, or if leadership is lost meanwhile.
         """
         ended, reports = self._ended_count, self._reports.received
         for _ in range(round(TRANSFEREE_WAIT_S / _POLL_INTERVAL_S)):
@@ -181,8 +187,10 @@ class Leadership:
         return None
 
     def end(self) -> bool:
-        """Leadership is lost: so are all open proposals and reads. Return whether clients were served."""
+        """Drop all leader state (invariant 1). Return whether the leader had been ready."""
         self._applier.proposed.clear()
+        # A read left pending could be confirmed in a later term of ours, with a read index that misses the
+        # writes of the leader in between.
         self.reads.take_all()
         self.member_changes.end_leadership()
         if self.transfer is not None:

@@ -1,17 +1,18 @@
-"""The leader's side of changes of the members: what operators ask for, and what follows from it by itself.
+"""The leader's side of membership changes, one server at a time (thesis, 4.1).
 
-`membership.py` decides what comes next. This module knows when it may, and who answers.
+`membership.py` computes the next configuration, for operators' requests and for the automatic steps that
+follow them. This module decides when it is safe to propose, and tracks which members are responsive.
 
 Invariants:
-  1. One change at a time: the next one is logged only after the one before it is committed.
-  2. No change before the leader has committed an entry of its own term. Else two majorities without a common
-     member are possible (Ongaro's correction of 2015). The engine calls `proceed` on a ready leader only.
-  3. A leader never logs its own removal: it hands over first, and the next leader does it.
-  4. No change leaves fewer voters within reach than a majority. Only those count that have answered since it
-     is wanted.
-  5. Every request ends: with the change committed, with a reason, or with `NotLeaderError`.
-  6. A replica that loses its folder again and again waits longer each time for the same leader, and in the
-     end for an operator.
+  1. One change at a time: the next is appended only after the previous one is committed.
+  2. No change before the leader has committed an entry of its own term. Otherwise two disjoint quorums are
+     possible (Ongaro's 2015 correction). Only a ready leader calls `propose_next_change`.
+  3. A leader never appends its own removal. It transfers leadership, and the next leader removes it.
+  4. No change leaves the cluster without a reachable quorum. A voter counts as reachable only if it has
+     responded since the change became due.
+  5. Every request ends: committed, rejected with a reason, or with `NotLeaderError`.
+  6. If a replica loses its data directory repeatedly, the same leader delays each rejoin longer, and finally
+     leaves it to an operator.
 """
 
 from __future__ import annotations
@@ -48,14 +49,14 @@ from raftcoord.storage.journal.journal import Journal
 logger = logging.getLogger(__name__)
 
 REQUESTS_MAX: Final = 100
-DOWN_AFTER_TIMEOUTS: Final = 3  # a member is down that has been silent for so many election timeouts
-TRANSFER_PAUSE_S: Final = 5.0  # after one that failed: meanwhile clients are served
-REJOINS_PER_DAY_MAX: Final = 5  # times a day that a replica gets its place back by itself
+DOWN_AFTER_TIMEOUTS: Final = 3  # election timeouts of silence after which a member counts as down
+TRANSFER_PAUSE_S: Final = 5.0  # between transfer attempts, so that clients are served
+REJOINS_PER_DAY_MAX: Final = 5  # automatic rejoins per replica
 _DAY_S: Final = 86_400.0
 
 
 class _MembershipRequest(msgspec.Struct, frozen=True):
-    """A change that an operator waits for."""
+    """A membership change that an operator is waiting for."""
 
     change: MembershipChange
     done: asyncio.Future[None]
@@ -71,19 +72,20 @@ class _MembershipRequest(msgspec.Struct, frozen=True):
 
 
 class MemberChanges:
-    """The changes that one replica makes while it leads.
+    """Queues membership requests and proposes configuration changes while this replica is the leader.
 
     Args:
-        own_id, own: this replica, and what it says of itself.
+        own_id: this replica's id.
+        own: this replica's contact details.
         timeout_s: the election timeout.
-        version: returns that of the cluster.
-        may_heal: let a replica that has lost its folder take its place again without an order.
-        heal_pause_s: before it may do so for the second time; four times as long before each later one.
-        transfer: lets another voter lead; returns whether that succeeded.
-        spawn: runs a coroutine as a task of the engine.
+        version: returns the cluster version.
+        may_heal: whether a replica that lost its data directory may rejoin without an operator's request.
+        heal_pause_s: the delay before its second rejoin; quadrupled for each later one.
+        transfer: transfers leadership to another voter, and returns whether that succeeded.
+        spawn: runs a coroutine as an engine task.
 
     Attributes:
-        is_idle: whether `proceed` would do nothing now, and need not be called.
+        is_idle: whether `propose_next_change` has nothing to do and can be skipped.
     """
 
     def __init__(
@@ -108,61 +110,68 @@ class MemberChanges:
         self._address_book, self._clock, self._timeout_s = address_book, clock, timeout_s
         self._transfer, self._spawn = transfer, spawn
         self._version, self._may_heal, self._heal_pause_s = version, may_heal, heal_pause_s
-        self._rejoin_times: dict[str, list[float]] = {}  # by name; while this replica led
+        self._rejoin_times: dict[str, list[float]] = {}  # rejoins that this replica approved, by name
         self._requests: deque[_MembershipRequest] = deque()
-        self._uncommitted: list[tuple[int, _MembershipRequest]] = []  # with the index of their entry
-        self._catch_up_rounds: dict[str, tuple[int, float]] = {}  # how far a newcomer must get, since when
-        self._due_since: dict[Membership, float] = {}  # since when a step that follows by itself is due
+        self._uncommitted: list[tuple[int, _MembershipRequest]] = []  # (log index, request)
+        self._catch_up_rounds: dict[str, tuple[int, float]] = {}  # by joiner: (target index, start time)
+        self._due_since: dict[Membership, float] = {}  # when each automatic step became due
         self._transfer_at = 0.0
         self.is_idle, self._seen_version = False, 0
 
     def __repr__(self) -> str:
-        return f"<MemberChanges requests={len(self._requests)} logged={len(self._uncommitted)}>"
+        return f"<MemberChanges requests={len(self._requests)} uncommitted={len(self._uncommitted)}>"
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no change is asked for or under way."""
+        """Whether no request is queued or uncommitted."""
         return not (self._requests or self._uncommitted)
 
     async def request(self, change: MembershipChange) -> None:
-        """Return when a change is committed.
+        """Queue a membership change and wait until it is committed.
 
         Raises:
-            NotLeaderError: the leadership was lost; the change may still take effect.
-            RequestImpossible: it would do harm, or cannot be done; nothing was changed.
+            NotLeaderError: leadership was lost. The change may still take effect.
+            RequestImpossible: the change is unsafe or invalid. Nothing was changed.
         """
         if len(self._requests) >= REQUESTS_MAX:
-            raise RequestImpossible(f"{REQUESTS_MAX} changes of members wait already; try again later")
+            raise RequestImpossible(
+                f"too many pending membership changes (limit {REQUESTS_MAX}); try again later"
+            )
         request = _MembershipRequest(change, asyncio.get_running_loop().create_future(), self._clock.now())
         self._requests.append(request)
         self.is_idle = False
         await request.done
 
     def poll(self) -> None:
-        """See whether a replica has lost its folder, or a newer version lets the log say more."""
+        """Leave the idle state if a wiped peer was found or the cluster version has changed."""
         if self._address_book.has_wiped_peers or self._seen_version != self._version():
             self.is_idle = False
 
     def on_peer_up(self) -> None:
-        """A replica has connected: it may be expected, or be at another address than before."""
+        """Leave the idle state: the new peer may be an expected joiner, or may have moved."""
         self.is_idle = False
 
     def end_leadership(self) -> None:
-        """This replica does not lead any more; the next leader goes on with what is in the log."""
+        """Fail all pending requests. The next leader continues from the configuration in its log."""
         for request in [*self._requests, *(request for _, request in self._uncommitted)]:
-            request.end(NotLeaderError("this replica has lost the leadership"))
+            request.end(NotLeaderError("this replica lost leadership"))
         self._requests.clear()
         self._uncommitted.clear()
         self._catch_up_rounds.clear()
         self._due_since.clear()
         self.is_idle = False
 
-    # The next change.
+    # Proposing
 
     def propose_next_change(self) -> bool:
-        """As a ready leader, log the next change if its time has come. Return whether one was logged."""
+        """Append the next configuration if that is safe now, and return whether one was appended.
+
+        Only a ready leader may call this (invariant 2).
+        """
         while self._uncommitted and self._uncommitted[0][0] <= self._journal.commit_index:
             self._uncommitted.pop(0)[1].end()
+        # One change at a time (invariant 1; thesis, 4.1). If r1, r2 and r3 added r4 and r5 at once, r1, r4
+        # and r5 would be a quorum of the new configuration, and r2 and r3 of the old one.
         if self._membership_log.index > self._journal.commit_index:
             return False
         current, self._address_book.has_wiped_peers = self._membership_log.newest, False
@@ -180,6 +189,8 @@ class MemberChanges:
                 proposed = None
         if proposed is None:
             return False
+        # Invariant 3. `replication.py` always counts the leader towards a quorum, so a leader outside its own
+        # configuration could commit an entry that only a minority of the voters holds.
         if proposed.find(self._id) is None:
             self._start_leadership_transfer(request)
             return False
@@ -192,13 +203,17 @@ class MemberChanges:
         if request is None and len(proposed.expected) > len(current.expected):
             lost = proposed.expected[-1]
             self._rejoin_times.setdefault(lost.name, []).append(self._clock.now())
-            logger.warning("folder_lost member=%s text=%r", lost.replaces, "a new replica takes its place")
+            logger.warning("folder_lost member=%s text=%r", lost.replaces, "it will rejoin as a new member")
         return True
 
     def _next_requested_change(
         self, current: Membership, view: PeerView
     ) -> tuple[Membership | None, _MembershipRequest | None]:
-        """Return what the first request makes of the members; end those that are done or impossible."""
+        """Return the configuration that the oldest request produces, with that request.
+
+        Requests that are invalid or change nothing are completed and skipped. Returns (None, None) if the
+        queue is empty or the oldest request must wait.
+        """
         while self._requests:
             request = self._requests[0]
             try:
@@ -212,11 +227,13 @@ class MemberChanges:
                 self._requests.popleft().end(RequestImpossible(_address_in_use_reason(old)))
                 continue
             if old is not None and old.id in view.reachable:
-                return None, None  # it may just have failed
+                return None, None  # it may have just failed: wait for a response or a timeout
+            # A configuration takes effect when appended. Without a reachable quorum it could never commit,
+            # and no further change could undo it (invariant 4).
             quorum_loss = _quorum_loss_reason(current, proposed, responsive)
             deadline = request.requested_at + DOWN_AFTER_TIMEOUTS * self._timeout_s
             if quorum_loss and self._clock.now() < deadline:
-                return None, None  # this replica may lead since a moment only, and not have met all others
+                return None, None  # a new leader may not have heard from every voter yet
             if quorum_loss:
                 self._requests.popleft().end(RequestImpossible(quorum_loss))
                 continue
@@ -226,7 +243,7 @@ class MemberChanges:
         return None, None
 
     def _responsive_since(self, view: PeerView, since: float) -> set[str]:
-        """Return who has answered since a change is wanted: one may just have failed."""
+        """Return the reachable replicas that responded after `since`. The others may have just failed."""
         return {
             each
             for each in view.reachable
@@ -262,10 +279,11 @@ class MemberChanges:
         )
 
     def _as_logged(self, contact: Contact) -> Contact:
+        # Older releases reject a configuration with an unknown field, so wait for the cluster version.
         return contact if self._version() >= FOLDERS_SINCE else replace(contact, folder="")
 
     def _can_rejoin_now(self, name: str) -> bool:
-        """Whether a replica has not lost its folder too often (invariant 6)."""
+        """Whether healing is enabled and the backoff allows this replica another rejoin (invariant 6)."""
         now = self._clock.now()
         times = [at for at in self._rejoin_times.get(name, []) if now - at < _DAY_S]
         pause_s = self._heal_pause_s * 4 ** (len(times) - 1) if times else 0.0
@@ -274,9 +292,10 @@ class MemberChanges:
         )
 
     def _is_caught_up(self, peer: str) -> bool:
-        """Whether a newcomer took less than an election timeout for what the log had when it began.
+        """Whether a joiner finished its catch-up round within an election timeout (thesis, 4.2.1).
 
-        Each round is shorter than the one before it, if the newcomer is fast enough at all.
+        A round replicates what the log held at its start, so rounds get shorter if the joiner is fast enough.
+        Promoting it earlier could stall commits until it has caught up.
         """
         match, last, now = self._replication.match_index(peer), self._journal.last_index, self._clock.now()
         goal, started_at = self._catch_up_rounds.setdefault(peer, (last, now))
@@ -286,7 +305,7 @@ class MemberChanges:
         return now - started_at < self._timeout_s
 
     def _start_leadership_transfer(self, request: _MembershipRequest | None) -> None:
-        """The next change removes this replica: let another one lead, which will make it."""
+        """Transfer leadership, so that the next leader can remove this replica (invariant 3)."""
         if self._clock.now() >= self._transfer_at:
             self._transfer_at = self._clock.now() + TRANSFER_PAUSE_S
             self._spawn(self._transfer_leadership(request))
@@ -299,24 +318,25 @@ class MemberChanges:
         if not has_ended and request is not None and request in self._requests:
             self._requests.remove(request)
             request.end(
-                RequestImpossible("this replica leads, and no other voter could take over; try again later")
+                RequestImpossible("cannot remove the leader: no other voter could take over; try again later")
             )
 
 
 def _address_in_use_reason(old: Member) -> str:
-    """Return why an order is refused that no replica would ever follow: the address is in use."""
+    """Explain why a running member cannot be replaced at its own address."""
     return (
-        f"{old.name} runs at {old.peer_address}, and has its place there; "
-        "if a new replica is to take it, stop this one first"
+        f"{old.name} is still running at {old.peer_address}; stop it before replacing it at the same address"
     )
 
 
 def _quorum_loss_reason(current: Membership, proposed: Membership, responsive: Collection[str]) -> str:
-    """Return why a change of the voters would leave too few of them within reach; "" if it would not."""
+    """Explain why the proposed voters would have no reachable quorum; "" if they have one or are
+    unchanged.
+    """
     if proposed.voters == current.voters or has_quorum(proposed, responsive):
         return ""
     silent = ", ".join(voter for voter in proposed.voters if voter not in responsive)
     return (
-        f"after that, {len(proposed.voters)} voters would remain, and too few of them answer "
-        f"({silent} does not): the cluster would stop; start those replicas first, or remove them"
+        f"this change would lose quorum: {len(proposed.voters)} voters would remain, and too few are "
+        f"reachable (no response from {silent}); start or remove those replicas first"
     )

@@ -1,6 +1,7 @@
-"""The messages that a replica has to send. The engine sends them after it has synced what they say.
+"""The queue of outgoing Raft messages, held until the entries and hard state behind them are synced.
 
-Only appends may leave before that: a leader syncs its journal while its followers do so.
+Only appends may be sent before the sync: the leader writes to its disk in parallel with its followers
+(thesis, 10.2.1).
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ _NUMBERED: Final = (m.APPEND, m.SNAPSHOT_CHUNK)
 
 
 class Outbox:
-    """Messages in the order in which they leave.
+    """Outgoing messages, in send order.
 
     Attributes:
-        waiting: each with its receiver.
-        number: of the newest append or chunk of a snapshot.
+        waiting: the queued (peer, envelope) pairs.
+        number: the sequence number of the latest append or snapshot chunk.
     """
 
     def __init__(self, core: RaftCore) -> None:
-        self._core = core  # it knows the term of each message
+        self._core = core  # supplies the term of each envelope
         self.waiting: list[tuple[str, m.Envelope]] = []
         self.number = 0
 
@@ -31,14 +32,14 @@ class Outbox:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing waits to leave."""
+        """Whether no message is queued."""
         return not self.waiting
 
     def put(self, peer: str, body: m.Body, echo: list[int] | None = None) -> int:
-        """Add a message; return its number if it needs an answer, else the last number.
+        """Queue a message and return the latest sequence number. Appends and chunks take a new number.
 
         Args:
-            echo: term and number of the message that this one answers.
+            echo: the [term, number] of the request, if this message is a response.
         """
         if body["type"] in _NUMBERED:
             self.number += 1

@@ -1,37 +1,38 @@
-"""The whole border to PySyncObj, which elects: it has the role, the term, the vote and the leader.
+"""The adapter to PySyncObj, which runs elections and owns the role, the leader and the hard state.
 
-An election of r2, after r1 has crashed. `elections.py` decides when each of these may happen:
+The *hard state* is the current term and the vote, which must survive a crash (Raft, figure 2). The journal
+stores it. Here r2 is elected after r1 has crashed; `elections.py` decides when each step may happen:
 
-    r2  become_candidate()          term 8, votes for itself, asks the others for their votes
-    r3  vote(r2, request)           learns term 8, stores its vote, answers; or says nothing
-    r2  count_vote(r3, vote)        a majority: adds the first entry of its term, and leads
-    r3  follow(r2, 8)               at its first append
-    r1  learn_term(8)               comes back with term 7: a candidate or leader of that is none any more
+    r2  become_candidate()                enters term 8, votes for itself, requests votes
+    r3  handle_vote_request(r2, request)  enters term 8, stores its vote and responds; or stays silent
+    r2  count_vote(r3, vote)              has a quorum: becomes leader and appends a no-op
+    r3  become_follower(r2, 8)            on r2's first append
+    r1  observe_term(8)                   returns in term 7, and steps down
 
-What each method of the library does, and what we rely on:
+The library behaviour that we rely on:
 
-    _onTick                         if the deadline has passed, it begins an election, in this call. It is not
-                                    called on a leader, for which `replication.py` has the rules
-    __onMessageReceived             request_vote: gives one vote a term, to a log that is not shorter
-                                    response_vote: counts, whoever sends it, and however often
-                                    timeout_now: if the leader has sent it, the deadline has passed
-                                    append_entries without a place in the log: follows the sender
-    __onBecomeLeader                adds an entry of the new term to the log
-    __setCurrentTerm, __setState    store the term and the vote in the log; tell the role
+    _onTick                         starts an election, within the call, if the deadline has passed. Never
+                                    called on a leader, whose rules are in `replication.py`
+    __onMessageReceived             request_vote: grants one vote per term, to an up-to-date log
+                                    response_vote: counts every reply, from any sender, even duplicates
+                                    timeout_now: expires the deadline if the sender is the leader
+                                    append_entries without a log position: follows the sender
+    __onBecomeLeader                appends a no-op entry of the new term
+    __setCurrentTerm, __setState    write the hard state to the journal; report the role
 
-Next and match indexes, appends, commits and heartbeats are not the library's business (`replication.py`), and
-neither are sockets, snapshots, commands and changes of members.
+The library plays no part in log replication, commits and heartbeats (`replication.py`), nor in networking,
+snapshots, commands or membership changes.
 
-Private names of the library are used. That is safe only with the source that was tested, so a digest is
-compared at import. The library reads time through a module-level function. One process may run several
-replicas. So that function is replaced by one that reads the clock of the replica that runs on this thread.
+We use its private names, which is safe only with the tested source, so its digest is checked at import. The
+library reads the time through a module-level function. One process may run several replicas, so that function
+is replaced with one that reads the calling replica's clock.
 
 Invariants:
-  1. Only the tested source of the library runs, and no other file uses a name of it. (Messages between
-     replicas have some, because released replicas do.)
-  2. Every call of the library runs with the replica's own clock (`use_clock`).
-  3. The library counts exactly those who are voters by this replica's own log (`set_voters`).
-  4. The import of the library does not change the rest of the process.
+  1. Only the tested source of the library runs, and no other file uses its names. (Peer messages contain
+     some, for compatibility with released versions.)
+  2. Every library call runs with the calling replica's clock (`use_clock`).
+  3. The library counts exactly the voters of this replica's latest configuration (`set_voters`).
+  4. Importing the library has no effect on the rest of the process.
 """
 
 from __future__ import annotations
@@ -59,25 +60,25 @@ from raftcoord.runtime.rng import draw_timeout_s
 from raftcoord.storage.errors import ConsensusError
 from raftcoord.storage.journal.journal import Journal
 
-# Importing the library replaces these by versions that work on Windows only.
+# Importing the library replaces these with Windows-only versions. Undo that (invariant 4).
 socket.inet_ntop, socket.inet_pton = _socket.inet_ntop, _socket.inet_pton
 
 TESTED_VERSION: Final = "0.3.17"
 TESTED_DIGEST: Final = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
 _FAST_ELECTION_TIMEOUT_S: Final = (0.06, 0.12)
-Messages: TypeAlias = "list[tuple[str, dict[str, Any]]]"  # with their receivers
+Messages: TypeAlias = "list[tuple[str, dict[str, Any]]]"  # (recipient, body) pairs
 _ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
 
 
 class UntestedLibraryError(ConsensusError, ImportError):
-    """The installed PySyncObj is not the one that the engine was tested with."""
+    """The installed PySyncObj differs from the version that the engine was tested with."""
 
 
 def check_source(source: bytes) -> None:
-    """Refuse every source of the library except the tested one.
+    """Check that `source` is the tested source of the library.
 
     Raises:
-        UntestedLibraryError: the digest differs.
+        UntestedLibraryError: its SHA-256 digest differs.
     """
     digest = hashlib.sha256(source).hexdigest()
     if digest != TESTED_DIGEST:
@@ -104,17 +105,17 @@ syncobj.monotonicTime = _now
 
 
 def use_clock(clock: Clock) -> None:
-    """Make the library on this thread use `clock` from now on."""
+    """Make library calls on this thread read `clock` from now on."""
     _local.clock = clock
 
 
 class PeerNode(Node):  # type: ignore[misc]
-    """A member by name; the library often looks nodes up in sets and dicts.
+    """A library node, identified by replica id and optimized for set and dict lookups.
 
-    Its hash is the same in every process, so that the library's sets have the same order everywhere.
+    Its hash is the same in every process, so the library iterates over its sets in a deterministic order.
     """
 
-    id = property(attrgetter("_id"))  # read often, so without a function in between
+    id = property(attrgetter("_id"))  # hot path: avoids a Python-level call
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -128,7 +129,7 @@ class PeerNode(Node):  # type: ignore[misc]
 
 
 class _JournalAdapter:
-    """The log, with the names that the library has for it. It is not told what is committed."""
+    """Presents the journal under the library's method names. Commit index updates are ignored."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -162,7 +163,7 @@ class _JournalAdapter:
 
 @contextmanager
 def _log_for_construction(journal: Journal) -> Iterator[None]:
-    """Make a core that is constructed inside the block use this log instead of the library's own."""
+    """Make a core constructed inside this block use `journal` instead of the library's own."""
     syncobj.createJournal = lambda _file: _JournalAdapter(journal)
     try:
         yield
@@ -171,14 +172,14 @@ def _log_for_construction(journal: Journal) -> Iterator[None]:
 
 
 class _NullPoller:
-    """Replaces the library's socket poller, because the event loop does that work."""
+    """Replaces the library's socket poller: the event loop does all I/O."""
 
     def poll(self, _timeout: float) -> None:
         """Do nothing."""
 
 
 class _VoteTransport(Transport):  # type: ignore[misc]
-    """Collects the messages of the library. All that are left are votes, and requests for them."""
+    """Collects the library's outgoing messages, which are only votes and vote requests."""
 
     def __init__(self) -> None:
         super().__init__(None, None, [])
@@ -194,23 +195,23 @@ class _VoteTransport(Transport):  # type: ignore[misc]
 
 
 class RaftCore(SyncObj):  # type: ignore[misc]
-    """One replica's part in elections. Methods that return messages return those to send.
+    """The role, term and vote of one replica. The caller must send any messages that a method returns.
 
     Args:
         name: this replica's id.
-        journal: the durable log, already recovered.
-        role_changed: called with (old, new) in the middle of a message or of the start of an election.
+        journal: the recovered journal, which also stores the hard state.
+        role_changed: called with (old, new) while a message is being handled or an election is starting.
 
     Attributes:
-        leads: whether its role is that of the leader; for what each write passes.
-        hurries_until: until then, elections have short timeouts.
+        is_leader: whether `role` is LEADER, cached for the write path.
+        fast_election_until: the time until which elections use short timeouts.
     """
 
     role: Role = Role.FOLLOWER
     _SyncObj__raftElectionDeadline: float
     is_leader = False
     fast_election_until = float("-inf")
-    # Read often, so without a function in between.
+    # Hot path: avoids a Python-level call.
     term: int = property(attrgetter("_SyncObj__raftCurrentTerm"))  # type: ignore[assignment]
 
     def __init__(
@@ -260,12 +261,12 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     @property
     def transfer_requested(self) -> bool:
-        """Whether the leader has asked this replica to take over."""
+        """Whether this replica has received TimeoutNow from the leader."""
         requested: bool = self._SyncObj__transferInProgress
         return requested
 
     def clear_transfer(self) -> None:
-        """Whoever has asked this replica to take over does not lead any more."""
+        """Forget a TimeoutNow whose sender is no longer the leader."""
         self._SyncObj__transferInProgress = False
 
     @property
@@ -277,65 +278,69 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftElectionDeadline = at
 
     def set_voters(self, voters: Collection[str]) -> None:
-        """Ask and count these from now on, and this replica."""
+        """Set the other voters. This replica always counts itself in addition."""
         counted = {PeerNode(voter) for voter in voters}
         is_same = counted == self.otherNodes
         self._SyncObj__otherNodes = counted
         if self.role is Role.CANDIDATE and not is_same:
-            # Its votes were counted against other voters: it has to ask again.
+            # The library keeps only a tally. Votes from the old voters could pass for a quorum of the new
+            # ones, so abandon this election.
             self._SyncObj__setState(_ROLES.index(Role.FOLLOWER))
 
     def observe_term(self, term: int) -> None:
-        """Another replica is in this term: if it is newer, follow nobody, and vote anew."""
+        """If `term` is newer than ours, adopt it, clear the vote and step down (Raft, 5.1)."""
+        # Strictly newer: clearing the vote within the same term would allow a second vote.
         if term > self.term:
             self._SyncObj__setCurrentTerm(term, None)
             self.step_down()
 
     def become_candidate(self) -> Messages:
-        """Begin an election; the deadline must have passed. The only voter leads at once."""
+        """Start an election. The deadline must have passed. A sole voter becomes leader immediately."""
         use_clock(self._clock)
         self.doTick(0.0)
         return self._votes.take()
 
     def handle_vote_request(self, candidate: str, request: dict[str, Any]) -> Messages:
-        """Answer a candidate that asks for a vote, if it gets that."""
+        """Handle RequestVote. Return the vote, or no message if it is denied."""
         return self._handle(candidate, request)
 
     def count_vote(self, voter: str, vote: dict[str, Any]) -> None:
-        """A voter has given this candidate its vote; tell it once."""
+        """Count a granted vote. The caller must filter out duplicates and non-voters."""
         self._handle(voter, vote)
 
     def on_timeout_now(self, leader: str, request: dict[str, Any]) -> None:
-        """The leader asks this replica to take over: if it still leads, the deadline has passed now."""
+        """Handle TimeoutNow: expire the election deadline if `leader` is still the leader."""
         self._handle(leader, request)
 
     def _handle(self, peer: str, message: dict[str, Any]) -> Messages:
-        """Give one message from a peer to the library, which believes it."""
+        """Pass a message to the library, which does not validate it, and return the replies."""
         use_clock(self._clock)
         self._votes._onMessageReceived(PeerNode(peer), message)
         return self._votes.take()
 
     def become_follower(self, leader: str, term: int) -> None:
-        """Accept the leader of a term. The log stays as it is, because this message names no place in it."""
+        """Follow `leader` in `term`. The library gets an append with no log position, so the log is
+        unchanged.
+        """
         if self.role is Role.FOLLOWER and self.term == term and self.leader == leader:
-            if not self._SyncObj__transferInProgress:  # all that the library would do
+            if not self._SyncObj__transferInProgress:  # fast path: the library would do only this
                 self.election_deadline = self._clock.now() + self._SyncObj__generateRaftTimeout()
             return
         self._handle(leader, {"type": "append_entries", "term": term, "commit_index": 0})
 
     def postpone_election(self, by_s: float) -> None:
-        """The leader was heard again after so long: the same timeout begins anew."""
+        """Restart the election timeout without redrawing it. `by_s` is the time since the last restart."""
         self._SyncObj__raftElectionDeadline += by_s
 
     def step_down(self) -> None:
-        """As leader, lead no more; the next leader is unknown."""
+        """Become a follower with no known leader."""
         self._SyncObj__setState(_ROLES.index(Role.FOLLOWER))
         self._SyncObj__raftLeader = None
 
-    # Methods of the library that are overridden.
+    # Library overrides
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        return True  # `elections.py` has decided that already
+        return True  # `elections.py` has already decided to campaign
 
     def _SyncObj__generateRaftTimeout(self) -> float:
         is_fast = self._clock.now() < self.fast_election_until

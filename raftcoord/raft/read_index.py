@@ -1,28 +1,28 @@
-"""Linearizable reads without the log, at a leader and at a follower (ReadIndex: Ongaro's thesis, 6.4).
+"""ReadIndex: linearizable reads on the leader and on followers, without a log entry (thesis, 6.4).
 
-A read needs an index that covers every write which was acknowledged before the read arrived. A leader's
-commit index does, unless a later leader was elected before that. It was not if a majority of the voters was
-still in the leader's term afterwards. No clock is trusted for that. Reads share a *round* that finds it out:
+A read needs an index that covers every write acknowledged before the read arrived. The leader's commit index
+does, unless a newer leader had been elected by then. A quorum that is still in the leader's term afterwards
+rules that out, without trusting any clock. Reads are batched into *rounds* that perform this check:
 
-    at the leader    it sends appends, and a majority answers them
-    at a follower    follower -> leader    read_index          a number
-                     leader -> follower    read_index_reply    the same number, and the index; or 0
+    on the leader    the leader sends appends, and a quorum acknowledges them
+    on a follower    follower -> leader    read_index          a request number
+                     leader -> follower    read_index_reply    that number, and the index or 0
 
-The question shows that the follower was in the leader's term after its reads arrived. So among two or three
-voters, the leader answers a voter at once, and a read takes one round trip there, too. Other questions wait
-for a round of the leader.
+A follower's request itself proves that the follower was in the leader's term after its reads arrived. With
+two or three voters that completes a quorum, so the leader responds to a voter at once, and a follower read
+also takes one round trip. Other requests wait for a round on the leader.
 
 Invariants:
-  1. A read is confirmed only by a round that began after it arrived, and only once the index of that round is
-     applied here. So it does not matter how late, or from which term, an answer is.
-  2. For a round of the leader, only appends count with a number above the newest one when the round began.
-  3. A leader answers a question at once only if it was asked in this term by a voter, with whom the leader is
-     a majority by its own log. Else it answers behind a round that began after the question came.
-  4. No two questions of a replica have the same number, also across its starts: an answer may be that late.
-  5. At most `ROUNDS_MAX` rounds are under way, and fewer the nearer or busier the replicas are. Reads that
-     arrive meanwhile share the next one. Only this depends on a clock.
-  6. Every read at a follower ends: if the answer can no longer come, or takes longer than `RESPONSE_TIMEOUT_S`,
-     it is refused.
+  1. A read is confirmed only by a round that started after it arrived, and only once that round's index is
+     applied locally. So neither the delay nor the term of a response matters.
+  2. A round on the leader counts only appends that were sent after the round started.
+  3. The leader responds to a request at once only if it was sent in the current term by a voter that forms a
+     quorum with the leader in the leader's configuration. Otherwise it responds after a round that started
+     after the request arrived.
+  4. A replica never reuses a request number, even across restarts, which a delayed response may outlive.
+  5. At most `ROUNDS_MAX` rounds are in flight, and fewer when the replicas are close together or busy. Reads
+     that arrive meanwhile share the next round. Only this batching depends on a clock.
+  6. Every follower read ends: it is rejected if no response can arrive, or after `RESPONSE_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -44,37 +44,38 @@ from raftcoord.storage.journal.journal import Journal
 
 RESPONSE_TIMEOUT_S: Final = 0.5
 ROUNDS_MAX: Final = 16
-# A round costs the replicas about so much work. If it takes hardly longer, a second one only slows the first.
+# The approximate processing cost of a round. If the round trip is barely longer, overlapping rounds only slow
+# each other down.
 ROUND_WORK_S: Final = 0.00025
-_EWMA_WEIGHT: Final = 1 / 16  # of the newest round
+_EWMA_WEIGHT: Final = 1 / 16  # weight of the latest sample
 
-ReadOutcome = tuple[Any, bool]  # the token of a read, and whether the state may be read for it now
+ReadOutcome = tuple[Any, bool]  # a read's token, and whether it was confirmed
 
 
 class ReadIndexRequest(Struct, frozen=True):
-    """What a leader was asked, as it waits among its own reads."""
+    """A follower's ReadIndex request, queued among the leader's own reads."""
 
     peer: str
     number: int
-    index: int  # up to where the log was committed when the question came; 0 if this replica does not lead
+    index: int  # the commit index when the request arrived; 0 if this replica was not a ready leader
 
 
 class ReadRound(Struct):
-    """Reads that are confirmed together."""
+    """A batch of reads that are confirmed together."""
 
     tokens: list[Any]
-    number: int  # of the first append that counts, or of the question
-    index: int | None  # up to where the log must be applied; None until the leader has answered
+    number: int  # leader: the first append that counts; follower: the request number
+    index: int | None  # the read index; None until the leader responds
     started_at: float
 
 
 class ReadRounds:
-    """The reads that wait, by their tokens.
+    """Batches reads into rounds, and limits how many rounds are in flight.
 
     Attributes:
-        arrived: those without a round.
-        under_way: the rounds, oldest first.
-        begun: how many rounds there were.
+        queued: the tokens of reads that wait for the next round.
+        in_flight: the unfinished rounds, oldest first.
+        started_count: the number of rounds started so far.
     """
 
     def __init__(self, core: RaftCore, journal: Journal, outbox: Outbox, clock: Clock) -> None:
@@ -83,25 +84,25 @@ class ReadRounds:
         self.in_flight: deque[ReadRound] = deque()
         self.started_count = 0
         self._window = 1
-        self._rtt_min_s = float("inf")  # the distance: slower rounds have waited for a processor or a disk
-        self._queueing_delay_s = 0.0  # how long they did lately
+        self._rtt_min_s = float("inf")  # network latency; slower rounds also waited for CPU or disk
+        self._queueing_delay_s = 0.0  # moving average of that extra wait
 
     def __repr__(self) -> str:
         rounds = f"{len(self.in_flight)}/{self._window}"
-        return f"<{type(self).__name__} arrived={len(self.queued)} under_way={rounds}>"
+        return f"<{type(self).__name__} queued={len(self.queued)} in_flight={rounds}>"
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no read waits."""
+        """Whether no read is pending."""
         return not (self.queued or self.in_flight)
 
     @property
     def has_room(self) -> bool:
-        """Whether another round may begin before one has ended (invariant 5)."""
+        """Whether the window allows another round now (invariant 5)."""
         return len(self.in_flight) < self._window
 
     def reset_rtt(self) -> None:
-        """Other replicas answer from now on, which may be farther away."""
+        """Reset the round-trip estimate, because the responding replicas may now be farther away."""
         self._rtt_min_s, self._queueing_delay_s = float("inf"), 0.0
 
     def _open_round(self, number: int, index: int | None) -> None:
@@ -110,7 +111,8 @@ class ReadRounds:
         self.started_count += 1
 
     def _is_confirmed(self, oldest: ReadRound) -> bool:
-        """Whether the others have confirmed a round, and its index is applied (invariant 1)."""
+        """Whether the round has a read index and that index is applied (invariant 1)."""
+        # Knowing the index is not enough: until it is applied, our state may lack an acknowledged write.
         return bool(oldest.index and oldest.index <= self._journal.applied_index)
 
     def _take_confirmed(self) -> list[Any]:
@@ -122,15 +124,14 @@ class ReadRounds:
         return confirmed
 
     def _record_rtt(self, took_s: float) -> None:
-        """A round took so long. Late rounds mean busy replicas, where fewer large ones serve more."""
+        """Resize the window from a round's duration. Busy replicas serve more with fewer, larger rounds."""
         fastest_s = self._rtt_min_s = min(self._rtt_min_s, took_s)
-        self._queueing_delay_s += _EWMA_WEIGHT * (
-            min(took_s - fastest_s, fastest_s) - self._queueing_delay_s
-        )  # a stall counts little
+        # Cap the sample, so that a single stall has little effect.
+        self._queueing_delay_s += _EWMA_WEIGHT * (min(took_s - fastest_s, fastest_s) - self._queueing_delay_s)
         self._window = max(1, min(ROUNDS_MAX, int(fastest_s / max(ROUND_WORK_S, self._queueing_delay_s / 2))))
 
     def take_all(self) -> list[Any]:
-        """No round can end any more: return all reads that wait."""
+        """Abandon all rounds, and return the tokens of all pending reads."""
         waiting = [token for each in self.in_flight for token in each.tokens] + self.queued
         self.in_flight.clear()
         self.queued = []
@@ -139,7 +140,7 @@ class ReadRounds:
 
 
 class LeaderReadRounds(ReadRounds):
-    """The reads of a leader, and the questions of its followers."""
+    """ReadIndex on the leader, for its own reads and for its followers' requests."""
 
     def __init__(
         self, core: RaftCore, journal: Journal, outbox: Outbox, clock: Clock, replication: Replication
@@ -148,15 +149,18 @@ class LeaderReadRounds(ReadRounds):
         self._replication = replication
 
     def start_round(self) -> None:
-        """Begin a round for the reads that have arrived, if there is room (invariant 2)."""
+        """Start a round for the queued reads if the window allows it (invariant 2)."""
         if self.has_room:
+            # Only later appends count. Otherwise: r2 acknowledges a heartbeat, r2 and r3 elect r3 and commit
+            # a write, a read arrives here, and r2's delayed acknowledgement confirms it.
             self._open_round(self._replication.request_heartbeat() + 1, self._journal.commit_index)
 
     def _is_confirmed(self, oldest: ReadRound) -> bool:
+        # A partitioned leader may have been deposed without knowing it, and would serve stale state.
         return self._replication.quorum_acked(oldest.number) and super()._is_confirmed(oldest)
 
     def take_passed(self) -> list[Any]:
-        """Answer the questions whose round has ended; return the other reads of such rounds."""
+        """Respond to confirmed follower requests, and return the tokens of confirmed local reads."""
         passed = []
         for token in self._take_confirmed():
             if type(token) is ReadIndexRequest:
@@ -166,12 +170,15 @@ class LeaderReadRounds(ReadRounds):
         return passed
 
     def on_read_index_request(self, peer: str, term: int, number: int, *, is_ready: bool) -> None:
-        """A follower in a term asks up to where it must apply the log (invariant 3)."""
+        """Handle a ReadIndex request that `peer` sent while in `term` (invariant 3)."""
         request = ReadIndexRequest(peer, number, self._journal.commit_index if is_ready else 0)
+        # Until our no-op is applied, the commit index may miss acknowledged writes. Index 0 rejects.
         if not is_ready:
             self._respond(request)
         elif term == self._core.term and self._replication.forms_quorum_with(peer):
-            self._replication.send_commit_index(peer)  # else it would learn that with the next heartbeat
+            # We and this voter are a quorum, and both were in this term after its reads arrived, so no newer
+            # leader existed then. A request from another term or from a learner proves nothing.
+            self._replication.send_commit_index(peer)  # saves it the wait for the next heartbeat
             self._respond(request)
         else:
             self.queued.append(request)
@@ -182,12 +189,12 @@ class LeaderReadRounds(ReadRounds):
 
 
 class FollowerReadRounds(ReadRounds):
-    """The reads of a follower, and its questions.
+    """ReadIndex on a follower: asks the leader for a read index, and waits until it is applied.
 
     Args:
-        connected: the replicas that are connected now.
-        knowing: those that know these messages; release 0.1.0 does not.
-        start: the random number of this start, in hexadecimal digits.
+        connected: a live view of the connected peers.
+        read_index_capable: a live view of the peers that support ReadIndex requests, which 0.1.0 does not.
+        boot_id: this boot's random id, in hexadecimal.
     """
 
     def __init__(
@@ -204,11 +211,13 @@ class FollowerReadRounds(ReadRounds):
     ) -> None:
         super().__init__(core, journal, outbox, clock)
         self._elections, self._connected, self._read_index_capable = elections, connected, read_index_capable
-        self._first_number = int(boot_id, 16) % (m.INDEX_MAX // 2)  # invariant 4
-        self._leader_and_term: tuple[str | None, int] = None, 0  # and in which term
+        # Start at a random number (invariant 4). Counting from 0 would let a delayed response from before a
+        # restart confirm a new read with an old index.
+        self._first_number = int(boot_id, 16) % (m.INDEX_MAX // 2)
+        self._leader_and_term: tuple[str | None, int] = None, 0  # where the last request went
 
     def add(self, token: Any) -> bool:
-        """Confirm a read later; return False if this replica knows that it cannot."""
+        """Queue a read. Return False if it is already clear that it cannot be confirmed here."""
         if self._can_request_read_index():
             self.queued.append(token)
             return True
@@ -225,7 +234,7 @@ class FollowerReadRounds(ReadRounds):
         )
 
     def start_round(self) -> None:
-        """Ask the leader for the reads that have arrived, if there is room."""
+        """Send a ReadIndex request for the queued reads if the window allows it."""
         leader = self._core.leader
         if self.has_room and leader is not None:
             if self._leader_and_term != (leader, self._core.term):
@@ -236,13 +245,13 @@ class FollowerReadRounds(ReadRounds):
             self._outbox.put(leader, {"type": m.READ_INDEX, "number": number})
 
     def on_read_index_response(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        """Handle an answer; one to a question that was given up comes too late."""
+        """Store the read index from the leader. Responses to abandoned requests are ignored."""
         for each in self.in_flight:
             if each.number == body["number"]:
                 each.index = body["index"]
 
     def take_finished(self) -> list[ReadOutcome]:
-        """Return the reads that have ended (invariants 1 and 6)."""
+        """Return the reads that are now confirmed or rejected (invariants 1 and 6)."""
         ended = [(token, True) for token in self._take_confirmed()]
         is_lost = self.in_flight and (
             self.in_flight[0].index == 0
@@ -252,5 +261,5 @@ class FollowerReadRounds(ReadRounds):
         return ended + self.reject_all() if is_lost or not self._can_request_read_index() else ended
 
     def reject_all(self) -> list[ReadOutcome]:
-        """No answer can come any more: return all reads that wait."""
+        """Reject all pending reads, because no response can arrive any more."""
         return [(token, False) for token in self.take_all()]

@@ -1,29 +1,29 @@
-"""The leader's side of replication: appends, next and match indexes, commits, heartbeats, and who answers.
+"""The leader's side of log replication (Raft, 5.3): appends, flow control, commits and check quorum.
 
-What a follower is sent follows from its state. Heartbeats reach it in each of them.
+As in etcd/raft, a follower's `Progress` state decides what it is sent. Heartbeats are sent in every state.
 
-    PROBE       one append: its log may not be the leader's yet
-                  it takes that               REPLICATE
-                  it lacks what is before     PROBE, with earlier entries; or SNAPSHOT, if the log has none
-    REPLICATE   a window of appends, without waiting for answers
-                  it asks to start again      PROBE
-    SNAPSHOT    the newest snapshot in chunks
-                  it has installed that       PROBE, behind it
+    PROBE       one append at a time, until the logs are known to match
+                  accepted     -> REPLICATE
+                  rejected     -> PROBE with earlier entries, or SNAPSHOT if those are compacted
+    REPLICATE   a pipelined window of appends
+                  rejected     -> PROBE
+    SNAPSHOT    the latest snapshot, in chunks
+                  installed    -> PROBE with the entries after it
 
-A new leadership, a new connection and a restart of the follower begin with PROBE.
+A new leadership, a reconnect and a follower restart all start in PROBE.
 
 Invariants:
-  1. At most `WINDOW` appends with entries are unanswered per follower. They hold at most `WINDOW_BYTES_MAX`
-     bytes and one entry, so that two windows fit into the write buffer of a connection.
-  2. After a follower has asked to start again, answers to older messages are ignored.
-  3. A follower whose log is shorter than what it acknowledged in this leadership is told so, and never
+  1. Backpressure: at most `WINDOW` non-empty appends are in flight per follower. They hold at most
+     `WINDOW_BYTES_MAX` bytes plus one entry, so that two windows fit in a connection's write buffer.
+  2. After a follower rejects an append, its rejections of earlier messages are ignored.
+  3. A follower whose log is shorter than what it acknowledged to this leader is told so, and is never
      counted.
-  4. `quorum_acked(n)` is true only if a majority answered an append numbered n or above in this term.
-  5. A leader commits what a majority of the voters holds, once that includes an entry of its own term. Its
-     own copy counts, because its journal is synced before each tick.
-  6. An answer counts only for the term and leadership in which its append was sent.
-  7. At most `CHUNKS_IN_FLIGHT` chunks of a snapshot are unanswered. One file is sent from its first byte to
-     its last, even if a newer snapshot replaces it meanwhile.
+  4. `quorum_acked(n)` is true only if a quorum responded in this term to an append numbered n or higher.
+  5. The leader commits what a quorum of voters holds, once that includes an entry of its own term. Its own
+     copy counts, because its journal is synced before each tick.
+  6. A response counts only for the term and leadership in which its append was sent.
+  7. At most `CHUNKS_IN_FLIGHT` snapshot chunks are unacknowledged. One file is sent from start to end, even
+     if a newer snapshot replaces it meanwhile.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ logger = logging.getLogger(__name__)
 WINDOW: Final = 8
 WINDOW_BYTES_MAX: Final = 16 * 1024 * 1024
 APPEND_BYTES: Final = 1024 * 1024
-# A follower that installs a snapshot may say nothing for so long, and lose its connection.
+# A follower that is installing a snapshot may stall and disconnect. Its log is retained for this long.
 RECONNECT_GRACE_S: Final = 60.0
-INSTALLED_BYTES_PER_S: Final = 4 * 1024 * 1024  # at least, also on a slow machine
+INSTALLED_BYTES_PER_S: Final = 4 * 1024 * 1024  # a conservative install rate, which extends the grace period
 CHUNKS_IN_FLIGHT: Final = 4
-APPEND_ENTRIES: Final = 10_000  # those of an idle cluster are tiny, and a message has at most `m.ENTRIES_MAX`
+APPEND_ENTRIES: Final = 10_000  # idle clusters have tiny entries; must stay within `m.ENTRIES_MAX`
 
 
 class SnapshotSender:
-    """Sends a durable snapshot in chunks to one follower that is too far behind for the log."""
+    """Streams a snapshot in chunks to a follower that needs entries which were already compacted."""
 
     def __init__(self, reader: SnapshotReader, chunk_bytes: int) -> None:
         self._reader = reader
@@ -70,8 +70,8 @@ class SnapshotSender:
 
     def __repr__(self) -> str:
         return (
-            f"<SnapshotSender index={self.index} sent={self._sent_bytes} "
-            f"answered={self._acked_bytes} size={self._reader.size_bytes}>"
+            f"<SnapshotSender index={self.index} sent={self._sent_bytes} acked={self._acked_bytes} "
+            f"size={self._reader.size_bytes}>"
         )
 
     @property
@@ -83,7 +83,7 @@ class SnapshotSender:
         return self._reader.size_bytes
 
     def next_chunks(self) -> list[dict[str, Any]]:
-        """Return the bodies of the chunks that may be sent now."""
+        """Return the message bodies of as many chunks as the window allows."""
         bodies = []
         limit = self._acked_bytes + CHUNKS_IN_FLIGHT * self._chunk_bytes
         while self._sent_bytes < min(limit, self._reader.size_bytes):
@@ -101,13 +101,13 @@ class SnapshotSender:
         return bodies
 
     def on_ack(self, offset: int) -> None:
-        """Handle the offset that the follower expects next; if it went back, continue from there."""
+        """Record the offset that the follower expects next. If it has moved back, resend from there."""
         if offset < self._acked_bytes:
             self._sent_bytes = offset
         self._acked_bytes = min(offset, self._sent_bytes)
 
     def rewind(self) -> None:
-        """Send unanswered chunks again."""
+        """Resend the unacknowledged chunks."""
         self._sent_bytes = self._acked_bytes
 
     def close(self) -> None:
@@ -115,39 +115,39 @@ class SnapshotSender:
 
 
 class ProgressState(Enum):
-    """What a follower is sent next."""
+    """The replication state of a follower; see the module docstring."""
 
     PROBE = auto()
     REPLICATE = auto()
     SNAPSHOT = auto()
 
 
-_REPLICATE: Final = ProgressState.REPLICATE  # for each write: Python takes long to find a member of an enum
+_REPLICATE: Final = ProgressState.REPLICATE  # hot path: enum member lookup is slow
 
 
 class Progress(msgspec.Struct):
-    """The leader's knowledge of one follower in this leadership."""
+    """The leader's view of one follower during the current leadership."""
 
-    next_index: int  # of the next entry to send
-    last_response_at: float  # or when it began to count
+    next_index: int  # the next entry to send
+    last_response_at: float  # or when tracking started, if there was no response yet
     state: ProgressState = ProgressState.PROBE
-    match_index: int = 0  # up to there, its log is the leader's
-    sent_commit_index: int = 0  # the commit index in the newest append
-    in_flight: deque[tuple[int, int]] = msgspec.field(default_factory=deque)  # appends: number and bytes
-    acked_number: int = 0  # newest append that the follower answered
-    reset_number: int = 0  # newest number sent when the follower last asked to start again
+    match_index: int = 0  # the last entry known to match the leader's log
+    sent_commit_index: int = 0  # the commit index in the latest append
+    in_flight: deque[tuple[int, int]] = msgspec.field(default_factory=deque)  # (number, bytes) per append
+    acked_number: int = 0  # the latest message that the follower responded to
+    reset_number: int = 0  # rejections of messages up to this number are outdated
     sender: SnapshotSender | None = None
-    chunk_number: int = 0  # of the newest chunk sent
-    snapshot_index: int = 0  # of the snapshot that it was given, until it has all behind that
-    reconnect_grace_s: float = RECONNECT_GRACE_S  # while it installs that snapshot
-    catch_up_index: int = 0  # the end of the log when all of it was sent behind that snapshot
-    first_append_past_acked: int = (
-        0  # the first append behind what the follower must hold; 0 if there was none
-    )
+    chunk_number: int = 0  # the number of the latest snapshot chunk sent
+    snapshot_index: int = 0  # the snapshot that the follower is catching up from, or 0
+    reconnect_grace_s: float = RECONNECT_GRACE_S  # allowed silence while it installs that snapshot
+    catch_up_index: int = 0  # catch-up from that snapshot ends when `match_index` reaches this
+    # For a restarted follower: the number of the first append positioned after what it had acknowledged, or
+    # 0.
+    first_append_past_acked: int = 0
 
     @property
     def has_room(self) -> bool:
-        """Whether another append may be sent before the next answer."""
+        """Whether the window allows another append (invariant 1)."""
         in_flight = self.in_flight
         if not in_flight:
             return True
@@ -157,13 +157,13 @@ class Progress(msgspec.Struct):
 
 
 class Replication:
-    """Sends appends and snapshots to the connected followers, with or without a vote.
+    """Replicates the leader's log to the connected voters and learners, and advances the commit index.
 
     Attributes:
         heartbeat_at: when the next heartbeat is due.
-        is_alone: whether no other member has a vote.
-        connected: the replicas that are, members or not.
-        handlers: for the answers of followers, by type.
+        is_sole_voter: whether no other member is a voter.
+        connected: the ids of the connected replicas, including non-members.
+        handlers: the handlers of follower responses, by message type.
     """
 
     def __init__(
@@ -184,12 +184,11 @@ class Replication:
         self._is_heartbeat_due = False
         self.heartbeat_at = 0.0
         self._progress: dict[str, Progress] = {}
-        self._acked_before_restart: dict[
-            str, int
-        ] = {}  # by follower: what it acknowledged before it was restarted
-        self._boot_ids: dict[str, str] = {}  # by replica: its start when it was connected last
+        # The match index of each restarted follower, until it has shown that it still holds those entries.
+        self._acked_before_restart: dict[str, int] = {}
+        self._boot_ids: dict[str, str] = {}  # each peer's boot id at its last connection
         self.connected: set[str] = set()
-        self._refused_index = 0  # of the newest snapshot that a follower has refused
+        self._refused_index = 0  # the last snapshot that a follower rejected
         self.handlers: dict[str, m.Handler] = {
             m.APPEND_REPLY: self._on_response,
             m.SNAPSHOT_REPLY: self._on_response,
@@ -202,14 +201,14 @@ class Replication:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether every follower has answered all that it was sent, and none goes on from a snapshot."""
+        """Whether nothing is in flight and no follower is catching up from a snapshot."""
         return not any(
             progress.in_flight or progress.sender or progress.snapshot_index
             for progress in self._progress.values()
         )
 
     def set_members(self, *, voters: Collection[str], learners: Collection[str]) -> None:
-        """Send to these from now on, and count the voters."""
+        """Set the other members. All of them get the log, but only `voters` count towards a quorum."""
         self._voters, self._peers = sorted(voters), sorted([*voters, *learners])
         self.is_sole_voter = not voters
         for peer in [peer for peer in self._progress if peer not in self._peers]:
@@ -221,11 +220,11 @@ class Replication:
         self._prune_departed_peers()
 
     def _initial_progress(self) -> Progress:
-        """Return what a leader begins with: it tries to append behind its own log."""
+        """Return the progress of an unknown follower, which is probed at the end of the leader's log."""
         return Progress(self._journal.last_index + 1, self._clock.now(), reset_number=self._outbox.number)
 
     def reset(self) -> None:
-        """A leadership began or ended: forget everything about the followers."""
+        """Forget all follower progress, because this replica's role has changed."""
         self._acked_before_restart.clear()
         for peer in self._peers:
             self.reset_progress(peer)
@@ -233,7 +232,7 @@ class Replication:
         self.request_heartbeat()
 
     def peer_up(self, peer: str, boot_id: str) -> None:
-        """A replica is connected; `start` is new whenever it was started."""
+        """Register a connected peer. A changed `boot_id` means that it has restarted."""
         is_same = self._boot_ids.get(peer) == boot_id
         if not is_same:
             self._boot_ids[peer] = boot_id
@@ -242,24 +241,24 @@ class Replication:
         self.connected.add(peer)
         progress = self._progress.get(peer)
         if is_same and progress is not None and progress.snapshot_index >= self._journal.first_index:
-            # It may have the snapshot, and be busy with it: ask that first. If not, it gets another one.
+            # It may have received the snapshot and still be installing it. Probe before sending another.
             progress.next_index = max(progress.snapshot_index + 1, progress.next_index)
 
     def peer_down(self, peer: str) -> None:
-        """The connection to a replica has ended."""
+        """Register a lost connection."""
         self.connected.discard(peer)
         self.reset_progress(peer)
         self._prune_departed_peers()
 
     def _prune_departed_peers(self) -> None:
-        """Remember only members, and replicas that are connected."""
+        """Drop the state of replicas that are neither members nor connected."""
         tables: tuple[dict[str, Any], ...] = (self._boot_ids, self._acked_before_restart)
         for table in tables:
             for gone in table.keys() - self._progress.keys() - self.connected:
                 del table[gone]
 
     def reset_progress(self, peer: str) -> None:
-        """What was sent to a follower may be lost, and answers to it may still come."""
+        """Return a follower to PROBE: messages in flight may be lost, and late responses may still arrive."""
         if peer not in self._progress:
             return
         before = self._progress[peer]
@@ -275,18 +274,21 @@ class Replication:
         )
 
     def _on_peer_restarted(self, peer: str) -> None:
-        """A follower was started anew. It must still hold all that it acknowledged in this leadership."""
+        """Make a restarted follower prove that it still holds what it acknowledged to this leader."""
         acked_index = self._acked_before_restart[peer] = max(
             self._acked_before_restart.get(peer, 0), self.match_index(peer)
         )
         progress = self._progress.get(peer)
         if progress is not None:
+            # Stop counting it (invariant 3). Otherwise: r2 acknowledges entry 9 and restarts from an older
+            # disk image, r3 acknowledges 9, and we commit it with two copies among five voters.
             progress.match_index = 0
             if acked_index:
-                # Ask for that very entry: behind it, a whole log may still have those of an earlier leader.
+                # Probe at exactly that entry. Further on, even an intact log may conflict with ours, because
+                # it still has entries from an earlier leader.
                 progress.next_index = acked_index + 1
 
-    # The leader's log.
+    # Commit index and check quorum
 
     def tick(self) -> None:
         """Advance the commit index, run check quorum, and request a heartbeat if one is due."""
@@ -296,60 +298,66 @@ class Replication:
             self.request_heartbeat()
 
     def _check_quorum(self, now: float) -> bool:
-        """Step down and return False unless a quorum has responded recently (thesis, 6.2)."""
+        """Check quorum: step down and return False unless a quorum has responded recently (thesis, 6.2)."""
         silent = [
             peer for peer in self._voters if self._progress[peer].last_response_at <= now - self._timeout_s
         ]
+        # A partitioned leader cannot commit, and would keep its clients waiting. If only its outgoing
+        # messages get through, its heartbeats would also stop the others from electing a new leader.
         if 2 * len(silent) > len(self._voters):
             self._core.step_down()
             return False
         return True
 
     def advance_commit_index(self) -> None:
-        """Commit what a majority holds (invariant 5)."""
+        """Commit up to the highest index that a quorum holds (invariant 5)."""
         journal = self._journal
         match_indexes = sorted([self._progress[peer].match_index for peer in self._voters])
+        # `_voters` excludes the leader, which holds every entry. The upper median completes a quorum.
         index = match_indexes[len(match_indexes) // 2] if match_indexes else journal.last_index
+        # Count replicas only for entries of the current term (Raft, 5.4.2 and figure 8). An entry of term 2
+        # that we spread to a quorum in term 4 can still be overwritten, because a replica whose log ends in
+        # term 3 can win the next election.
         if index > journal.commit_index and journal.term_at(index) == self._core.term:
             journal.commit_index = index
 
     def match_index(self, peer: str) -> int:
-        """Return up to where the log of a follower is known to be the leader's; 0 for others."""
+        """Return the last index known to match on `peer`; 0 if it is not a member."""
         progress = self._progress.get(peer)
         return 0 if progress is None else progress.match_index
 
     def is_up_to_date(self, peer: str) -> bool:
-        """Whether a follower was sent the whole log, and is known to hold nothing that is not committed."""
+        """Whether `peer` has been sent the whole log and has acknowledged nothing that is uncommitted."""
         progress, journal = self._progress.get(peer), self._journal
         return progress is None or (
             progress.match_index <= journal.commit_index and progress.next_index > journal.last_index
         )
 
-    # Who answers.
+    # Follower status
 
     def last_response_at(self, peer: str) -> float:
-        """Return when a member last answered this leader, or when it began to count."""
+        """Return when `peer` last responded, or when tracking started; -inf if it is not a member."""
         progress = self._progress.get(peer)
         return float("-inf") if progress is None else progress.last_response_at
 
     def take_refused_snapshot_index(self) -> int:
-        """Return the index of the newest snapshot that was refused since the last call; 0 if none was."""
+        """Return the index of the last snapshot that a follower rejected since the previous call, or 0."""
         refused, self._refused_index = self._refused_index, 0
         return refused
 
-    # Sending.
+    # Sending
 
     def request_heartbeat(self) -> int:
-        """Have the next `send` reach every follower; return the number of the newest append before that.
+        """Make the next `send` reach every follower, and restart the heartbeat interval.
 
-        The period of heartbeats begins anew.
+        Returns the latest sequence number so far. The heartbeats will have higher numbers.
         """
         self._is_heartbeat_due = True
         self.heartbeat_at = self._clock.now() + self._heartbeat_s
         return self._outbox.number
 
     def send(self) -> None:
-        """Send each follower the entries that it lacks; if a heartbeat is due, at least an empty append."""
+        """Send each follower the entries that it lacks, or an empty append if a heartbeat is due."""
         heartbeat, self._is_heartbeat_due = self._is_heartbeat_due, False
         last = self._journal.last_index
         for peer in self._peers:
@@ -360,12 +368,12 @@ class Replication:
                 self._send_append(peer, [], self._heartbeat_position(peer))
 
     def send_commit_index(self, peer: str) -> None:
-        """Send a follower an empty append now, unless it was told how far the log is committed."""
+        """Send `peer` an empty append unless it has already been sent the current commit index."""
         if self._progress[peer].sent_commit_index < self._journal.commit_index:
             self._send_append(peer, [], self._heartbeat_position(peer))
 
     def send_timeout_now(self, peer: str) -> None:
-        """Have a follower that holds the whole log start an election at once."""
+        """Send TimeoutNow, which makes an up-to-date follower campaign immediately (thesis, 3.10)."""
         self._outbox.put(peer, {"type": m.TIMEOUT_NOW, "term": self._core.term})
 
     def _heartbeat_position(self, peer: str) -> int:
@@ -373,12 +381,16 @@ class Replication:
         return max(min(self._progress[peer].next_index - 1, journal.last_index), journal.first_index)
 
     def _send_to(self, peer: str) -> bool:
+        """Send `peer` as many entries or snapshot chunks as its window allows. Return whether any were
+        sent.
+        """
         progress, log = self._progress[peer], self._journal.entries
         first, last = log[0][1], log[-1][1]
         is_plain = progress.state is _REPLICATE and not (progress.in_flight or progress.snapshot_index)
+        # Fast path for the usual turn: exactly one new entry.
         if is_plain and first < progress.next_index == last:
             progress.in_flight.append((self._send_append(peer, [log[-1]], last - 1), len(log[-1][0])))
-            progress.next_index = last + 1  # as after most turns: one new entry
+            progress.next_index = last + 1
             return True
         next_index = min(progress.next_index, last + 1)
         if next_index <= first:
@@ -399,14 +411,14 @@ class Replication:
         return sent
 
     def _become_probe(self, progress: Progress, next_index: int) -> None:
-        """Find out whether a follower has the log up to there; it gets no snapshot any more."""
+        """Switch a follower to PROBE at `next_index`, ending any snapshot transfer."""
         progress.state, progress.next_index = ProgressState.PROBE, next_index
         if progress.sender is not None:
             progress.sender.close()
             progress.sender = None
 
     def _entries_from(self, index: int) -> tuple[list[Entry], int]:
-        """Return what the next append has, and its bytes."""
+        """Return the entries for one append, starting at `index`, and their size in bytes."""
         log = self._journal.entries
         entries: list[Entry] = []
         size_bytes = 0
@@ -444,7 +456,7 @@ class Replication:
             progress.sender = SnapshotSender(self._store.open_reader(), self._chunk_bytes)
             index = progress.sender.index
             if progress.snapshot_index < self._journal.first_index:
-                progress.snapshot_index = index  # else it may yet go on from the older one
+                progress.snapshot_index = index  # otherwise it may still resume from the older snapshot
             progress.reconnect_grace_s = (
                 RECONNECT_GRACE_S + progress.sender.size_bytes / INSTALLED_BYTES_PER_S
             )
@@ -456,29 +468,32 @@ class Replication:
             progress.chunk_number = self._outbox.put(peer, chunk)
         return bool(bodies)
 
-    # Answers.
+    # Responses
 
     def _on_response(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
         echo = envelope["echo"]
+        # Invariant 6. Otherwise: r2 acknowledges our entry 9 in term 2, another leader replaces it in term 3,
+        # we lead again in term 4, and the delayed response counts for a different entry 9.
         if self._core.is_leader and echo is not None and echo[0] == self._core.term:
             handle = self.on_append_reply if body["type"] == m.APPEND_REPLY else self.on_snapshot_reply
             handle(peer, echo[1], body)
 
     def _on_log_repaired(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        """A follower knows that it lacks what it acknowledged: its disk was damaged."""
+        """Accept that a follower lost acknowledged entries in a repair. Its vote floor keeps them safe."""
         self._acked_before_restart.pop(peer, None)
 
     def _on_snapshot_refused(self, peer: str, envelope: m.Envelope, body: m.Body) -> None:
-        """A follower has got all of a snapshot, and it does not verify: give it the next one."""
+        """Restart the transfer to a follower whose received snapshot failed verification."""
         logger.warning("snapshot_refused_by peer=%s index=%d", peer, body["index"])
         self._refused_index = body["index"]
         self.reset_progress(peer)
 
     def on_append_reply(self, peer: str, number: int, body: m.Body) -> None:
-        """Handle a follower's answer to append `number`. One that was removed meanwhile does not count."""
+        """Handle a follower's response to append `number`. Responses from non-members are ignored."""
         progress, next_index = self._progress.get(peer), body["next_node_idx"]
         if progress is None:
             return
+        # No valid response points past our log. Counting it would commit entries that the peer lacks.
         if next_index > self._journal.last_index + 1:
             logger.error("reply_beyond_log peer=%s next_index=%d", peer, next_index)
             return
@@ -486,35 +501,39 @@ class Replication:
             self._on_append_rejected(peer, progress, number, next_index)
             return
         if self._acked_before_restart and next_index > self._acked_before_restart.get(peer, 0):
-            self._acked_before_restart.pop(peer, None)  # it does: from now on it may ask to start again
+            self._acked_before_restart.pop(peer, None)  # it still holds what it acknowledged
         self._record_response(progress, number)
         if progress.state is not _REPLICATE and progress.state is ProgressState.PROBE:
             progress.state = _REPLICATE
+        # Only move forward: a heartbeat can match at an earlier index than a previous append.
         if progress.match_index < next_index - 1:
             progress.match_index = next_index - 1
-            if progress.next_index < next_index:  # what is under way is not sent twice
+            if progress.next_index < next_index:  # never move back over entries in flight
                 progress.next_index = next_index
         if progress.catch_up_index and progress.match_index >= progress.catch_up_index:
             progress.snapshot_index = progress.catch_up_index = 0
 
     def _on_append_rejected(self, peer: str, progress: Progress, number: int, next_index: int) -> None:
-        """A follower asks to start again at an index."""
+        """Back up to `next_index` after a rejection, unless it shows that the follower was rolled back."""
         acked_index, is_new = self._acked_before_restart.get(peer, 0), number > progress.reset_number
+        # A restarted follower asks for entries that it acknowledged to us, so it has lost durable state and
+        # may have forgotten a vote too. Refilling its log would hide that (invariant 3).
         if is_new and self._journal.first_index <= acked_index and next_index <= acked_index:
             if not progress.first_append_past_acked or number < progress.first_append_past_acked:
                 logger.error("follower_has_older_folder peer=%s next_index=%d", peer, next_index)
                 self._outbox.put(peer, {"type": m.ROLLED_BACK})
                 return
-            # Its log may differ only behind that, where it has entries of an earlier leader: ask again.
+            # The rejected append was positioned after the acknowledged entry, where entries of an earlier
+            # leader may conflict. That proves nothing, so probe at that entry again.
             next_index, progress.first_append_past_acked = acked_index + 1, 0
         self._record_response(progress, number)
         if not is_new:
-            return  # to a message from before the restart: it would undo the back-off
+            return  # sent before the last reset: acting on it would undo the back-off (invariant 2)
         progress.reset_number = self._outbox.number
         progress.in_flight.clear()
         if progress.sender is not None and number > progress.chunk_number:
-            # Answers keep their order, so the follower has dropped a chunk without one: it was installing
-            # that snapshot, or one of an earlier leader. Without this, the transfer would hang for ever.
+            # Responses arrive in order, so the follower dropped a chunk without responding: it was installing
+            # this snapshot or an earlier leader's. Resend, or the transfer would hang.
             progress.sender.rewind()
         progress.next_index = next_index
         if progress.state is ProgressState.REPLICATE:
@@ -523,7 +542,7 @@ class Replication:
             progress.snapshot_index = progress.catch_up_index = 0
 
     def on_snapshot_reply(self, peer: str, number: int, body: m.Body) -> None:
-        """Handle a follower's answer to a chunk; a next index above 0 means that the install is done."""
+        """Handle a follower's response to a snapshot chunk. A nonzero `next_index` ends the transfer."""
         if peer not in self._progress:
             return
         progress = self._progress[peer]
@@ -547,7 +566,7 @@ class Replication:
             in_flight.popleft()
 
     def snapshot_in_use(self) -> int | None:
-        """Return the index of the oldest snapshot from which a follower goes on; None if nobody does."""
+        """Return the index of the oldest snapshot that a follower is catching up from, or None."""
         now = self._clock.now()
         return min(
             (
@@ -560,15 +579,15 @@ class Replication:
         )
 
     def quorum_acked(self, number: int) -> bool:
-        """Whether a majority, this replica included, answered an append with this number or a later one."""
+        """Whether a quorum, including this replica, has responded to append `number` or a later one."""
         count = 1 + sum(self._progress[peer].acked_number >= number for peer in self._voters)
         return 2 * count > len(self._voters) + 1
 
     def forms_quorum_with(self, peer: str) -> bool:
-        """Whether this replica and that one are a majority of the voters."""
+        """Whether this replica and `peer` alone are a quorum of the voters."""
         return peer in self._voters and len(self._voters) <= 2
 
     def most_up_to_date(self, among: Collection[str]) -> str | None:
-        """Return who of these voters holds most of the log, and is connected."""
+        """Return the connected voter in `among` with the highest match index, or None if there is none."""
         voters = self.connected.intersection(self._voters, among)
         return max(voters, key=lambda peer: (self.match_index(peer), peer), default=None)

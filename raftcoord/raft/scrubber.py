@@ -1,12 +1,13 @@
-"""Reads the files of this replica again from the disk itself, so that damage is found before they are needed.
+"""The disk scrubber: periodically rereads a replica's files to find corruption before recovery needs them.
 
-A disk that returns other bytes than it was given says nothing. Ordinary reads would come from the system's
-cache, which still has the right ones.
+Disks corrupt data silently, and ordinary reads would be served from the intact page cache, so the scrubber
+bypasses the cache.
 
 Invariants:
-  1. A round reads and checks so slowly that no write notices: at most `BYTES_PER_S`, and one piece at a time.
-  2. Damage counts only if it is read three times. Then state and log are written anew from memory.
-  3. A replica that is started every day finds damage, too: its first round does not wait for a day.
+  1. Scrubbing is throttled so that it does not delay writes: at most `BYTES_PER_S`, one piece at a time.
+  2. A file counts as corrupt only after three failed reads. The snapshot and log are then rewritten from
+     memory.
+  3. A replica that restarts daily is still scrubbed: the first round does not wait a full day.
 """
 
 from __future__ import annotations
@@ -32,26 +33,26 @@ from raftcoord.storage.snapshot.store import SnapshotStore
 BYTES_PER_S: Final = 4 * 1024 * 1024
 PIECE_BYTES: Final = 128 * 1024
 READ_ATTEMPTS: Final = 3
-REWRITE_RETRY_S: Final = 60.0  # after a follower has refused a snapshot
-EARLY_SCRUB_S: Final = 3600.0  # until the first round, and after one whose damage is still there
-_REFUSED: Final = "a follower takes the snapshot for damaged; with heal = on, it would be written anew"
+REWRITE_RETRY_S: Final = 60.0  # between rewrites of a snapshot that followers reject
+EARLY_SCRUB_S: Final = 3600.0  # delay before the first round, and after a failed rewrite
+_REFUSED: Final = "a follower rejected the snapshot as corrupt; set heal = on to rewrite it automatically"
 _T = TypeVar("_T")
 
 logger = logging.getLogger(__name__)
 
 
 class Scrubber:
-    """Looks for damage on the disk of one replica.
+    """Verifies the files in one replica's data directory, and rewrites corrupt ones.
 
     Args:
-        small_files: those besides journal and snapshots.
-        every_s: the time between two rounds; 0 for no rounds.
-        may_heal: write anew what is damaged; else only say it.
-        spawn: runs a coroutine as a task of the engine.
+        metadata_files: the files to check in addition to the journal and the snapshot.
+        interval_s: the time between rounds; 0 disables periodic scrubbing.
+        may_heal: whether to rewrite corrupt files, or only log them.
+        spawn: runs a coroutine as an engine task.
 
     Attributes:
-        rounds: how many have ended.
-        damages: how many damaged files were found.
+        rounds: the number of completed rounds.
+        corruptions: the number of corrupt files found.
     """
 
     def __init__(
@@ -74,27 +75,27 @@ class Scrubber:
         self._interval_s, self._may_heal = interval_s, may_heal
         self._next_at = self._clock.now() + min(interval_s, EARLY_SCRUB_S)
         self._rewrite_at = 0.0
-        self._refused_index = 0  # of a snapshot that is still to be written anew
+        self._refused_index = 0  # index of a rejected snapshot that still needs rewriting
         self._is_scrubbing = self._is_rewriting = False
         self.rounds = self.corruptions = 0
         self._ended_at: float | None = None
 
     def __repr__(self) -> str:
         return (
-            f"<Scrubber rounds={self.rounds} damages={self.corruptions} looking={self._is_scrubbing} "
-            f"renewing={self._is_rewriting}>"
+            f"<Scrubber rounds={self.rounds} corruptions={self.corruptions} "
+            f"scrubbing={self._is_scrubbing} rewriting={self._is_rewriting}>"
         )
 
     @property
     def last_scrub_age_s(self) -> float | None:
-        """How long ago the last round ended; None before the first."""
+        """The time since the last round ended; None before the first."""
         return None if self._ended_at is None else self._clock.now() - self._ended_at
 
     def start_due_work(self, *, refused_index: int) -> None:
-        """Begin a round if it is time; called once per heartbeat if a snapshot may be written.
+        """Start a round or a rewrite if one is due. Called every heartbeat while a snapshot may be written.
 
         Args:
-            refused_index: of a snapshot that a follower has refused since the last call; 0 if none has.
+            refused_index: the index of a snapshot that a follower rejected since the last call, or 0.
         """
         now, latest = self._clock.now(), self._store.latest
         self._refused_index = max(self._refused_index, refused_index)
@@ -112,10 +113,10 @@ class Scrubber:
             self._spawn(self._scrub())
 
     async def _rewrite_refused_snapshot(self) -> None:
-        await self._rewrite("a follower has refused the snapshot")
+        await self._rewrite("a follower rejected the snapshot")
 
     async def _rewrite(self, reason: str) -> bool:
-        """Write state and log anew; return whether there was room for them."""
+        """Rewrite the snapshot and the log from memory. Return False if the disk is too full."""
         self._is_rewriting = True
         is_done = await self._compaction.rewrite_from_memory()
         self._is_rewriting = False
@@ -125,7 +126,7 @@ class Scrubber:
         return is_done
 
     async def _scrub(self) -> None:
-        """Read all files once, and write anew what is damaged."""
+        """Run one round: verify every file, and rewrite corrupt ones if healing is enabled."""
         problem = None
         for path, read in tuple(self._files()):
             corruption = await self._check_file(path, read)
@@ -145,7 +146,7 @@ class Scrubber:
         self._is_scrubbing, self._next_at = False, self._clock.now() + pause_s
 
     def _files(self) -> Iterator[tuple[str, Callable[[ReadableFile], Coroutine[Any, Any, None]]]]:
-        """Yield each file, and what reads it and raises ValueError if it is damaged."""
+        """Yield each path with a coroutine function that verifies the file, raising ValueError if corrupt."""
         for path in self._metadata_files:
             yield path, self._read_metadata_file
         latest = self._store.latest
@@ -158,15 +159,15 @@ class Scrubber:
     async def _check_file(
         self, path: str, read: Callable[[ReadableFile], Coroutine[Any, Any, None]]
     ) -> str | None:
-        """Return what is wrong with a file, if it is still there; None if nothing is."""
+        """Describe the corruption in a file. Return None if the file is intact or has been deleted."""
         corruption = ""
         for _ in range(READ_ATTEMPTS):
             try:
-                with contextlib.ExitStack() as opened:  # closed also if this is cancelled meanwhile
+                with contextlib.ExitStack() as opened:  # closes the file even if cancelled during the open
                     await read(await self._in_thread(partial(self._open, path, opened)))
                 return None
             except FileNotFoundError:
-                return None  # it is not needed any more
+                return None  # deleted by compaction in the meantime
             except (OSError, ValueError) as error:
                 corruption = str(error)
         return corruption if self._disk.exists(path) else None
@@ -184,7 +185,7 @@ class Scrubber:
             await asyncio.sleep(size_bytes / BYTES_PER_S)
 
     async def _read_segment(self, number: int, end: int | None, file: ReadableFile) -> None:
-        """Read a file of the journal, up to `end` if it is written to."""
+        """Verify a journal segment; the active segment only up to offset `end`."""
         pieces = []
         for offset in range(0, file.size(), PIECE_BYTES):
             pieces.append(await self._in_thread(partial(file.pread, PIECE_BYTES, offset)))
@@ -199,7 +200,7 @@ class Scrubber:
 
 
 def _read_piece(chunks: Iterator[bytes]) -> int:
-    """Read about `PIECE_BYTES`; return how many they were, and 0 at the end."""
+    """Consume about `PIECE_BYTES` from `chunks` and return the byte count, which is 0 at the end."""
     size_bytes = 0
     for chunk in chunks:
         size_bytes += len(chunk)

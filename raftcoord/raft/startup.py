@@ -1,10 +1,10 @@
-"""Opens the data folder of a replica, in the order that recovery needs.
+"""Crash recovery: opens a replica's data directory and loads its contents in dependency order.
 
-folder (lock, identity) -> snapshot, and the state machine from it -> journal aligned to it -> members
+    directory (lock, identity) -> snapshot and state machine -> journal and hard state -> membership
 
 Invariants:
-  1. If a part of the folder is refused, nothing of the snapshot stays in the state machine: the next try may
-     find another one, or none.
+  1. If any part of the directory is rejected, the state machine is cleared. The next attempt may find a
+     different snapshot, or none.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 
 class RecoveredState(msgspec.Struct, frozen=True):
-    """What a replica has on its disk."""
+    """The durable state of a replica, opened and ready for the engine."""
 
     directory: DataDirectory
     store: SnapshotStore
@@ -51,15 +51,15 @@ class RecoveredState(msgspec.Struct, frozen=True):
 
 
 def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine) -> RecoveredState:
-    """Read the data folder, and restore the state machine from the newest snapshot.
+    """Open the data directory and restore the state machine from the latest snapshot.
 
-    If the folder is damaged, do what follows (`eligibility.py`), and read it again.
+    On corruption, apply the policy in `eligibility.py`, such as repair or rejoin, and try again.
 
     Raises:
-        FatalError: the folder cannot be used; all files are closed again.
+        FatalError: the directory is unusable. No file is left open.
     """
     if config.name not in config.peers:
-        raise FatalError(f"replica {config.name!r} is not among the members {sorted(config.peers)}")
+        raise FatalError(f"replica {config.name!r} is not in `peers`, which lists {sorted(config.peers)}")
     reserves = Reserves(
         disk=runtime.disk, clock=runtime.clock, data_dir=config.data_dir, segment_bytes=config.segment_bytes
     )
@@ -88,11 +88,11 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
                     corruption.__cause__ = outcome.__cause__ or corruption.__cause__
                     raise
                 logger.warning("damage_found error=%s", corruption)
-    return recover(config, runtime, state_machine)  # the folder is empty now
+    return recover(config, runtime, state_machine)  # rejoin: the directory is empty now
 
 
 def _diagnose_corruption(config: EngineConfig, disk: Disk, corruption: DataDirectoryDamaged) -> Diagnosis:
-    """Return what was found of a damaged folder. What cannot be read stays unknown."""
+    """Collect what the policy needs to know about a corrupt directory. Unreadable facts stay unset."""
     path, intact_prefix, membership, own_id, conditions = (
         config.data_dir,
         corruption.intact_prefix,
@@ -127,7 +127,7 @@ def _diagnose_corruption(config: EngineConfig, disk: Disk, corruption: DataDirec
 
 
 def own_contact(config: EngineConfig, identity: str, disk: Disk) -> Contact:
-    """Return what a replica says of itself."""
+    """Return the contact details that this replica advertises."""
     address, data_dir = config.peers[config.name], disk.place(config.data_dir)
     return Contact(config.name, identity, address, config.client_address, data_dir)
 
@@ -139,7 +139,7 @@ def _load_state(
     directory: DataDirectory,
     reserves: Reserves,
 ) -> RecoveredState:
-    """Read what is in the folder. Raises FatalError; then nothing of it is open, or in the state machine."""
+    """Load the directory's contents. On FatalError, close them and clear the state machine."""
     disk = ReservedDisk(runtime.disk, reserves.journal)
     with ExitStack() as undo:
         undo.callback(state_machine.clear)
@@ -156,6 +156,8 @@ def _load_state(
             segment_bytes=config.segment_bytes,
             snapshot=None if snapshot is None else (snapshot.index, snapshot.term),
             salt=runtime.rng.token(16),
+            # A bootstrapped replica must have a journal. Starting with an empty one would forget its hard
+            # state and its acknowledged entries.
             must_exist=directory.members is not None,
             was_repaired=vote_floor.is_repairing,
             synced=SyncedMark(runtime.disk, directory.path).read(),
@@ -163,7 +165,8 @@ def _load_state(
         undo.callback(journal.close)
         vote_floor.finish_repair(journal)
         boot_history = BootHistory(disk, directory, runtime.rng)
-        # After the journal: the folder of a single replica forms here, and a formed folder must have one.
+        # After the journal: a single replica may bootstrap here, and a crash must not leave a bootstrapped
+        # directory without a journal.
         clock = None if config.found else runtime.clock
         bootstrap = Bootstrap(directory, config.name, list(config.peers), clock)
         membership_log = MembershipLog(

@@ -1,9 +1,9 @@
-"""How an engine runs on the event loop: its turns, the timer that asks for them, and its background tasks.
+"""Runs an engine on the event loop: turn scheduling, the deadline timer, and background tasks.
 
 Invariants:
-  1. There is at most one turn in an iteration of the event loop. Requests that come while a turn handles what
-     happened are done in the same turn. Requests from `end_turn` on get another turn.
-  2. If the user of an engine raises, the engine continues: a replica must not stop because one answer failed.
+  1. At most one turn runs per iteration of the event loop. A request made while a turn's events are being
+     handled is covered by that turn. A request made in or after `end_turn` gets a new turn.
+  2. If the event handler raises, the engine continues: one failed response must not stop a replica.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from typing import Any, Final
 from raftcoord.raft.interface import Engine, TurnEvents
 from raftcoord.runtime import Clock
 
-_MARGIN_S: Final = 0.0005  # the engine acts only once a deadline has passed
+_MARGIN_S: Final = 0.0005  # fire slightly late: the engine acts only after a deadline has passed
 
 
 class Turns:
-    """The turns of one engine.
+    """Schedules and runs the turns of one engine.
 
     Args:
-        serve: handles what happened, and gives new entries to the engine.
+        serve: handles each turn's events, and proposes new entries.
     """
 
     def __init__(self, engine: Engine, serve: Callable[[TurnEvents], None]) -> None:
         self._engine, self._serve = engine, serve
         self._is_requested = False
-        self._loop: asyncio.AbstractEventLoop | None = None  # to look it up takes a system call
+        self._loop: asyncio.AbstractEventLoop | None = None  # cached: the lookup costs a system call
 
     def __repr__(self) -> str:
-        return f"<Turns asked={self._is_requested} {self._engine!r}>"
+        return f"<Turns requested={self._is_requested} {self._engine!r}>"
 
     def request_turn(self) -> None:
         """Request a turn in the next iteration of the event loop."""
@@ -51,9 +51,9 @@ class Turns:
 
 
 class DeadlineTimer:
-    """One timer for a deadline that often moves to a later time. It is not armed again on each move.
+    """A timer for a deadline that is often postponed, without rescheduling on each postponement.
 
-    Calls `on_due` at the earliest deadline since the last call, or a little later.
+    Calls `on_due` at, or shortly after, the earliest deadline set since it last fired.
     """
 
     def __init__(self, clock: Clock, on_due: Callable[[], None]) -> None:
@@ -65,7 +65,7 @@ class DeadlineTimer:
         return f"<DeadlineTimer armed={self._handle is not None} due={self._due:.3f}>"
 
     def arm(self, due: float) -> None:
-        """Fire at `due`, unless the timer fires earlier anyway: the caller then arms it again."""
+        """Fire at `due`. If the timer is set to fire earlier, keep that time; the caller then rearms it."""
         if self._handle is not None:
             if self._due <= due:
                 return
@@ -75,7 +75,7 @@ class DeadlineTimer:
         self._handle = asyncio.get_running_loop().call_later(delay_s, self._fire)
 
     def cancel(self) -> None:
-        """Do not fire any more."""
+        """Disarm the timer."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
@@ -86,14 +86,14 @@ class DeadlineTimer:
 
 
 class BackgroundTasks:
-    """Tasks that the engine has started. If any of it fails, the engine stops.
+    """The engine's background tasks. A failure in any of them stops the engine.
 
     Args:
-        failed: called with the exception of a task.
-        done: called after a task that succeeded or was cancelled.
+        failed: called with the exception of a failed task.
+        done: called when a task succeeds or is cancelled.
 
     Attributes:
-        tasks: those that are under way, in the order of their start.
+        tasks: the running tasks, in start order.
     """
 
     def __init__(self, *, failed: Callable[[BaseException], None], done: Callable[[], None]) -> None:
@@ -104,7 +104,7 @@ class BackgroundTasks:
         return f"<BackgroundTasks tasks={len(self.tasks)}>"
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run work as a task."""
+        """Run `work` as a tracked task."""
         task = asyncio.get_running_loop().create_task(work)
         self.tasks[task] = None
         task.add_done_callback(self._on_task_done)
@@ -118,7 +118,7 @@ class BackgroundTasks:
             self._on_done()
 
     async def stop(self) -> None:
-        """Cancel all tasks, and wait for their ends."""
+        """Cancel all tasks and wait for them to finish."""
         tasks = list(self.tasks)
         for task in tasks:
             task.cancel()
