@@ -67,7 +67,9 @@ class PeerLink(asyncio.Protocol):
     ) -> None:
         self._skips_preauth = skips_preauth
         self._on_up, self._on_down = on_up, on_down
-        self._on_peer_message, self._on_fatal, self._rejection_reason = on_message, on_fatal, rejection_reason
+        self._on_peer_message = on_message
+        self._on_fatal = on_fatal
+        self._rejection_reason = rejection_reason
         self._handshake = handshake
         self._dial = dial
         self._decoder = FrameDecoder(HELLO_BYTES_MAX, bytes)  # raw payloads: decoding depends on the state

@@ -37,7 +37,9 @@ class Applier:
     def __init__(
         self, journal: Journal, state_machine: StateMachine, clock: Clock, compaction: Compaction
     ) -> None:
-        self._journal, self._state_machine, self._clock = journal, state_machine, clock
+        self._journal = journal
+        self._state_machine = state_machine
+        self._clock = clock
         self._compaction = compaction
         self.proposed: dict[int, tuple[int, object]] = {}
 

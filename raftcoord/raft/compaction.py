@@ -72,10 +72,16 @@ class Compaction:
         snapshot_in_use: Callable[[], int | None],
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
     ) -> None:
-        self._config, self._disk, self._clock = config, runtime.disk, runtime.clock
-        self._store, self._journal, self._membership_log = store, journal, membership_log
+        self._config = config
+        self._disk = runtime.disk
+        self._clock = runtime.clock
+        self._store = store
+        self._journal = journal
+        self._membership_log = membership_log
         self._state_machine = state_machine
-        self._reserves, self._snapshot_in_use, self._spawn = reserves, snapshot_in_use, spawn
+        self._reserves = reserves
+        self._snapshot_in_use = snapshot_in_use
+        self._spawn = spawn
         self._retained_bytes = 0  # log kept only for lagging followers
         self._task: asyncio.Task[None] | None = None
         self._retry_at, self._delay_s = 0.0, RETRY_S

@@ -53,7 +53,9 @@ class Configuration:
         self._admission = recovered.admission
         self._boot_history = recovered.boot_history
         self._membership_log = recovered.membership_log
-        self.address_book, self._transport, self._outbox = address_book, transport, outbox
+        self.address_book = address_book
+        self._transport = transport
+        self._outbox = outbox
         self._elections, self._replication = elections, replication
         self._notified_index = -1  # log index of the last configuration whose removals were announced
         self.boot_id_relay = BootIdRelay(

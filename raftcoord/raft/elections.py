@@ -65,8 +65,13 @@ class Elections:
         vote_floor: VoteFloor,
         outbox: Outbox,
     ) -> None:
-        self._name, self._core, self._journal, self._vote_floor = name, core, journal, vote_floor
-        self._outbox, self._clock, self._rng = outbox, runtime.clock, runtime.rng
+        self._name = name
+        self._core = core
+        self._journal = journal
+        self._vote_floor = vote_floor
+        self._outbox = outbox
+        self._clock = runtime.clock
+        self._rng = runtime.rng
         self._timeout_s = config.election_timeout_ms / 1000
         self.is_active = self.was_routine = False
         self._routine_until, self._routine_term = _NEVER, 0
@@ -263,7 +268,7 @@ class Elections:
         # and depose a healthy leader when the partition heals.
         if self._pre_vote_term == term and 2 * len(self._pre_votes) > len(self._voters):
             self._pre_vote_term = -1
-            logger.info("election_started term=%d pre_votes=%s", term, sorted(self._pre_votes))
+            logger.info("election_started term=%d pre_votes=%s", term, ",".join(sorted(self._pre_votes)))
             return True
         if self._pre_vote_term != term or self._clock.now() >= self._retry_at:
             self._request_pre_votes(term)

@@ -142,7 +142,9 @@ class RaftEngine:
     async def _check_split_brain(self) -> None:
         """Split-brain protection: raise FatalError if this replica would serve beside its real cluster."""
         recovered, address_book = self._recovered, self._configuration.address_book
-        handshake, network, own = self._transport.handshake, self._runtime.network, address_book.own_address
+        handshake = self._transport.handshake
+        network = self._runtime.network
+        own = address_book.own_address
         if recovered.directory.owner.older:
             await probe_predecessor(recovered.directory, recovered.admission, own, handshake, self._runtime)
         if recovered.vote_floor.durable_mark is None:  # a repaired log may predate the other members
@@ -158,8 +160,13 @@ class RaftEngine:
 
     def _build_log(self) -> None:
         """Create the components for elections, replication, applying and storage."""
-        config, runtime, recovered, machine = self.config, self._runtime, self._recovered, self._state_machine
-        clock, journal, spawn = runtime.clock, recovered.journal, self._background.spawn
+        config = self.config
+        runtime = self._runtime
+        recovered = self._recovered
+        machine = self._state_machine
+        clock = runtime.clock
+        journal = recovered.journal
+        spawn = self._background.spawn
         self._journal = journal
         self._core = core = RaftCore(recovered.directory.id, config, runtime, journal, self._on_role_changed)
         self._outbox = outbox = Outbox(core)
@@ -203,7 +210,9 @@ class RaftEngine:
 
     def _build_members(self) -> None:
         """Create the transport, membership and leadership components."""
-        config, runtime, recovered = self.config, self._runtime, self._recovered
+        config = self.config
+        runtime = self._runtime
+        recovered = self._recovered
         own = self._own_contact
         address_book = AddressBook(own.peer_address, config.peers, own.folder)
         handshake = Handshake(
@@ -378,7 +387,9 @@ class RaftEngine:
         return events
 
     def _tick(self) -> None:
-        core, journal, events = self._core, self._journal, self._events
+        core = self._core
+        journal = self._journal
+        events = self._events
         self._tick_requested = False
         if self._needs_housekeeping:
             self._elections.tick()
@@ -579,7 +590,10 @@ class RaftEngine:
     def status(self) -> EngineStatus:
         if not self._is_recovered:
             return EngineStatus(name=self.config.name)
-        core, journal, recovered, elections = self._core, self._journal, self._recovered, self._elections
+        core = self._core
+        journal = self._journal
+        recovered = self._recovered
+        elections = self._elections
         bootstrap, own_id = recovered.bootstrap, recovered.directory.id
         own = recovered.membership_log.latest.find(own_id)
         leader = core.leader if elections.leader_is_alive() else None
@@ -722,7 +736,16 @@ class RaftEngine:
 
     def _on_role_changed(self, old: Role, new: Role) -> None:
         """Reset role-specific state. The core calls this in the middle of a tick or a message."""
-        logger.info("role_changed from=%s to=%s %r", old.value, new.value, self._core)
+        logger.info(
+            "role_changed from=%s to=%s term=%d leader=%s commit=%d applied=%d last=%d",
+            old.value,
+            new.value,
+            self._core.term,
+            self._core.leader,
+            self._journal.commit_index,
+            self._journal.applied_index,
+            self._journal.last_index,
+        )
         self._needs_housekeeping = True
         # Match indexes from an earlier term are void: another leader may have overwritten those entries.
         self._replication.reset()

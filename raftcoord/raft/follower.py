@@ -53,7 +53,10 @@ class Follower:
         spawn: Callable[[Coroutine[Any, Any, None]], object],
         on_installed: Callable[[SnapshotMeta], None],
     ) -> None:
-        self._core, self._elections, self._journal, self._store = core, elections, journal, store
+        self._core = core
+        self._elections = elections
+        self._journal = journal
+        self._store = store
         self._state_machine, self._outbox = state_machine, outbox
         self._spawn, self._on_installed = spawn, on_installed
         self._receiver: SnapshotReceiver | None = None

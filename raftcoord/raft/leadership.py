@@ -98,8 +98,12 @@ class Leadership:
         reports: RawReports,
         has_applied: Callable[[bytes], bool],
     ) -> None:
-        self._core, self._journal, self._replication = core, journal, replication
-        self._configuration, self.member_changes, self._applier = configuration, member_changes, applier
+        self._core = core
+        self._journal = journal
+        self._replication = replication
+        self._configuration = configuration
+        self.member_changes = member_changes
+        self._applier = applier
         self._reports, self._has_applied = reports, has_applied
         self.ready_term = 0
         self._ended_count = 0  # lets a coroutine detect that leadership ended during an await
@@ -128,12 +132,10 @@ class Leadership:
 
         Returns True if another tick is needed immediately.
         """
-        journal, reads, member_changes, replication = (
-            self._journal,
-            self.reads,
-            self.member_changes,
-            self._replication,
-        )
+        journal = self._journal
+        reads = self.reads
+        member_changes = self.member_changes
+        replication = self._replication
         if self.transfer is not None:
             self.transfer.maybe_send_timeout_now(replication, journal)
         # No membership change before an entry of this term is committed (`member_changes.py`, invariant 2).

@@ -106,10 +106,16 @@ class MemberChanges:
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self._id, self._own_contact = own_id, own
-        self._membership_log, self._journal, self._replication = membership_log, journal, replication
-        self._address_book, self._clock, self._timeout_s = address_book, clock, timeout_s
+        self._membership_log = membership_log
+        self._journal = journal
+        self._replication = replication
+        self._address_book = address_book
+        self._clock = clock
+        self._timeout_s = timeout_s
         self._transfer, self._spawn = transfer, spawn
-        self._version, self._may_heal, self._heal_pause_s = version, may_heal, heal_pause_s
+        self._version = version
+        self._may_heal = may_heal
+        self._heal_pause_s = heal_pause_s
         self._rejoin_times: dict[str, list[float]] = {}  # rejoins that this replica approved, by name
         self._requests: deque[_MembershipRequest] = deque()
         self._uncommitted: list[tuple[int, _MembershipRequest]] = []  # (log index, request)
@@ -297,7 +303,9 @@ class MemberChanges:
         A round replicates what the log held at its start, so rounds get shorter if the joiner is fast enough.
         Promoting it earlier could stall commits until it has caught up.
         """
-        match, last, now = self._replication.match_index(peer), self._journal.last_index, self._clock.now()
+        match = self._replication.match_index(peer)
+        last = self._journal.last_index
+        now = self._clock.now()
         goal, started_at = self._catch_up_rounds.setdefault(peer, (last, now))
         if match < goal or peer not in self._replication.connected:
             return False

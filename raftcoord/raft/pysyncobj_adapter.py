@@ -223,11 +223,9 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         role_changed: Callable[[Role, Role], None],
     ) -> None:
         self._journal, self._on_role_changed = journal, role_changed
-        self._clock, self._rng, self._timeout_s = (
-            runtime.clock,
-            runtime.rng,
-            config.election_timeout_ms / 1000,
-        )
+        self._clock = runtime.clock
+        self._rng = runtime.rng
+        self._timeout_s = config.election_timeout_ms / 1000
         self._votes = _VoteTransport()
         conf = SyncObjConf(
             autoTick=False,

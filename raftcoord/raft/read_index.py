@@ -79,7 +79,10 @@ class ReadRounds:
     """
 
     def __init__(self, core: RaftCore, journal: Journal, outbox: Outbox, clock: Clock) -> None:
-        self._core, self._journal, self._outbox, self._clock = core, journal, outbox, clock
+        self._core = core
+        self._journal = journal
+        self._outbox = outbox
+        self._clock = clock
         self.queued: list[Any] = []
         self.in_flight: deque[ReadRound] = deque()
         self.started_count = 0
@@ -210,7 +213,9 @@ class FollowerReadRounds(ReadRounds):
         boot_id: str,
     ) -> None:
         super().__init__(core, journal, outbox, clock)
-        self._elections, self._connected, self._read_index_capable = elections, connected, read_index_capable
+        self._elections = elections
+        self._connected = connected
+        self._read_index_capable = read_index_capable
         # Start at a random number (invariant 4). Counting from 0 would let a delayed response from before a
         # restart confirm a new read with an old index.
         self._first_number = int(boot_id, 16) % (m.INDEX_MAX // 2)

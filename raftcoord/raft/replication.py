@@ -175,7 +175,10 @@ class Replication:
         store: SnapshotStore,
         outbox: Outbox,
     ) -> None:
-        self._clock, self._core, self._journal, self._store = clock, core, journal, store
+        self._clock = clock
+        self._core = core
+        self._journal = journal
+        self._store = store
         self._outbox, self._chunk_bytes = outbox, config.snapshot_chunk_bytes
         self._timeout_s, self._heartbeat_s = config.election_timeout_ms / 1000, config.heartbeat_ms / 1000
         self._peers: list[str] = []

@@ -69,7 +69,9 @@ class Scrubber:
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self._disk, self._clock = runtime.disk, runtime.clock
-        self._directory, self._store, self._journal = directory, store, journal
+        self._directory = directory
+        self._store = store
+        self._journal = journal
         self._compaction, self._spawn = compaction, spawn
         self._metadata_files = {each.file_path: each for each in metadata_files}
         self._interval_s, self._may_heal = interval_s, may_heal

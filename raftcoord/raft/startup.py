@@ -93,13 +93,11 @@ def recover(config: EngineConfig, runtime: Runtime, state_machine: StateMachine)
 
 def _diagnose_corruption(config: EngineConfig, disk: Disk, corruption: DataDirectoryDamaged) -> Diagnosis:
     """Collect what the policy needs to know about a corrupt directory. Unreadable facts stay unset."""
-    path, intact_prefix, membership, own_id, conditions = (
-        config.data_dir,
-        corruption.intact_prefix,
-        None,
-        "",
-        Condition.CORRUPT,
-    )
+    path = config.data_dir
+    intact_prefix = corruption.intact_prefix
+    membership = None
+    own_id = ""
+    conditions = Condition.CORRUPT
     with suppress(OSError, ValueError, FatalError):
         membership = salvage_membership(disk, path)
         owner = read_owner(disk, path)
