@@ -142,11 +142,12 @@ class Call(Struct, eq=False):
                 return NoAnswer(f"{operation} timed out before it was sent: {reason(was_sent=False)}")
             return NotConnected(f"{operation} was not sent: {reason(was_sent=False)}")
         # reads have no effect, and a late grant is undone
+        # The Jepsen-style queue checker searches these messages for "not answered in time".
         if not (self.operation.is_read or self.operation.grants):
-            return OutcomeUnknown(f"{operation} timed out without a response, and may still take effect")
+            return OutcomeUnknown(f"{operation} was not answered in time, and may still take effect")
         if self.registered is Registered.YES:  # the leader confirmed that the call is waiting
-            return CallTimeout(f"{operation} timed out")
-        return NoAnswer(f"{operation} timed out without a response: {reason(was_sent=True)}")
+            return CallTimeout(f"{operation} was not answered in time")
+        return NoAnswer(f"{operation} was not answered in time: {reason(was_sent=True)}")
 
     def stop_timer(self) -> None:
         if self.timer is not None:
