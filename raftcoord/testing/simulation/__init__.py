@@ -1,11 +1,11 @@
-"""Whole clusters with their clients in one process, on simulated time, network and disks.
+"""Deterministic simulation testing: a whole cluster and its clients in one process.
 
-One seed decides everything and replays it exactly. What runs is the code that production runs: engine,
-journal, snapshots, machine, gateway, session clock, client. Only the edges are simulated.
+Replicas and clients run the production code. Only time, randomness, the network and the disks are simulated
+(see `testing/world`), so a seed determines a run and replays it exactly.
 
-    ../world                hosts, network, disks and processes, which know nothing of the rest
-    scenario, generate      what happens in a run, as data; and how a seed becomes such data
-    judged_world, judged_host, clients, nemesis     who does it
-    probe, checks           what is watched, and what must hold
-    simulation              one run; `batch` many of them; `shrink` the smallest one that still fails
+- `scenarios/` describes a run as data, and generates that data from a seed.
+- `checked_world.py`, `checked_host.py` and `clients.py` execute a scenario.
+- `faults/` injects the faults, and `kinds/` has the workload and the model of each kind of object.
+- `checks/` has the invariants and their checkers, and `model/` the reference model of the store.
+- `simulation.py` runs one scenario, `batch.py` runs many, and `shrink.py` minimizes a failing scenario.
 """

@@ -1,4 +1,4 @@
-"""The command `raftcoord-sim`."""
+"""Entry point of `raftcoord-sim`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from raftcoord.cli import run_command_line
 
 
 def main() -> None:
-    """Run `raftcoord-sim` with the arguments of this process and exit with its status."""
+    """Run `raftcoord-sim` with `sys.argv` and exit with its status."""
     run_command_line("raftcoord.testing.simulation.command")
 
 

@@ -1,7 +1,8 @@
-"""Many seeds on all cores.
+"""Batch runner: simulates many seeds in parallel worker processes.
 
 Invariants:
-  1. Results come in any order; the first failure ends the batch, and everything that runs in it.
+  1. Results arrive in any order. The caller ends the batch at the first failure by closing the iterator,
+     which terminates all runs in progress.
 """
 
 from __future__ import annotations
@@ -20,36 +21,38 @@ from typing import Final
 
 from raftcoord.testing.simulation.simulation import Result, simulate
 
-SEEDS_PER_PROCESS: Final = 200  # then a worker is replaced, so that memory does not grow for ever
+SEEDS_PER_PROCESS: Final = 200  # workers are recycled to bound their memory
 
 Patch = Callable[[], AbstractContextManager[object]]
 
 
 def load_patch(text: str) -> Patch:
-    """Return the context manager that "path/to/file.py:name" names. Its folder can be imported from.
+    """Load the context manager factory named by "path/to/file.py:name".
+
+    The file's directory is added to `sys.path`, so the file can import its siblings.
 
     Raises:
-        ValueError: there is no such file or name.
+        ValueError: the file does not exist, cannot be imported, or does not define the name.
     """
     path_text, colon, name = text.rpartition(":")
     path = Path(path_text)
     if not colon or not path.is_file():
-        raise ValueError(f"{text!r} is not path/to/file.py:name of a file that exists")
+        raise ValueError(f"invalid patch {text!r}: expected path/to/file.py:name of an existing file")
     if str(path.parent) not in sys.path:
         sys.path.insert(0, str(path.parent))
     spec = importlib.util.spec_from_file_location(path.stem, path)
     if spec is None or spec.loader is None:
-        raise ValueError(f"{path} cannot be imported")
+        raise ValueError(f"cannot import {path}")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     patch: Patch | None = getattr(module, name, None)
     if patch is None:
-        raise ValueError(f"{path} has no {name!r}")
+        raise ValueError(f"{path} does not define {name!r}")
     return patch
 
 
 def _init_worker() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides when to end
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
 
 
 def _simulate_patched(task: tuple[int, str | None]) -> Result:
@@ -58,17 +61,17 @@ def _simulate_patched(task: tuple[int, str | None]) -> Result:
         try:
             return simulate(seed)
         except Exception as error:
-            raise RuntimeError(f"seed {seed} ended with {error!r}") from error
+            raise RuntimeError(f"seed {seed} raised {error!r}") from error
 
 
 def run_batch(
     seeds: Iterable[int], *, jobs: int | None = None, patch: str | None = None
 ) -> Generator[Result, None, None]:
-    """Run seeds side by side and yield what comes of them; closing the iterator ends the rest.
+    """Simulate seeds in parallel and yield their results. Closing the iterator cancels the remaining runs.
 
     Args:
-        jobs: how many processes, as many as there are cores when None; 1 is this one.
-        patch: see `load_patch`; put over production code in every process.
+        jobs: the number of worker processes; None for one per core, 1 to run in this process.
+        patch: a patch to apply around each run, in the format of `load_patch`.
     """
     jobs = jobs or os.cpu_count() or 1
     tasks = ((seed, patch) for seed in seeds)

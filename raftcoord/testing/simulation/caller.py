@@ -1,6 +1,6 @@
-"""One thread of calls of one client process: how a call is made and its outcome recorded.
+"""Workload executor: makes the calls of one client thread and records their outcomes.
 
-What the calls are is in `kinds/`.
+The calls themselves are defined in `kinds/`.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ from raftcoord.testing.world.process import SimClock
 from raftcoord.testing.world.programs import use_threads_of
 from raftcoord.testing.world.violation import Violation
 
-DEFAULT_TIMEOUT_MS_MIN: Final = 3000  # the least that a call without a timeout of its own may take
+DEFAULT_TIMEOUT_MS_MIN: Final = 3000  # lower bound for the timeout of a call that sets none
 _SHORT_TIMEOUT_CALLS: Final = frozenset(
     {"ttl", "join", "pass_on", "watch_folder"}
-)  # calls that name a shorter one
+)  # these calls set a shorter timeout themselves
 _WAITS_FOR_GRANTS: Final = frozenset(
     {"acquire", "acquire_read", "acquire_write", "acquire_many", "acquire_lease", "claim", "take"}
 )
-TIMEOUT_TOLERANCE: Final = 1.3  # times as long as the timeout of a call
-CALLS_AFTER_HEAL: Final = 5  # of each thread: enough to see that everything works again
+TIMEOUT_TOLERANCE: Final = 1.3  # factor by which a call may overrun its timeout
+CALLS_AFTER_HEAL: Final = 5  # per thread; enough to show that the cluster has recovered
 
 
 class Host(Protocol):
-    """What a caller asks of the host that it runs on."""
+    """The interface that a `Caller` needs from its client host."""
 
     name: str
     plan: ClientPlan
-    positions: list[int]  # of each thread: how many steps were begun
+    positions: list[int]  # the number of steps that each thread has started
     is_winding_down: bool
-    notes: dict[Hashable, Any]  # as on its disk: they outlive its processes
+    notes: dict[Hashable, Any]  # survives process restarts, like a file on disk
 
-    cancel_on_response: set[asyncio.Future[Any]]  # cancelled in the moment in which they are answered
+    cancel_on_response: set[asyncio.Future[Any]]  # tasks to cancel as soon as their response arrives
 
     clock: SimClock
 
@@ -74,11 +74,11 @@ class Host(Protocol):
 
 
 class Caller:
-    """One thread of calls.
+    """Executes one thread of a `ClientPlan`.
 
     Args:
-        work: what each kind of step does.
-        waits: the kinds whose calls get the timeout of the step.
+        work: the implementation of each step kind.
+        waits: the step kinds whose calls use the step's timeout.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class Caller:
         self._work, self._waits = work, waits
 
     async def run(self) -> None:
-        """Make the calls that are left, one after the other."""
+        """Execute the thread's remaining steps in order."""
         host, steps = self.host, self.host.plan.threads[self.thread]
         use_threads_of(self.objects.program)
         remaining = len(steps)
@@ -107,7 +107,7 @@ class Caller:
             await self._work[step.kind](self, step, value)
 
     async def call(self, step: Step, kind: str, argument: Any, work: Awaitable[Any]) -> Record:
-        """Make one call and record it; its result is in the record."""
+        """Make a call in its own task, which the step may cancel, and return the completed record."""
         record = self.host.new_record(self.thread, kind, step.name, argument)
         task = asyncio.ensure_future(work)
         if step.cancel_at_answer:
@@ -126,7 +126,7 @@ class Caller:
         return record
 
     async def call_inline(self, step: Step, kind: str, argument: Any, work: Awaitable[Any]) -> Record:
-        """Make one call in the caller's own task, and without giving it up."""
+        """Like `call`, but in the current task and without cancellation."""
         record = self.host.new_record(self.thread, kind, step.name, argument)
         await self._record_outcome(step, record, work)
         self._finish_record(record)
@@ -146,8 +146,8 @@ class Caller:
         except ClientClosed:
             record.outcome = Outcome.UNKNOWN
             if record.call_at > self.host.notes.get("closed", -1):
-                self.fail("no call gives up early", f"{record} has found a closed client")
-        except UnsupportedVersion:  # the cluster was not upgraded yet
+                self.fail("no call gives up early", f"{record} failed with ClientClosed")
+        except UnsupportedVersion:  # the cluster has not been upgraded yet
             record.outcome = Outcome.FAILED
         except StoreFull:
             record.outcome, record.hit_store_full = Outcome.FAILED, True
@@ -162,27 +162,27 @@ class Caller:
             record.outcome = Outcome.UNKNOWN
 
     def _check_no_early_timeout(self, step: Step, record: Record, elapsed_s: float, error: Exception) -> None:
-        """A call that nobody answers is repeated until its timeout."""
+        """Check that an unanswered call was retried until its timeout."""
         allowed_ms = min(
             step.timeout_ms or DEFAULT_TIMEOUT_MS_MIN, self.host.plan.timeout_ms, DEFAULT_TIMEOUT_MS_MIN
         )
         is_patient = step.timeout_ms != 0 and record.kind not in _SHORT_TIMEOUT_CALLS
         if is_patient and elapsed_s < 0.9 * allowed_ms / 1000:
-            self.fail("no call gives up early", f"{record} ended after {elapsed_s:.3f} s: {error!r}")
+            self.fail("no call gives up early", f"{record} gave up after only {elapsed_s:.3f} s: {error!r}")
 
     def _check_session(self, step: Step, record: Record, error: Exception) -> None:
-        """A call that waits goes on in the next session, unless its caller held something in the old one."""
+        """Check that a waiting call fails with its session only if the caller lost a grant with it."""
         task, client = asyncio.current_task(), self.objects.client
         has_lost = any(hold.owner is task and not hold.is_alive() for hold in self.objects.holds())
         waits = record.kind in _WAITS_FOR_GRANTS and step.timeout_ms != 0 and not self.objects.is_synchronous
         if waits and not has_lost and not client.closed:
-            self.fail("waits outlast sessions", f"{record} ended with its session: {error!r}")
+            self.fail("waits outlast sessions", f"{record} failed when its session ended: {error!r}")
 
     def _check_timeout(self, step: Step, record: Record, elapsed_s: float) -> None:
-        """A call that consists of several has one timeout for all of them."""
+        """Check that a call kept its timeout, even if it consists of several requests."""
         allowed_s = TIMEOUT_TOLERANCE * (step.timeout_ms or 0) / 1000 + CANCEL_GRACE_S
         if step.kind in self._waits and step.timeout_ms and elapsed_s > allowed_s:
-            self.fail("no call outlasts its timeout", f"{record} ended after {elapsed_s:.3f} s")
+            self.fail("no call outlasts its timeout", f"{record} timed out only after {elapsed_s:.3f} s")
 
     def _finish_record(self, record: Record) -> None:
         record.return_at = self.host.now
@@ -190,13 +190,13 @@ class Caller:
         self.host.on_return(record)
 
     def fail(self, invariant: str, text: str) -> None:
-        """A promise is broken: end the run."""
+        """Fail the run with a violation of `invariant`."""
         self.host.fail(Violation(invariant, f"{self.host.name}: {text}"))
 
 
-Work: TypeAlias = Callable[[Caller, Step, str], Awaitable[None]]  # with a value that is its own
+Work: TypeAlias = Callable[[Caller, Step, str], Awaitable[None]]  # the str is a value unique to the step
 
 
 def step_timeout_s(step: Step) -> float | None:
-    """Return the timeout of a step."""
+    """Return the step's timeout in seconds, or None if it has no timeout."""
     return None if step.timeout_ms is None else step.timeout_ms / 1000

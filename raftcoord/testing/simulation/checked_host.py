@@ -1,8 +1,8 @@
-"""The hosts of replicas that are judged: what is installed, what is damaged, and what excuses a replica.
+"""Replica hosts under test: their installed release, injected corruption, and allowed reasons to stop.
 
 Invariants:
-  1. A replica that stops by itself although its disk did nothing wrong is a violation. A full disk is nothing
-     wrong: the process waits, and its replica starts anew when there is room.
+  1. It is a violation if a replica stops on its own without a disk fault. A full disk does not count as one:
+     the process must wait, and restart the replica when space is available.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ SECRET: Final = "the secret of simulated replicas"
 
 
 def replica_names(settings: Settings) -> list[str]:
-    """Return the names of the replicas, which are those of their hosts."""
+    """Return the names of the initial replicas, which are also their hostnames."""
     return [f"r{number}" for number in range(1, settings.replicas + 1)]
 
 
 def config_of(name: str, settings: Settings) -> SimServerConfig:
-    """Return what a replica of a scenario is configured with."""
+    """Return the server configuration of replica `name` for a scenario's settings."""
     return server_config(
         name,
         replica_names(settings),
@@ -67,30 +67,31 @@ def config_of(name: str, settings: Settings) -> SimServerConfig:
 
 
 class CheckedHost(ReplicaHost):
-    """One replica's host.
+    """A replica host that fails the run if its replica stops without a valid reason.
 
     Attributes:
-        replica: the name of the replica, which is that of the host unless it takes the place of another one.
-        join: the peer addresses of members, if the replica did not begin the cluster.
-        peers: the peer addresses that it knows from its configuration, by name; None for those of the
-            beginning.
-        port: that for its peers.
-        heals: with an empty disk, it takes its old place by itself.
-        is_new: it has lost its folder, and has not got its old place again yet. Until then it has no say.
-        founds_at_once: if it begins a cluster alone, it gives others no time to object.
-        replica_id: the id of the replica that ran here last.
-        was_told: whether its replica stopped because it was told that it is removed.
-        may_not_take_part: its folder is an older copy, in use elsewhere, or that of a second cluster. So its
-            replica is refused again and again.
-        is_out: its replica was removed, or never let in: it does not start again.
+        replica: the replica's name. It equals the hostname unless the replica replaces another member.
+        join: the peer addresses to join through; empty for an initial member.
+        peers: the configured peer addresses by name; None for the initial peer list.
+        port: the peer port.
+        heals: whether the replica rejoins automatically when its disk is empty.
+        is_rejoining: the replica has lost its data directory, and must not vote or acknowledge until it has
+            rejoined.
+        bootstraps_immediately: whether a single-member bootstrap skips the wait for objections from peers.
+        replica_id: the id of the replica that last ran here.
+        was_notified_of_removal: whether the replica stopped because it was told that it had been removed.
+        must_stay_inactive: the data directory is rolled back, in use elsewhere, or belongs to a second
+            cluster, so the replica must be rejected at every start.
+        is_retired: the replica was removed or never admitted, and is not restarted.
 
     Args:
-        on_server: told of every server before it is started.
-        on_serving: told of every server that has recovered and listens; returns what can be seen of it.
-        after_iteration: called after every iteration of the replica.
-        tell: takes (who, what) of what a reader may want to know.
-        on_out: told when the replica has stopped for good.
-        cluster_version: returns the version of the cluster, by the log.
+        on_server: called with each server before it starts.
+        on_serving: called when a server has recovered and is listening. Returns a view of its engine, or None
+            if the replica must not participate.
+        after_iteration: called after each iteration of the replica's event loop.
+        trace: called with (source, event) for each event to trace.
+        on_removed: called when the replica has stopped permanently.
+        cluster_version: returns the cluster version according to the log.
     """
 
     def __init__(
@@ -128,13 +129,13 @@ class CheckedHost(ReplicaHost):
         self.bootstraps_immediately = True
         self.heals, self.is_rejoining = True, False
         self.view: EngineView | None = None
-        self.allowed_stop_reason: str | None = None  # why it may stop by itself
+        self.allowed_stop_reason: str | None = None  # a fault that permits the replica to stop
         initial_release = RELEASES["first" if number <= settings.of_first_release else "this"]
-        self.release = self.running_release = initial_release  # what is installed, and what the process runs
-        self.newest_release = initial_release  # that was ever installed here
-        self._was_downgraded = False  # to an older release, which the cluster may have left behind
+        self.release = self.running_release = initial_release  # installed, and currently running
+        self.newest_release = initial_release  # the newest release ever installed here
+        self._was_downgraded = False  # the cluster version may now be too new for it
         self._allowed_stop_reason_at_start: str | None = None
-        self._full_count_at_start = 0  # the writes for which there had been no room
+        self._full_count_at_start = 0  # writes that had failed because the disk was full
         self.corruption: Corruption | None = None
         self.self_stop_count = 0
         self._on_server, self._on_serving = on_server, on_serving
@@ -143,7 +144,7 @@ class CheckedHost(ReplicaHost):
 
     @property
     def address(self) -> str:
-        """Where its peers reach it."""
+        """The replica's peer address."""
         return f"{self.name}:{self.port}"
 
     def _current_config(self) -> SimServerConfig:
@@ -157,39 +158,35 @@ class CheckedHost(ReplicaHost):
 
     @property
     def is_serving(self) -> bool:
-        """Whether its replica has recovered."""
+        """Whether the replica has finished recovery and may participate."""
         return self.view is not None
 
     @property
     def is_corrupt(self) -> bool:
-        """Whether something on its disk is damaged, or was, and the replica lacks it still."""
+        """Whether the disk is corrupt, or the replica has yet to recover entries lost to corruption."""
         is_rotten = self.corruption is not None and self.corruption.is_present(self.disk.store)
         return is_rotten or VOTE_FLOOR_PATH in self.disk.store.files
 
     @property
     def abandoned_replica_id(self) -> str:
-        """The id of the replica whose folder was given up here last; empty if there was none."""
+        """The id of the last replica that abandoned its data directory here; empty if none did."""
         if REJOIN_MARKER_PATH in self.disk.store.files:
             return self.replica_id
         has_any = f"{ABANDONED_DIR}/identity" in self.disk.store.files
         return read_owner(self.disk.store, ABANDONED_DIR).id if has_any else ""
 
-    # What the host tells.
+    # `ReplicaHost` hooks.
 
     def on_start(self) -> None:
-        """See `ReplicaHost`."""
-        self._allowed_stop_reason_at_start = (
-            self.allowed_stop_reason
-        )  # it may find damage long after the disk was repaired
+        # Recovery may report corruption long after the disk was repaired.
+        self._allowed_stop_reason_at_start = self.allowed_stop_reason
         self._full_count_at_start = self.disk.store.full_count
 
     def new_network(self, process: Process) -> HostNetwork:
-        """See `ReplicaHost`."""
         knows_tls = self.release is not FIRST_RELEASE
         return HostNetwork(self._network, process, self.name, knows_tls=knows_tls)
 
     def new_server(self, process: Process, runtime: Runtime) -> ReplicaServer:
-        """See `ReplicaHost`."""
         self.view = None
         self.running_release = self.release
         if self.running_release is FIRST_RELEASE:
@@ -199,25 +196,23 @@ class CheckedHost(ReplicaHost):
         return server
 
     def on_started(self, server: ReplicaServer) -> None:
-        """See `ReplicaHost`."""
         self._allowed_stop_reason_at_start = None
         self.server, self.view = server, self._on_serving(self, server)
 
     def on_iteration(self) -> None:
-        """See `ReplicaHost`."""
         self._after_iteration(self)
 
     def on_stopped(self, error: BaseException | None) -> None:
-        """See `ReplicaHost`. Judges whether the replica had a reason."""
+        """Fail the run if the replica stopped without a valid reason."""
         self._trace(self.name, f"stopped: {error}")
         if self.must_stay_inactive:
-            self._trace(self.name, "as it must")
+            self._trace(self.name, "expected, because it must stay inactive")
         elif isinstance(error, Excluded) and Condition.REMOVED in error.conditions:
             self.was_notified_of_removal = self.is_retired = True
         elif error is not None:
             self.self_stop_count += 1
             is_outdated = self._was_downgraded and "or newer on this host" in str(error)
-            # It cannot give up an older folder while the disk is full, and tries again at its next start.
+            # A replica cannot archive a rolled-back directory on a full disk. It retries at its next start.
             was_full = self.disk.store.full_count > self._full_count_at_start
             is_full = was_full and isinstance(error, Excluded) and Condition.ROLLED_BACK in error.conditions
             has_reason = is_outdated or is_full or self.allowed_stop_reason is not None
@@ -226,10 +221,10 @@ class CheckedHost(ReplicaHost):
                 violation.__cause__ = error
                 self._scheduler.fail(violation)
 
-    # Releases, and ends for good.
+    # Upgrades and decommissioning.
 
     def install(self, release: Release) -> None:
-        """Install a release, which the replica runs from its next start on; that is soon."""
+        """Install a release, and restart the replica if it is running a different release."""
         if release is not self.release:
             self._was_downgraded = self._was_downgraded or release.max_version < self.release.max_version
             self.release = release
@@ -240,7 +235,7 @@ class CheckedHost(ReplicaHost):
             self.stop()
 
     def stop(self) -> None:
-        """See `ReplicaHost`. A replica that may not take part stops by itself."""
+        """Stop the replica if it is serving. A replica that must stay inactive stops on its own."""
         if self.view is not None:
             super().stop()
 
@@ -251,7 +246,7 @@ class CheckedHost(ReplicaHost):
             self._on_removed(self)
 
     def decommission(self) -> None:
-        """End the replica for good: it is not needed any more."""
+        """Shut the replica down permanently."""
         self.is_retired = True
         if self.process is not None:
             self.process.kill()

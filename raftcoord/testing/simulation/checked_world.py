@@ -1,4 +1,4 @@
-"""A whole simulated world: hosts, network, clients, checks; built from a scenario, run to its end."""
+"""Scenario runner: builds the hosts, clients and checkers of a scenario and runs them to completion."""
 
 from __future__ import annotations
 
@@ -47,17 +47,17 @@ from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.violation import Violation
 from raftcoord.testing.world.world import World
 
-RESPONSE_DEADLINE_S: Final = 10.0  # after everything healed, no call that need not wait is given up any more
-CLIENTS_DONE_S: Final = 60.0  # after everything healed, every call of every client has ended
-SETTLED_S: Final = 30.0  # and after that, all sessions have ended and all replicas are at one point
-AT_REST_S: Final = 10.0  # and after that, nothing is left in any part of a replica
+RESPONSE_DEADLINE_S: Final = 10.0  # from this long after healing, non-blocking calls must not time out
+CLIENTS_DONE_S: Final = 60.0  # time after healing for all client calls to finish
+SETTLED_S: Final = 30.0  # further time for all sessions to end and all replicas to converge
+AT_REST_S: Final = 10.0  # further time for every replica component to become quiescent
 
 
 class CheckedWorld(World[CheckedHost]):
-    """One run.
+    """One simulation run, with all checkers attached.
 
     Args:
-        tell: takes (time, who, what) of everything worth reading; None when nobody reads.
+        on_event: called with (time, source, event) for each traced event; None disables tracing.
     """
 
     def __init__(self, scenario: Scenario, on_event: Callable[[float, str, Any], None] | None = None) -> None:
@@ -71,7 +71,8 @@ class CheckedWorld(World[CheckedHost]):
         self.scenario, scheduler = scenario, self.scheduler
         self._on_event = on_event
         heal_s = scenario.heal_ms / 1000
-        if not any(fault.kind == "twin" for fault in scenario.faults):  # it would get the place of its model
+        # a relayed twin would displace its original
+        if not any(fault.kind == "twin" for fault in scenario.faults):
             self.network.interceptor = ManInTheMiddle(seeded_rng(seed, "between"), heal_s, scheduler.fail)
         self.oracle = Oracle(self._on_holders, self._on_expired)
         bounds = replica_limits(scenario.settings.tuning)
@@ -82,12 +83,12 @@ class CheckedWorld(World[CheckedHost]):
         )
         self.state_checks = StateChecks(self.oracle)
         self.coverage_marks = CoverageMarks()
-        self._expired: set[int | None] = set()  # sessions in which no client may believe any more
+        self._expired: set[int | None] = set()  # expired sessions, which no client may consider alive
         self._watched: dict[str, WatchedMachine] = {}
-        self._replay_ends: dict[str, int] = {}  # the first commit index that a replica has learned
+        self._replay_ends: dict[str, int] = {}  # the first commit index each replica learned after starting
         self._confirmations: dict[str, QuorumConfirmations] = {}
         self.replicas = {name: self.make_host(name, number) for number, name in enumerate(names, start=1)}
-        self.notified_of_removal: set[str] = set()  # by the ids of replicas
+        self.notified_of_removal: set[str] = set()  # replica ids
         self.operator = Operator(self)
         self._spares = settings.spares
         addresses = ",".join(self.client_addresses())
@@ -124,7 +125,7 @@ class CheckedWorld(World[CheckedHost]):
         return f"<CheckedWorld {self.scenario.summary()} {self.scheduler!r}>"
 
     def make_host(self, name: str, number: int) -> CheckedHost:
-        """Return a machine that is none of the replicas yet."""
+        """Create a host without adding it to `replicas`."""
         return CheckedHost(
             name,
             number=number,
@@ -141,7 +142,7 @@ class CheckedWorld(World[CheckedHost]):
         )
 
     def take_spare(self) -> CheckedHost | None:
-        """Return a machine that has not been used, and is one of the replicas from now on."""
+        """Add an unused spare host to `replicas` and return it; None if no spare is left."""
         if not self._spares:
             return None
         number = self.scenario.settings.replicas + self.scenario.settings.spares - self._spares + 1
@@ -150,22 +151,22 @@ class CheckedWorld(World[CheckedHost]):
         return host
 
     def _on_removed(self, host: CheckedHost) -> None:
-        self.trace(host.name, f"is out, told={host.was_notified_of_removal}")
+        self.trace(host.name, f"retired, notified of removal: {host.was_notified_of_removal}")
         if host.was_notified_of_removal:
             self.notified_of_removal.add(host.replica_id)
         self.replicas.pop(host.name, None)
 
     def trace(self, source: str, event: Any) -> None:
-        """Tell the reader, if there is one."""
+        """Report an event if tracing is enabled."""
         if self._on_event is not None:
             self._on_event(self.scheduler.now, source, event)
 
     @property
     def records(self) -> list[Record]:
-        """All calls of all clients."""
+        """The call records of all clients."""
         return [record for client in self.clients.values() for record in client.records]
 
-    # What hosts and probes report.
+    # Callbacks from hosts and probes.
 
     def _on_server(self, host: CheckedHost, server: ReplicaServer) -> None:
         if host.must_stay_inactive:
@@ -178,7 +179,8 @@ class CheckedWorld(World[CheckedHost]):
         watch_clients(server, confirmations, self.scheduler.check)
 
     def _on_serving(self, host: CheckedHost, server: ReplicaServer) -> EngineView | None:
-        host.is_rejoining = host.is_rejoining and not (host.join or has_rejoined(server))  # each has a new id
+        # both give it a new id
+        host.is_rejoining = host.is_rejoining and not (host.join or has_rejoined(server))
         if host.must_stay_inactive or host.is_rejoining:
             forbid_participation(host.name, server, self.scheduler.fail)
             return None
@@ -188,7 +190,9 @@ class CheckedWorld(World[CheckedHost]):
             and corruption.is_present(host.disk.store)
             and not is_corruption_harmless(server, corruption.path)
         ):
-            self.scheduler.fail(Violation("damage is refused", f"{host.name} serves from {corruption}"))
+            self.scheduler.fail(
+                Violation("damage is refused", f"{host.name} is serving despite {corruption}")
+            )
         elif host.disk.store.capacity_bytes is None:
             if corruption is not None:
                 self.nemesis.count("rot: set aside")
@@ -210,7 +214,7 @@ class CheckedWorld(World[CheckedHost]):
         self._confirmations[host.name].has_majority = lambda answered: electorate.has_majority(
             [*answered, own_id], own_id
         )
-        if not self.scenario.settings.spares:  # else disks are lost, and with them what they knew
+        if not self.scenario.settings.spares:  # with spares, disks are lost along with their boot ids
             watch_reactivation(view, partial(self.scheduler.check, self._check_boot_id, host))
         if not view.has_failed:
             self.scheduler.check(check_no_torn_tail, host.name, host.disk.store, view.journal_ends())
@@ -218,7 +222,7 @@ class CheckedWorld(World[CheckedHost]):
 
     def _check_boot_id(self, host: CheckedHost, boot_id: str) -> None:
         others = [other for other in self.replicas.values() if other is not host]
-        if not any(other.must_stay_inactive for other in others):  # what these knew is set aside for a while
+        if not any(other.must_stay_inactive for other in others):  # a rolled-back disk lacks boot ids for now
             check_boot_id_is_stored(host, boot_id, others, self.raft_checks.voter_tracker.has_majority)
 
     def _on_message(self, sender: str, _id: str, receiver: str, envelope: Envelope) -> None:
@@ -227,7 +231,7 @@ class CheckedWorld(World[CheckedHost]):
         self.nemesis.on_message(sender, receiver, envelope)
 
     def _after_iteration(self, host: CheckedHost) -> None:
-        # What a replica that has failed believes is of no interest: it will tell nobody.
+        # Skip a failed replica: it sends nothing more, so its state cannot affect anyone.
         view = host.view
         if view is not None and view.has_changed() and not view.has_failed:
             self.scheduler.check(self.raft_checks.check_replica, view)
@@ -239,7 +243,7 @@ class CheckedWorld(World[CheckedHost]):
                     self.scheduler.check(electorate.check_counted, view.name, counted)
 
     def on_applied(self, name: str, index: int, payload: bytes, applied: Any, machine: Machine) -> None:
-        """See `Observer`."""
+        """Run the log and state machine checks on an applied entry."""
         view = self.replicas[name].view
         if view is not None:
             self.scheduler.check(self.raft_checks.on_apply, view, index)
@@ -251,19 +255,19 @@ class CheckedWorld(World[CheckedHost]):
     def _check_time(self, name: str, now_ms: int) -> None:
         since_start_ms = self.scheduler.now * 1000 * max(self.scenario.settings.replica_rates, default=1.0)
         if now_ms > since_start_ms + 1:
-            text = f"{name} has {now_ms} ms, {since_start_ms:.0f} ms after all began"
+            text = f"{name} has cluster time {now_ms} ms, but only {since_start_ms:.0f} ms have passed"
             raise Violation("time does not run ahead", text)
 
     def on_restored(self, name: str, index: int, machine: Machine) -> None:
-        """See `Observer`."""
+        """Check the state that a replica restored from a snapshot."""
         self.trace(name, f"restored at {index}")
         self.scheduler.check(self.state_checks.on_restored, name, index, machine)
 
     def on_snapshot(self, name: str, index: int, machine: Machine) -> None:
-        """See `Observer`."""
+        """Check the state of a replica that starts a snapshot, and that its replay has finished."""
         replay_end = self._replay_ends.get(name, 0)
         if self._watched[name].applied_index() < replay_end:
-            text = f"{name} writes its state at {index}, and knows that {replay_end} is committed"
+            text = f"{name} takes a snapshot at index {index} but knows that {replay_end} is committed"
             self.scheduler.fail(Violation("no snapshot in a replay", text))
         self.scheduler.check(self.state_checks.on_snapshot, name, index, machine)
 
@@ -271,9 +275,7 @@ class CheckedWorld(World[CheckedHost]):
         session = self.clients[record.client].live_session
         if session in self._expired:
             self.scheduler.fail(
-                Violation(
-                    "known when it ends", f"{record.client} believes in session {session}, which expired"
-                )
+                Violation("known when it ends", f"{record.client} considers expired session {session} alive")
             )
         self.scheduler.mix(1, record.call_at, list(type(record.outcome)).index(record.outcome))
         self.trace(record.client, record)
@@ -289,14 +291,14 @@ class CheckedWorld(World[CheckedHost]):
         for client in self.clients.values():
             if client.live_session == session:
                 raise Violation(
-                    "known when it ends", f"{client.name} believes in session {session}, which expired"
+                    "known when it ends", f"{client.name} considers expired session {session} alive"
                 )
 
     def _on_call_timeout(self, client: ClientHost, call: str) -> None:
         late_s = self.scheduler.now - self.scenario.heal_ms / 1000
         if late_s > RESPONSE_DEADLINE_S:
             raise Violation(
-                "liveness", f"{client.name} gives {call} up {late_s:.1f} s after everything healed"
+                "liveness", f"{client.name} timed out on {call} {late_s:.1f} s after all faults healed"
             )
 
     def _poll_liveness(self) -> None:
@@ -305,10 +307,14 @@ class CheckedWorld(World[CheckedHost]):
         self._liveness_checker.poll(self.scheduler.now)
         self.scheduler.after(POLL_INTERVAL_S, self._poll_liveness)
 
-    # The run.
+    # Running the scenario.
 
     def run(self) -> None:
-        """Run the scenario to its end. Raises Violation."""
+        """Run the scenario: inject the faults, heal them, then check the final state and the history.
+
+        Raises:
+            Violation: an invariant was violated.
+        """
         scheduler, heal_s = self.scheduler, self.scenario.heal_ms / 1000
         for host in self.replicas.values():
             host.start()
@@ -334,17 +340,17 @@ class CheckedWorld(World[CheckedHost]):
         self._check_vote_floors()
 
     def _settle(self) -> None:
-        """Wait until nothing goes on any more; then replicas must be equal, with nothing left in them."""
+        """Wait until the cluster is quiescent, then check that the replicas agree and leaked nothing."""
         self._wait_until(self._is_settled, SETTLED_S, self._unsettled_reason)
         self._check_at_rest()
-        # In the meantime a message of a topic may have become too old: that brings one more entry.
+        # A topic message may have expired meanwhile, which appends one more entry.
         self._wait_until(
             lambda: self._is_settled() and not self._busy_components(), SETTLED_S, self._unsettled_reason
         )
         self._compare_replicas()
 
     def _check_at_rest(self) -> None:
-        """Wait until every part of every replica is at rest."""
+        """Wait until all replica components are quiescent, then check for leaked connections and files."""
         self._wait_until(
             lambda: not self._busy_components(), AT_REST_S, lambda: str(self._busy_components()), "at rest"
         )
@@ -358,7 +364,7 @@ class CheckedWorld(World[CheckedHost]):
             check_files(name, self.replicas[name].disk.store, needed_files(view), view.journal_ends())
 
     def _extra_connections(self) -> list[str]:
-        """Return what replicas have open besides one connection for each two of them."""
+        """Describe every open connection other than the single link between each pair of replicas."""
         leftovers = []
         for name in self.replicas:
             ends = Counter(self.network.peers_of(name))
@@ -366,21 +372,21 @@ class CheckedWorld(World[CheckedHost]):
                 f"{name} has {count} connections to {peer}" for peer, count in ends.items() if count > 1
             ]
             leftovers += [
-                f"{name} is still connected with {peer}" for peer in ends if peer not in self.replicas
+                f"{name} is still connected to {peer}" for peer in ends if peer not in self.replicas
             ]
         return leftovers
 
     def _check_vote_floors(self) -> None:
-        """Each log has reached as far as before any damage: the new leader has logged an entry of its own."""
+        """Check that no vote floor remains: the new leader's first entry takes every log past its floor."""
         for name, view in self._views().items():
             vote_floor = view.engine._recovered.vote_floor
             if vote_floor.durable_mark is not None:
                 raise Violation(
-                    "at rest", f"{name} still waits for what it had before a damage: {vote_floor}"
+                    "at rest", f"{name} has not caught up to its vote floor after corruption: {vote_floor}"
                 )
 
     def _restart_all(self) -> None:
-        """Start all replicas anew, after a stop or a loss of power: what they hold must be on their disks."""
+        """Restart all replicas, cleanly or by power loss, to show that their state is durable."""
         before = {name: host.incarnation for name, host in self.replicas.items()}
         has_power = seeded_rng(self.scenario.seed, "restart").random() < 0.5
         for host in self.replicas.values():
@@ -401,9 +407,10 @@ class CheckedWorld(World[CheckedHost]):
         describe: Callable[[], str],
         invariant: str = "liveness",
     ) -> None:
-        """Let time pass until something is done, which it must be in time.
+        """Advance time until `is_done()`, and raise a violation of `invariant` after `within_s` seconds.
 
-        The time begins anew while a snapshot comes in: how long that takes depends on its size.
+        The deadline is reset whenever a snapshot transfer makes progress, since its duration depends on the
+        snapshot's size.
         """
         scheduler = self.scheduler
         deadline = scheduler.now + within_s
@@ -443,11 +450,11 @@ class CheckedWorld(World[CheckedHost]):
 
     def _unsettled_reason(self) -> str:
         hosts = [f"{host!r} {host.view!r}" for host in self.replicas.values()]
-        members = self.operator.unsettled_reason() or "members are settled"
+        members = self.operator.unsettled_reason() or "membership is settled"
         return f"sessions {sorted(self.oracle.model.sessions)}, {members}, {'; '.join(hosts)}"
 
     def _busy_components(self) -> dict[str, list[object]]:
-        """Return what is not at rest, by replica."""
+        """Return the components that are not quiescent, by replica."""
         servers = {name: host.server for name, host in self.replicas.items() if host.server is not None}
         leftovers = {name: server.at_work() for name, server in servers.items()}
         return {name: parts for name, parts in leftovers.items() if parts}
@@ -468,7 +475,7 @@ class CheckedWorld(World[CheckedHost]):
         self.state_checks.compare_with_model(machines)
 
     def close(self) -> None:
-        """End all processes, so that nothing runs any more when they are freed."""
+        """Kill all processes, so that no simulated code runs when they are garbage collected."""
         for process in (*(client.process for client in self.clients.values()), *self.backups.processes):
             if process is not None:
                 process.on_death.clear()

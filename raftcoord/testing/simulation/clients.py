@@ -1,4 +1,4 @@
-"""The clients of a run: real `raftcoord.aio` clients in their own processes, and what they are answered."""
+"""Simulated client hosts: real `raftcoord.aio` clients whose responses are checked against the oracle."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ from raftcoord.testing.world.scheduler import Event, Scheduler, seeded_rng
 from raftcoord.testing.world.violation import Violation
 
 RESTART_S: Final = 0.2
-CANCEL_AFTER_HEAL_S: Final = 5.0  # more than it takes to see that a call should have been answered (`testing/simulation/checks/liveness.py`)
+CANCEL_AFTER_HEAL_S: Final = 5.0  # longer than `checks/liveness.py` needs to detect an overdue response
 REST_POLL_S: Final = 0.02
 REST_POLLS_MAX: Final = 100
-REST_POLLS_HEALED_MAX: Final = 500  # without faults
+REST_POLLS_HEALED_MAX: Final = 500  # once all faults have healed
 _WAITS: Final = frozenset(name for name, call in CALLS.items() if call.waits)
 _WORK: Final = {name: call.work for name, call in CALLS.items()}
 
 
 class ClientHost:
-    """One client's host: a process that makes the calls of its plan, started again when it was killed."""
+    """A host whose process executes a `ClientPlan`, and is restarted whenever it is killed."""
 
     def __init__(
         self,
@@ -65,14 +65,13 @@ class ClientHost:
         self.name, self.plan = name, plan
         self.positions = [0] * len(plan.threads)
         self.records: list[Record] = []
-        self.notes: dict[Hashable, Any] = {}  # as on its disk: they outlive its processes
+        self.notes: dict[Hashable, Any] = {}  # survives process restarts, like a file on disk
         self.on_return, self._on_call_timeout = on_return, on_call_timeout
-        self.cancel_on_response: set[asyncio.Future[Any]] = (
-            set()
-        )  # cancelled in the moment in which they are answered
-        self.orphaned_sessions: dict[int, float] = {}  # sessions whose process was killed, and when
+        # Tasks to cancel as soon as their response arrives.
+        self.cancel_on_response: set[asyncio.Future[Any]] = set()
+        self.orphaned_sessions: dict[int, float] = {}  # session id -> when its process was killed
         self.is_done = False
-        self.is_winding_down = False  # the faults are over: come to an end
+        self.is_winding_down = False  # all faults have healed, so finish soon
         self.process: Process | None = None
         self.incarnation = 0
         self.clock = SimClock(scheduler, start_s=5000.0 + number, rate=plan.rate)
@@ -82,7 +81,7 @@ class ClientHost:
         self._rng = seeded_rng(seed, name)
         self._secret = secret
         self._disk = HostDisk(seeded_rng(seed, name, "disk"), sync_s=0)
-        self._rejected_as_busy: dict[Call, None] = {}  # by a busy replica, and not repeated yet
+        self._rejected_as_busy: dict[Call, None] = {}  # calls that got BUSY and await their retry
         self._client: aio.Client | None = None
         self._objects: ClientObjects | None = None
         self._start_event: Event | None = None
@@ -99,24 +98,24 @@ class ClientHost:
         return None if self._client is None else self._client.session_id
 
     def new_record(self, thread: int, kind: str, name: str, argument: Any) -> Record:
-        """Begin the record of a call."""
+        """Start and return the record of a call."""
         record = Record(self.name, self.incarnation, thread, kind, name, argument, self.now)
         self.records.append(record)
         return record
 
     def cancel_after_heal(self, task: asyncio.Future[Any]) -> None:
-        """Cancel this task only long after all faults: by then the log has no answer for it."""
+        """Cancel `task` long after healing. If it is still waiting then, the log has no result for it."""
         assert self.process is not None
         delay_s = max(self._healed_s - self.now, 0) + CANCEL_AFTER_HEAL_S
         event = self._scheduler.after(delay_s, _cancel, self.process, task)
         task.add_done_callback(lambda _: event.cancel())
 
     def fail(self, violation: Violation) -> None:
-        """End the run."""
+        """Fail the run."""
         self._scheduler.fail(violation)
 
     def start(self) -> None:
-        """Start a process that makes the calls that are left."""
+        """Start a process for the remaining calls, unless a process is running or the plan is complete."""
         self._start_event = None
         if self.process is not None or self.is_done:
             return
@@ -144,7 +143,8 @@ class ClientHost:
             set_as_default=False,
             runtime=runtime,
         )
-        if self._secret is not None and not self.plan.has_token:  # else it proves that
+        # a client with a token authenticates with it
+        if self._secret is not None and not self.plan.has_token:
             client._token = TokenSource.of_secret(self._secret)
         core = await client._open()
         self._rejected_as_busy = {}
@@ -157,7 +157,7 @@ class ClientHost:
             Caller(self, objects, thread, _WORK, _WAITS).run() for thread in range(len(self.plan.threads))
         ]
         await asyncio.gather(*callers)
-        self._objects = None  # what is given up by closing is not believed in
+        self._objects = None  # closing releases all grants, so stop reporting them as held
         await self._wait_until_at_rest(core, objects.holds())
         await client.close()
         for other in clients_in_use():
@@ -165,14 +165,14 @@ class ClientHost:
                 await self._wait_until_at_rest(other._core, set())
             await other.close()
         if leftovers := process.pending_work():
-            self.fail(Violation("at rest", f"{self.name} has closed its client, and has left {leftovers}"))
+            self.fail(Violation("at rest", f"{self.name} closed its client but leaked {leftovers}"))
         self.is_done = True
         process.kill()
 
     async def _wait_until_at_rest(self, core: Core, abandoned: set[Hold]) -> None:
-        """Wait until every part of the client is at rest; then its session must hold nothing.
+        """Wait until the client is quiescent, then check that its session holds nothing.
 
-        While there are faults, a client that is not at rest after a while closes as it is.
+        While faults are active, a client that stays busy is not a violation, and the check is skipped.
         """
         must_rest, session = self.is_winding_down, core.session
         for _ in range(REST_POLLS_HEALED_MAX if must_rest else REST_POLLS_MAX):
@@ -185,25 +185,25 @@ class ClientHost:
                     self._scheduler.check(self._oracle.check_holds_nothing, session.id)
                 return
         if must_rest:
-            self.fail(Violation("at rest", f"{self.name} has no calls and is not: {leftovers}"))
+            self.fail(Violation("at rest", f"{self.name} has no calls but is still busy: {leftovers}"))
 
     def _report_timeout(self, call: Call) -> None:
-        if call.deadline:  # the client's own bound: what a caller allows may be too short for what it asks
+        if call.deadline:  # the client's own deadline; a caller's timeout may simply be too short
             self._scheduler.check(self._on_call_timeout, self, repr(call))
 
     @property
     def live_session(self) -> int | None:
-        """The session in which this client believes at this moment."""
+        """The id of the session that the client currently considers alive, or None."""
         core = self._core
         return None if core is None or not core.is_alive(core.session) else core.session.id
 
     def kill(self) -> None:
-        """End the process without a word; it is started again, in a session of its own."""
+        """Kill the process without closing its client. It restarts with a new session."""
         if self.process is not None:
             self.process.kill()
 
     def cancel_tasks(self) -> None:
-        """Cancel the tasks of the client, as a program may that cancels all of its loop, and goes on."""
+        """Cancel the client's internal tasks, like an application that cancels all tasks and continues."""
         if self.process is not None:
             for task in list(self.process.tasks):
                 code: Any = task.get_coro()
@@ -224,23 +224,23 @@ class ClientHost:
 
     @property
     def _core(self) -> Core | None:
-        """The inside of the client that runs, once it has one."""
+        """The core of the running client, or None if it has none yet."""
         return None if self._client is None else self._client._core
 
     def believed_grants(self) -> Iterator[BelievedGrant]:
-        """Yield every grant that this client, at this moment, takes for its own."""
+        """Yield every grant that the client currently believes it holds."""
         return iter(()) if self._objects is None else self._objects.believed_grants()
 
     def unreported_losses(self) -> Iterator[tuple[object, str]]:
-        """Yield what this client has lost and does not know; with a key that tells it apart."""
+        """Yield (unique key, description) for each lost session or grant that is not yet reported."""
         core = self._core
         if core is not None and core.session.id and not core.is_alive(core.session):
-            yield id(core.session), f"has not given up {core.session!r}"
+            yield id(core.session), f"has not abandoned expired {core.session!r}"
         if self._objects is not None:
             yield from self._objects.unreported_losses()
 
     def stale_loss_callbacks(self) -> Iterator[Hold]:
-        """Yield what this client would report as lost, and has lost with an earlier session."""
+        """Yield holds from earlier sessions whose loss callback is still registered, and would fire twice."""
         core = self._core
         if core is not None:
             for key in core._on_lost:
@@ -249,7 +249,7 @@ class ClientHost:
                     yield hold
 
     def awaited_connection(self) -> tuple[object, str, float] | None:
-        """Return the connection that owes an answer, its address, and how long a replica may be silent."""
+        """Return (connection, address, tolerated silence in seconds), or None if no response is awaited."""
         core = self._core
         if core is None or core.dispatcher.connection is None or core._heartbeat is None:
             return None
@@ -259,7 +259,7 @@ class ClientHost:
         return connection, connection.address, 1.5 * heartbeat._timeout_s / self.plan.rate
 
     def leaked_results(self) -> Iterator[tuple[object, str]]:
-        """Yield the answers that replicas keep and this client will not confirm, with a key for each."""
+        """Yield (unique key, description) for each stored result that the client will never confirm."""
         core = self._core
         model_session = None if core is None else self._oracle.model.sessions.get(core.session.id)
         if core is None or model_session is None or not model_session.completed_waits:
@@ -270,10 +270,10 @@ class ClientHost:
         known.update(sequence for call in state.registered.values() for sequence in call.piggybacked)
         for sequence in model_session.completed_waits:
             if sequence <= model_session.floor and sequence not in known:
-                yield ("kept", core.session.id, sequence), f"will never confirm answer {sequence}"
+                yield ("kept", core.session.id, sequence), f"will never confirm result {sequence}"
 
     def first_unconfirmed_sequence(self) -> int | None:
-        """Return the first answer that this client should confirm now, if it does nothing about that."""
+        """Return the first sequence that needs a confirmation, or None if none does or one is pending."""
         core = self._core
         if core is None or core.dispatcher.connection is None or core.dispatcher._confirm_handle is not None:
             return None
@@ -283,7 +283,7 @@ class ClientHost:
         return min(state.to_confirm) if state.needs_confirm() and state.can_confirm() else None
 
     def overdue_calls(self) -> Iterator[Call]:
-        """Yield the calls that have outlived the client's own timeout."""
+        """Yield the calls that are still open after the client's own deadline."""
         core, now = self._core, self.clock.now()
         if core is not None:
             send_queue = core.dispatcher.send_queue
@@ -292,7 +292,7 @@ class ClientHost:
                     yield call
 
     def calls_to_retry(self) -> Iterator[Call]:
-        """Yield the calls for which the present replica was too busy, and which are still to be repeated."""
+        """Yield the calls that the connected replica rejected as busy and that still need a retry."""
         core = self._core
         connection = None if core is None else core.dispatcher.connection
         if core is not None and connection is not None and connection.writable:
@@ -301,7 +301,7 @@ class ClientHost:
                     yield call
 
     def stalled_follower_reads(self) -> Iterator[object]:
-        """Yield the reads at a follower that the leader should have answered by now."""
+        """Yield the follower reads that should have fallen back to the leader by now."""
         core = self._core
         if core is not None:
             for future, sent_at in core.follower_reads._pending_linearizable.values():
@@ -309,7 +309,7 @@ class ClientHost:
                     yield future
 
     def pending_calls(self) -> Iterator[tuple[tuple[int, int], Call]]:
-        """Yield the calls that wait for an answer on the present connection, by session and sequence."""
+        """Yield ((session, sequence), call) for each call that awaits a response on the connection."""
         core = self._core
         if core is not None and core.dispatcher.connection is not None:
             for call in core.session.state.open_calls():
@@ -324,9 +324,11 @@ def _cancel(process: Process, task: asyncio.Future[Any]) -> None:
 def watch_dispatcher(
     dispatcher: Dispatcher, oracle: Oracle, check: Callable[..., None], rejected_as_busy: dict[Call, None]
 ) -> None:
-    """Hold every answer that a client takes in against the log; `check` is `Scheduler.check`.
+    """Patch a dispatcher so that the oracle checks every response that it receives.
 
-    `refused` gets the calls for which a replica was too busy, until they are repeated or have ended.
+    Args:
+        check: `Scheduler.check`.
+        rejected_as_busy: collects the calls that got BUSY. A call is removed when it is sent again.
     """
     sent: dict[tuple[int, int], tuple[Operation[Any], int]] = {}
     send, on_response = dispatcher.send_queue._send, dispatcher.on_response
@@ -341,7 +343,7 @@ def watch_dispatcher(
     def watched_response(sequence: int, code: int, payload: Any) -> None:
         key = (dispatcher.session.id, sequence)
         call = dispatcher.session.state.find(sequence)
-        # A CANCEL that the answer of its target overtook may be taken for a duplicate: it is of no interest.
+        # A CANCEL that was overtaken by its target's response may be rejected as stale. That is harmless.
         is_overtaken = call is not None and call.target is not None and call.target.state not in UNANSWERED
         if call is not None and key in sent and not (is_overtaken and code == Code.STALE):
             operation, sent_index = sent[key]
@@ -355,7 +357,7 @@ def watch_dispatcher(
 
 
 def _watch_followers(reads: FollowerReads, oracle: Oracle, check: Callable[..., None]) -> None:
-    """Hold every linearizable read that a follower has answered against the log."""
+    """Patch `reads` so that the oracle checks every linearizable follower read."""
     read = reads.read_linearizable
 
     async def watched_read(session: int, operation: Operation[Any]) -> tuple[int, Any] | None:
@@ -373,7 +375,7 @@ def _watch_callers(
     cancel_on_response: set[asyncio.Future[Any]],
     on_call_timeout: Callable[[Call], None],
 ) -> None:
-    """Cancel those callers that are to be cancelled between their answer and their next step."""
+    """Patch a dispatcher to report timeouts, and to cancel marked callers when their response arrives."""
     callers: dict[Call, asyncio.Future[Any] | None] = {}
     start, deliver, give_up = dispatcher._start, dispatcher._deliver, dispatcher._give_up
 

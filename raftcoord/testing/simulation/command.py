@@ -1,4 +1,4 @@
-"""`raftcoord-sim`: whole clusters under a seed; the printing side of `raftcoord.testing.simulation`."""
+"""The `raftcoord-sim` command: argument parsing and output."""
 
 from __future__ import annotations
 
@@ -31,39 +31,39 @@ LINES_SHOWN: Final = 60
 
 EPILOG = """\b
 Examples:
-  raftcoord-sim --seeds 1000                    fresh seeds on all cores; stops at the first failure
-  raftcoord-sim --seeds 500 --first-seed 7000   seeds 7000 to 7499
-  raftcoord-sim --seed 7042 --trace             one seed, every event printed
-  raftcoord-sim --seed 7042 --shrink            the smallest scenario that still fails, as JSON
+  raftcoord-sim --seeds 1000                    run random seeds on all cores until one fails
+  raftcoord-sim --seeds 500 --first-seed 7000   run seeds 7000 to 7499
+  raftcoord-sim --seed 7042 --trace             replay one seed and print every event
+  raftcoord-sim --seed 7042 --shrink            print a minimal failing scenario as JSON
   raftcoord-sim --scenario failing.json --trace
-  raftcoord-sim --seeds 30 --same-as main       are all messages and writes as they were?
+  raftcoord-sim --seeds 30 --same-as main       check that no message or disk write has changed
 
 \b
 Exit codes:
-  0  every promise held
-  1  a promise was broken, or a run differs from that of --same-as
-  2  wrong usage
+  0  all invariants held
+  1  an invariant was violated, or --same-as found a difference
+  2  usage error
 """
 
 
 @click.command(epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--seeds", type=click.IntRange(1), metavar="COUNT", help="Run so many seeds.")
-@click.option("--first-seed", type=click.IntRange(0), help="The first of them; a fresh one by default.")
+@click.option("--seeds", type=click.IntRange(1), metavar="COUNT", help="Run COUNT consecutive seeds.")
+@click.option("--first-seed", type=click.IntRange(0), help="First seed to run. Default: random.")
 @click.option(
-    "--also", type=click.Path(exists=True, dir_okay=False), help="A file of further seeds, one in a line."
+    "--also", type=click.Path(exists=True, dir_okay=False), help="File of extra seeds, one per line."
 )
-@click.option("--same-as", metavar="REVISION", help="Run them there and here: which runs differ?")
-@click.option("--jobs", type=click.IntRange(1), help="Processes; as many as there are cores by default.")
-@click.option("--seed", type=click.IntRange(0), help="Run one seed.")
+@click.option("--same-as", metavar="REVISION", help="Compare each run with the same seed at a git revision.")
+@click.option("--jobs", type=click.IntRange(1), help="Number of worker processes. Default: one per core.")
+@click.option("--seed", type=click.IntRange(0), help="Run a single seed.")
 @click.option(
     "--scenario",
     "scenario_path",
     type=click.Path(exists=True, dir_okay=False),
-    help="Run the scenario in a JSON file.",
+    help="Run a scenario from a JSON file.",
 )
-@click.option("--trace", is_flag=True, help="Print every event of the one run.")
-@click.option("--shrink", is_flag=True, help="Cut a failing run down, and print what is left as JSON.")
-@click.option("--patch", metavar="FILE:NAME", help="Put a context manager over the code, e.g. to break it.")
+@click.option("--trace", is_flag=True, help="Print every event of the run.")
+@click.option("--shrink", is_flag=True, help="Minimize a failing scenario and print it as JSON.")
+@click.option("--patch", metavar="FILE:NAME", help="Run inside this context manager, e.g. to inject a bug.")
 def simulate_command(
     seeds: int | None,
     first_seed: int | None,
@@ -76,19 +76,19 @@ def simulate_command(
     shrink: bool,
     patch: str | None,
 ) -> int:
-    """Run whole clusters with their clients on simulated time, network and disks.
+    """Run deterministic simulation tests of a whole cluster and its clients.
 
-    Replicas and clients are the real ones. A seed decides everything that happens, faults included, and
-    replays it exactly.
+    Replicas and clients run the production code on simulated time, network and disks. A seed determines the
+    workload and the faults, and replays the run exactly.
     """
     if (seeds is not None) + (seed is not None) + (scenario_path is not None) != 1:
-        raise click.UsageError("choose one of --seeds, --seed and --scenario")
+        raise click.UsageError("pass exactly one of --seeds, --seed and --scenario")
     if seeds is None and (first_seed, also, same_as, jobs) != (None, None, None, None):
-        raise click.UsageError("--first-seed, --also, --same-as and --jobs go with --seeds")
+        raise click.UsageError("--first-seed, --also, --same-as and --jobs require --seeds")
     if seeds is not None and (trace or shrink):
-        raise click.UsageError("--trace and --shrink go with --seed or --scenario")
+        raise click.UsageError("--trace and --shrink require --seed or --scenario")
     if same_as is not None and patch is not None:
-        raise click.UsageError("--patch does not go with --same-as")
+        raise click.UsageError("--patch cannot be combined with --same-as")
     if seeds is not None:
         commit = None if same_as is None else commit_of(same_as)
         first = secrets.randbits(FRESH_SEED_BITS) if first_seed is None else first_seed
@@ -106,7 +106,7 @@ def simulate_command(
 
 
 def read_seeds(path: str | None) -> list[int]:
-    """Return the seeds of a file: the first word of every line that does not begin with "#"."""
+    """Return the first word of each line of a seed file as a seed. "#" starts a comment."""
     if path is None:
         return []
     lines = [line.partition("#")[0].split() for line in Path(path).read_text(encoding="utf-8").splitlines()]
@@ -118,7 +118,7 @@ def _patched(patch: str | None) -> AbstractContextManager[object]:
 
 
 def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
-    """Run seeds on all cores with a progress bar; stop at the first failure and show it."""
+    """Run seeds in parallel with a progress bar, report the first failure, and return the exit code."""
     started_at = time.perf_counter()
     simulated_s = cpu_s = 0.0
     calls = 0
@@ -141,15 +141,15 @@ def run_seeds(seeds: list[int], jobs: int | None, patch: str | None) -> int:
             _show_failure(generate(failed.seed), source, failed)
         return Exit.NO
     print(
-        f"{len(seeds)} seeds, no promise broken: {simulated_s:,.0f} simulated seconds, {calls:,} calls, "
-        f"in {elapsed_s:,.0f} s ({simulated_s / cpu_s:.0f} simulated seconds per second of a core, "
+        f"{len(seeds)} seeds, no violations: {simulated_s:,.0f} simulated seconds, {calls:,} calls, "
+        f"in {elapsed_s:,.0f} s ({simulated_s / cpu_s:.0f} simulated seconds per CPU second, "
         f"{3600 * len(seeds) / elapsed_s:,.0f} seeds per hour)"
     )
     return Exit.OK
 
 
 def compare_seeds(seeds: list[int], jobs: int | None, commit: str) -> int:
-    """Run seeds at a commit and in this checkout, and name those whose runs differ."""
+    """Run seeds at `commit` and in this checkout, print the seeds that differ, and return the exit code."""
     differing = []
     with _progress(2 * len(seeds)) as advance, contextlib.closing(compare(commit, seeds, jobs)) as runs:
         for run in runs:
@@ -179,10 +179,8 @@ def _progress(total: int) -> Iterator[Iterator[None]]:
 
 
 def run_scenario(scenario: Scenario, source: str, *, trace: bool, shrink: bool) -> int:
-    """Run one scenario and say what came of it; `source` are the options that name it."""
-    echo = partial(
-        print, file=sys.stderr if shrink else sys.stdout
-    )  # the smallest scenario stands alone there
+    """Run one scenario, print its result and return the exit code. `source` is its replay options."""
+    echo = partial(print, file=sys.stderr if shrink else sys.stdout)  # keep stdout for the minimized scenario
     echo(scenario.summary())
     result = simulate(scenario, Trace(echo).record if trace else None)
     echo(
@@ -190,7 +188,7 @@ def run_scenario(scenario: Scenario, source: str, *, trace: bool, shrink: bool) 
         f"simulated in {result.real_s:.2f} s"
     )
     if result.violation is None:
-        echo("no promise broken")
+        echo("no violations")
         return Exit.OK
     if shrink:
         scenario, source = _shrink(scenario), "--scenario FILE"
@@ -214,7 +212,7 @@ def _show_failure(
     with_trace: bool = True,
     echo: Callable[[str], object] = print,
 ) -> None:
-    """Run it once more, now writing down what happens, and print the end of that."""
+    """Rerun a failing scenario with tracing, and print the last events and the violation."""
     trace = Trace()
     rerun = simulate(scenario, trace.record)
     if with_trace:
@@ -222,14 +220,14 @@ def _show_failure(
             echo(line[:240])
     violation = rerun.violation or result.violation
     assert violation is not None
-    echo(f"\nbroken: {violation.invariant}\n  {violation.text}")
-    echo(f"promised: {INVARIANTS.get(violation.invariant, violation.invariant)}")
+    echo(f"\nviolated: {violation.invariant}\n  {violation.text}")
+    echo(f"expected: {INVARIANTS.get(violation.invariant, violation.invariant)}")
     echo(f"at step {rerun.steps}, {rerun.simulated_s:.6f} s; {scenario.summary()}")
     echo(f"replay: raftcoord-sim {source} --trace")
 
 
 def run(arguments: list[str]) -> int:
-    """Run one command line and return its exit code."""
+    """Run the command with `arguments` and return its exit code."""
     try:
         return int(simulate_command.main(arguments, prog_name="raftcoord-sim", standalone_mode=False) or 0)
     except EXPECTED_ERRORS as error:

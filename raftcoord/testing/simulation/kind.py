@@ -1,4 +1,4 @@
-"""What the simulation knows of a kind of object: each file in `kinds/` says it of its own."""
+"""The types with which each module in `kinds/` declares its model, workload and history check."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ Check: TypeAlias = Callable[[list[Record], Model, bool], Iterable[History]]
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """Something that clients do.
+    """A workload operation.
 
     Attributes:
-        name: of its steps in scenarios.
-        weight: how often it is made, compared with the others.
-        waits: for what others do, so that it needs a timeout.
-        cancelled: whether its caller may give up; None: if it waits.
-        hold_ms: for how long something is held or lasts; one of these is the step's `hold_ms`.
-        closes: it ends an object, after which less can be checked; fewer seeds have it.
+        name: the `Step.kind` that selects it in a scenario.
+        weight: its frequency relative to other calls.
+        waits: whether it blocks on other clients, and so needs a timeout.
+        cancelled: whether its caller may cancel it; None means the same as `waits`.
+        hold_ms: the values from which `Step.hold_ms` is drawn.
+        closes: whether it destroys an object. That weakens the checks, so fewer seeds include it.
     """
 
     name: str
@@ -40,19 +40,19 @@ class Call:
 
     @property
     def is_cancellable(self) -> bool:
-        """Whether its caller may give up."""
+        """Whether the caller may cancel this call."""
         return self.waits if self.cancelled is None else self.cancelled
 
 
 @dataclass(frozen=True, slots=True)
 class Theme:
-    """Calls on the same objects, which a seed makes or leaves out together.
+    """A group of calls on the same objects, which a seed enables or disables together.
 
     Attributes:
-        names: of the objects; the handles of a kind may read in them what is special about an object.
-        changes, reads: names of calls that change something, and of calls that see it, also of other themes.
-        is_basic: each seed makes some of its calls. Other themes are in about a third of the seeds each.
-        overlaps: the names have parts in common, so that a seed needs several of them.
+        names: the object names. A name may encode options of the object, as "bounded3" does.
+        changes, reads: the names of calls that modify and observe the objects; may be from other themes.
+        is_basic: whether every seed enables the theme. Each other theme is in about a third of the seeds.
+        overlaps: whether the names share parts, so that a seed needs several names to cause contention.
     """
 
     name: str
@@ -66,14 +66,14 @@ class Theme:
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One kind of object, or several that belong together.
+    """The simulation's support for one kind of object, or for several related kinds.
 
     Attributes:
-        models: its part of the model.
-        check: judges what callers saw. It takes all calls of a run, the model at its end, and whether clocks
-            were fair; it raises Violation, and returns the histories for which an order is to be searched.
-        grants: calls that take something which others then cannot have, by the `kind` of their records.
-        refusals: errors that only another call can be the reason of, with the `kind` of its records.
+        models: its parts of the reference model.
+        check: the history check. It takes all call records, the final model and `fair_clocks`. It may raise
+            `Violation`, and returns the histories to check for linearizability.
+        grants: the calls that acquire an exclusive resource, by `Record.kind`.
+        refusals: errors that only another call can cause, with the `Record.kind` of that call.
     """
 
     models: tuple[type[ObjectKind], ...]

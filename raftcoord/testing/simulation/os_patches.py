@@ -1,7 +1,7 @@
-"""What the threads of a program have of their operating system: time, sockets, pools of threads, and output.
+"""Simulated OS services for program threads: time, randomness, sockets, thread pools and output.
 
-Commands and the tools of operators use these directly. On a thread of a program they get simulated ones, and
-every other thread the real ones.
+CLI commands and admin tools use these services directly instead of through a `Runtime`. The patches apply
+only on the threads of a simulated `Program`. All other threads get the real services.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def _current_program() -> Program:
 
 
 class _PatchedModule:
-    """A module of which programs get some functions of their own."""
+    """A module proxy that overrides some functions on program threads."""
 
     def __init__(self, real: Any, **overrides: Callable[..., Any]) -> None:
         self._real, self._overrides = real, overrides
@@ -68,7 +68,7 @@ def _random_bytes(count: int) -> bytes:
 
 
 class _ReceiveBuffer(asyncio.Protocol):
-    """What has come over a connection, until somebody reads it."""
+    """Buffers the data received on a connection until it is read."""
 
     def __init__(self) -> None:
         self._data, self._has_ended = bytearray(), False
@@ -83,7 +83,7 @@ class _ReceiveBuffer(asyncio.Protocol):
         self._arrived.set()
 
     async def read(self, count: int) -> bytes:
-        """Return some bytes; none at the end."""
+        """Wait for data and return up to `count` bytes; empty at end of stream."""
         while not (self._data or self._has_ended):
             self._arrived.clear()
             await self._arrived.wait()
@@ -93,7 +93,7 @@ class _ReceiveBuffer(asyncio.Protocol):
 
 
 class _Socket:
-    """A blocking TCP connection."""
+    """A blocking TCP socket on the simulated network."""
 
     def __init__(self, address: tuple[str, int], timeout: float | None = None, *, tls: bool = False) -> None:
         self._address, self._timeout_s = address, timeout
@@ -110,17 +110,17 @@ class _Socket:
         return call(wait())
 
     def encrypted(self) -> _Socket:
-        """Return a connection to the same address that speaks TLS."""
+        """Close this socket and return a TLS connection to the same address."""
         self.close()
         return _Socket(self._address, self._timeout_s, tls=True)
 
     @property
     def peer_certificate(self) -> bytes:
-        """What the other end has shown."""
+        """The fingerprint of the peer's certificate."""
         return channel_binding(self._transport)
 
     def setsockopt(self, *options: int) -> None:
-        """Do nothing: nothing is held back here."""
+        """Ignore the option: the simulated network does not delay small writes."""
 
     def settimeout(self, seconds: float | None) -> None:
         self._timeout_s = seconds
@@ -143,12 +143,12 @@ class _Socket:
 
 
 def _getaddrinfo(host: str, port: int, **options: Any) -> list[Any]:
-    """Return the one address that each simulated host has."""
+    """Resolve a simulated host to its only address, which is its name."""
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port))]
 
 
 def http_get(address: tuple[str, int], path: str) -> bytes:
-    """Return the whole answer to a GET. Raises OSError."""
+    """Send a GET request and return the raw HTTP response. Raises OSError."""
     connection, parts = _Socket(address, HTTP_TIMEOUT_S), []
     try:
         connection.sendall(f"GET {path} HTTP/1.0\r\nHost: {address[0]}\r\n\r\n".encode())
@@ -157,31 +157,31 @@ def http_get(address: tuple[str, int], path: str) -> bytes:
     finally:
         connection.close()
     if not parts:
-        raise ConnectionResetError("the replica has ended")
+        raise ConnectionResetError("the replica closed the connection without a response")
     return b"".join(parts)
 
 
 class _Tls:
-    """The context for connections that a program opens."""
+    """A stand-in for the client's `ssl.SSLContext`."""
 
     @staticmethod
     def wrap_socket(plain: _Socket) -> _Socket:
-        """Speak TLS from now on."""
+        """Replace a plaintext socket with a TLS socket."""
         return plain.encrypted()
 
 
 class _InlineThread:
-    """A thread whose work takes no time."""
+    """A stand-in for `Thread` that runs its target synchronously in `start`."""
 
     def __init__(self, target: Callable[..., object], args: tuple[Any, ...], **options: object) -> None:
         self.start = partial(target, *args)
 
     def join(self, timeout: float) -> None:
-        """It has ended."""
+        """Return immediately: the target has already run."""
 
 
 class _Pool:
-    """A pool of threads of a program."""
+    """A stand-in for `ThreadPoolExecutor` that uses program threads."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
@@ -192,10 +192,10 @@ class _Pool:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """All work is done."""
+        """Do nothing: `map` has already waited for all work."""
 
     def map(self, function: Callable[[_T], _R], items: Iterable[_T]) -> list[_R]:
-        """Call a function for all items at once."""
+        """Call `function` on all items concurrently and return the results in order."""
 
         async def work() -> list[_R]:
             return await asyncio.gather(*(self._program.run(partial(function, item)) for item in items))
@@ -204,7 +204,7 @@ class _Pool:
 
 
 class _PerThreadStream:
-    """A standard stream: each thread of a program that has one prints to its own."""
+    """A proxy for stdout or stderr that writes to the current thread's capture buffer, if it has one."""
 
     def __init__(self, name: str) -> None:
         self._name, self._real = name, getattr(sys, name)
@@ -215,7 +215,7 @@ class _PerThreadStream:
 
 
 class CommandResult(NamedTuple):
-    """What came of a command."""
+    """The exit code, stdout and stderr of a CLI command."""
 
     code: int
     output: str
@@ -223,7 +223,7 @@ class CommandResult(NamedTuple):
 
 
 def run_command(*arguments: str) -> CommandResult:
-    """Run `raftcoord` with these arguments on a thread of a program."""
+    """Run the `raftcoord` CLI and capture its output. Must be called on a program thread."""
     thread = threading.current_thread()
     assert isinstance(thread, ProgramThread)
     thread.outputs = {"stdout": io.StringIO(), "stderr": io.StringIO()}
@@ -235,7 +235,7 @@ _find: Final = TokenSource.find
 
 
 def _token(source: TokenSource) -> Credential | None:
-    """Return what the client of the program proves, unless the command was given a token."""
+    """Return the credential of the program's client, unless the command was given a token."""
     program = current_program()
     if program is None or source.is_given:
         return _find(source)
@@ -244,7 +244,7 @@ def _token(source: TokenSource) -> Credential | None:
 
 @contextmanager
 def with_http() -> Iterator[None]:
-    """Keep real time out of what replicas answer over HTTP inside a block, if they can."""
+    """Disable Prometheus process metrics, which would leak real time into HTTP responses."""
     if not HAS_HTTP:
         yield
         return
@@ -256,7 +256,7 @@ def with_http() -> Iterator[None]:
 
 @contextmanager
 def with_os_patches() -> Iterator[None]:
-    """Give threads of programs simulated systems inside a block."""
+    """Patch the OS services for the duration of the block."""
 
     def pool(count: int) -> Any:
         program = current_program()
@@ -307,6 +307,6 @@ def with_os_patches() -> Iterator[None]:
         for target, name, value in replaced:
             stack.enter_context(mock.patch.object(target, name, value))
         stack.enter_context(mock.patch.dict(spawn._configuration()))
-        # The addresses that a command was given must count.
+        # Catch commands that fall back to the environment instead of using their --address.
         stack.enter_context(mock.patch.dict(os.environ, {ADDRESS_ENVIRONMENT: UNREACHABLE_ADDRESS}))
         yield

@@ -1,8 +1,9 @@
-"""The record of a call: what was asked, and what its caller knows of the outcome.
+"""Call records: the history of a run as its clients observed it.
 
 Invariants:
-  1. Every call is recorded before it is made, and its outcome only once, as its caller learned it.
-  2. What a caller cannot know (killed, cancelled, indeterminate) is recorded as unknown, never as failed.
+  1. Every call is recorded before it is made. Its outcome is recorded once, as the caller observed it.
+  2. If the caller cannot know the outcome (it was killed or cancelled, or the error is indeterminate), the
+     outcome is unknown, never failed.
 """
 
 from __future__ import annotations
@@ -15,21 +16,21 @@ from typing import Any, TypeAlias
 from raftcoord.protocol.errors import Rejected
 from raftcoord.testing.linearizability import UNKNOWN, Model, Operation
 
-History: TypeAlias = "tuple[str, Model, list[Operation]]"  # of what, what it may do, what callers saw of it
+History: TypeAlias = "tuple[str, Model, list[Operation]]"  # object description, model, operations
 
 
 class Outcome(Enum):
-    """What a caller knows of its call."""
+    """The outcome of a call, as far as its caller knows."""
 
     OPEN = "open"
     OK = "ok"
-    FAILED = "failed"  # it certainly had no effect
+    FAILED = "failed"  # definitely had no effect
     UNKNOWN = "unknown"
 
 
 @dataclass(slots=True, eq=False)
 class Record:
-    """One call as its caller saw it. Times are the world's, in seconds."""
+    """One call as its caller observed it. Times are in seconds of global simulated time."""
 
     client: str
     incarnation: int
@@ -42,7 +43,7 @@ class Record:
     return_at: float = float("inf")
     outcome: Outcome = Outcome.OPEN
     result: Any = None
-    hit_store_full: bool = False  # the store was full
+    hit_store_full: bool = False  # failed with `StoreFull`
 
     def __repr__(self) -> str:
         return (
@@ -52,19 +53,19 @@ class Record:
 
 
 def succeeded(record: Record) -> bool:
-    """Whether a call succeeded, and was not refused."""
+    """Whether a call returned normally. A `Rejected` error has the outcome OK, but is not a success."""
     return record.outcome is Outcome.OK and not isinstance(record.result, Rejected)
 
 
 def group_by_name(records: list[Record], kinds: Container[str]) -> Iterator[tuple[str, list[Record]]]:
-    """Yield each name with its calls of these kinds."""
+    """Yield each object name with its records of the given kinds, sorted by name."""
     matching = [record for record in records if record.kind in kinds]
     for name in sorted({record.name for record in matching}):
         yield name, [record for record in matching if record.name == name]
 
 
 def operation_of(record: Record, model_input: Any, output: Any) -> Operation:
-    """Return a call as the search for an order takes it; one of unknown outcome may happen at any time."""
+    """Convert a record for the linearizability checker. A call with an unknown outcome never returns."""
     is_known = record.outcome is Outcome.OK
     return Operation(
         client=record.client,

@@ -1,10 +1,10 @@
-"""Compares the runs of seeds in this checkout with those of another revision.
+"""Behavioural comparison of this checkout with another git revision (`--same-as`).
 
-A change that should not be noticed outside must leave every run the same. The hash of a run covers what
-replicas send, write to their disks and answer, and when; but no names of modules, and no texts of logs.
+A refactoring must leave every run unchanged. The hash of a run covers the content and timing of the replicas'
+messages, disk writes and responses. It does not cover module names or log text.
 
 Invariants:
-  1. The checkout is not changed, and code of the revision runs only in processes of its own.
+  1. The checkout is never modified, and the other revision's code runs only in subprocesses.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import raftcoord
 
 CHECKOUT: Final = Path(raftcoord.__file__).parents[1]
 
-# It must run with the code of any revision, so it uses as little of that as possible.
+# This script must work with any revision, so it depends on as little of the package as possible.
 _PROGRAM: Final = """
 import sys
 folder, jobs, *seeds = sys.argv[1:]
@@ -35,7 +35,7 @@ for result in run_batch(map(int, seeds), jobs=int(jobs) or None):
 
 
 def _git(*arguments: str) -> bytes:
-    """Return what git prints. Raises ValueError with its complaint."""
+    """Run git in the checkout and return its output. Raises ValueError with git's error message."""
     completed = subprocess.run(("git", "-C", str(CHECKOUT), *arguments), capture_output=True)
     if completed.returncode:
         raise ValueError(completed.stderr.decode(errors="replace").strip())
@@ -43,15 +43,15 @@ def _git(*arguments: str) -> bytes:
 
 
 def commit_of(revision: str) -> str:
-    """Return the commit that a revision names. Raises ValueError if there is none."""
+    """Resolve a revision to a commit hash. Raises ValueError if it does not exist."""
     try:
         return _git("rev-parse", "--verify", "--end-of-options", f"{revision}^{{commit}}").decode().strip()
     except ValueError as error:
-        raise ValueError(f"{revision!r} is no revision of {CHECKOUT}: {error}") from error
+        raise ValueError(f"{revision!r} is not a revision of {CHECKOUT}: {error}") from error
 
 
 def _hashes(directory: str, seeds: Sequence[int], jobs: int | None) -> Generator[tuple[int, int], None, None]:
-    """Run seeds with the code in a folder; yield each with the hash of its run, in any order."""
+    """Run seeds with the code in `directory`, and yield (seed, hash) in any order."""
     command = [sys.executable, "-c", _PROGRAM, directory, str(jobs or 0), *map(str, seeds)]
     with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -63,18 +63,19 @@ def _hashes(directory: str, seeds: Sequence[int], jobs: int | None) -> Generator
             process.terminate()
             raise
     if process.returncode:
-        raise ValueError(f"the simulation in {directory} has failed")
+        raise ValueError(f"the simulation in {directory} failed")
 
 
 def compare(
     commit: str, seeds: Sequence[int], jobs: int | None = None
 ) -> Generator[tuple[int, bool] | None, None, None]:
-    """Run seeds at a commit, then in the checkout as it is now.
+    """Run seeds at `commit`, then in the working tree.
 
-    Yields None for each run at the commit; then each seed, and whether both of its runs were the same.
+    Yields None for each run at the commit, to report progress. Then yields (seed, whether the hashes match)
+    for each run in the working tree.
 
     Raises:
-        ValueError: the commit has no simulation, or it cannot run.
+        ValueError: the commit has no simulation, or its simulation fails to run.
     """
     with tempfile.TemporaryDirectory(prefix="raftcoord-") as directory:
         archive = _git("archive", "--format=zip", commit, "raftcoord")

@@ -1,7 +1,7 @@
-"""The smallest scenario that still fails: faults, clients, threads and calls are dropped while it does.
+"""Test case minimization: removes faults, clients, threads and calls for as long as a scenario fails.
 
-Delta debugging (Zeller and Hildebrandt, IEEE TSE 2002), from coarse to fine. A scenario counts as failing
-when any promise is broken; it need not be the first one's, since a shorter run can stumble over it elsewhere.
+Uses delta debugging (Zeller and Hildebrandt, IEEE TSE 2002), from coarse to fine. Any violation counts as a
+failure, because a shorter run may expose the same bug through a different invariant.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ _T = TypeVar("_T")
 
 
 class Shrinker:
-    """Shrinks one scenario.
+    """Minimizes one failing scenario.
 
     Args:
-        tell: takes every smaller scenario that still fails.
+        on_shrunk: called with each smaller scenario that still fails, and its result.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class Shrinker:
         return f"<Shrinker runs={self.runs} {self.scenario.summary()}>"
 
     def run(self) -> Scenario:
-        """Return the smallest failing scenario that was found within the bound on runs."""
+        """Return the smallest failing scenario found within `runs_max` runs."""
         while self._run_pass() and self.runs < self._runs_max:
             pass
         return self.scenario
@@ -89,7 +89,7 @@ def _size(scenario: Scenario) -> int:
 
 
 def _reductions(parts: Sequence[_T]) -> Iterator[tuple[_T, ...]]:
-    """Yield what is left of a sequence without one of its parts, large parts first."""
+    """Yield copies of `parts` with one chunk removed, largest chunks first."""
     size = len(parts)
     while size >= 1:
         for start in range(0, len(parts), size):

@@ -1,4 +1,4 @@
-"""One run of a scenario, and what came of it."""
+"""Runs one scenario and reports its result."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftcoord.testing.world.violation import Violation
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What came of a run. Durations are in seconds; `hash` is the same whenever the scenario is run."""
+    """The result of a run. `hash` is identical for every run of the same scenario."""
 
     seed: int
     violation: Violation | None
@@ -42,24 +42,22 @@ class Result:
     entries: int
     terms: int
     event_counts: dict[str, int] = field(default_factory=dict)
-    coverage_marks: dict[str, int] = field(
-        default_factory=dict
-    )  # see `testing/raft_checks/coverage_marks.py`
+    coverage_marks: dict[str, int] = field(default_factory=dict)  # see `raft_checks/coverage_marks.py`
 
     @property
     def speed(self) -> float:
-        """Simulated seconds per second of one core."""
+        """Simulated seconds per CPU second."""
         return self.simulated_s / self.cpu_s
 
 
 def simulate(scenario: Scenario | int, on_event: Callable[[float, str, Any], None] | None = None) -> Result:
-    """Run a scenario, or that of a seed. A broken promise is in the result, not raised.
+    """Run a scenario, or the scenario generated from a seed. A violation is returned, not raised.
 
     Args:
-        tell: takes (time, who, what) of everything worth reading.
+        on_event: called with (time, source, event) for each traced event.
 
     Raises:
-        ValueError: the scenario names what does not exist.
+        ValueError: the scenario names an unknown call, fault, failpoint or knob.
     """
     scenario = generate(scenario) if isinstance(scenario, int) else validate_scenario(scenario)
     with (
@@ -88,12 +86,12 @@ def _violation_of(run: Callable[[], None]) -> Violation | None:
     try:
         run()
     except Violation as error:
-        return Violation(error.invariant, error.text)  # without what it was raised in
+        return Violation(error.invariant, error.text)  # a copy without the traceback
     return None
 
 
 def _with_recovery(result: Result, on_event: Callable[[float, str, Any], None] | None) -> Result:
-    """Return the result of a run that goes on with the loss of a cluster."""
+    """Run the seed's disaster recovery simulation and merge its outcome into `result`."""
     with _without_gc_and_logging():
         world = RecoveryWorld(result.seed, on_event)
         try:
@@ -106,7 +104,7 @@ def _with_recovery(result: Result, on_event: Callable[[float, str, Any], None] |
 
 
 def validate_scenario(scenario: Scenario) -> Scenario:
-    """Return a scenario of which everything that it names exists. Raises ValueError."""
+    """Return `scenario`, or raise ValueError if it names an unknown call, fault, failpoint or knob."""
     steps = (step for plan in scenario.clients for thread in plan.threads for step in thread)
     unknown = [step.kind for step in steps if step.kind not in CALLS]
     unknown += [fault.kind for fault in scenario.faults if fault.kind not in FAULTS]
@@ -116,7 +114,7 @@ def validate_scenario(scenario: Scenario) -> Scenario:
         name for name in scenario.settings.tuning if name not in TUNABLE and name not in REPLICA_LIMITS
     ]
     if unknown:
-        raise ValueError(f"the scenario names what does not exist: {unknown}")
+        raise ValueError(f"the scenario has unknown calls, faults, failpoints or knobs: {unknown}")
     return scenario
 
 
@@ -141,15 +139,15 @@ def _result(world: CheckedWorld, violation: Violation | None, elapsed_s: float, 
 
 @contextmanager
 def _without_gc_and_logging() -> Iterator[None]:
-    """Run without garbage collection and without a word.
+    """Disable garbage collection, logging and warnings.
 
-    Destructors must run when the run decides it, not when memory does. Processes that were killed in the
-    middle of something are freed at the end; whatever complains of that is not heard.
+    Destructors triggered by memory pressure would make a run nondeterministic. Killed processes are collected
+    at the end instead, and the warnings about their unfinished work are suppressed.
     """
     level, hook, enabled = logging.root.manager.disable, sys.unraisablehook, gc.isenabled()
     logging.disable(logging.CRITICAL)
     gc.disable()
-    gc.freeze()  # what is there already is none of the run's garbage, and need not be walked for it
+    gc.freeze()  # so that the final collection skips objects that predate the run
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")

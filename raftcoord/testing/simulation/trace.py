@@ -1,6 +1,6 @@
-"""What happened in a run, for a reader: one line an event, the newest ones kept.
+"""Event trace of a run, formatted as one line per event.
 
-A trace is made by running a scenario once more: writing one costs more than running without.
+Tracing is slow, so a failing scenario is run a second time to get its trace.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ _SHOWN_KEYS: Final = {
 
 
 class Trace:
-    """Collects lines; `tell` is what a `CheckedWorld` calls.
+    """Prints or buffers events. Pass `record` to a `CheckedWorld` as its `on_event`.
 
     Args:
-        show: takes each line at once, e.g. `print`; None only keeps the newest ones.
+        show: called with each line immediately, e.g. `print`. If None, the last `KEPT_LINES` events are
+            buffered instead.
     """
 
     def __init__(self, show: Callable[[str], object] | None = None) -> None:
@@ -38,15 +39,15 @@ class Trace:
         return f"<Trace kept={len(self._events)}>"
 
     def record(self, time_s: float, source: str, event: Any) -> None:
-        """Take one event."""
+        """Show or buffer one event."""
         if self._show is not None:
             self._show(_format_line(time_s, source, event))
         else:
-            # Messages are changed by whoever sends them on, so they are read now and formatted later.
+            # Senders mutate messages, so copy the message now and format it later.
             self._events.append((time_s, source, dict(event) if isinstance(event, dict) else event))
 
     def lines(self, count: int = KEPT_LINES) -> list[str]:
-        """Return the newest lines."""
+        """Return the last `count` buffered events as lines."""
         return [_format_line(*event) for event in list(self._events)[-count:]]
 
 

@@ -1,11 +1,11 @@
-"""What the clients of a seed call.
+"""Workload generation: chooses the calls that a seed's clients make.
 
-Half of all calls are of the basic themes, of which each seed has some calls. Of the other themes each seed
-has a few, with nearly all of their calls. What they are is in `kinds/`.
+About half of all calls come from the basic themes, and every seed enables some of those calls. Each seed also
+enables a few other themes, with nearly all of their calls. The calls are defined in `kinds/`.
 
 Invariants:
-  1. A stream of randomness for each theme and call decides whether a seed has it, so that a new one changes
-     few of the seeds that leave it out.
+  1. Each theme and call is enabled by its own random stream, so adding one changes few of the seeds that do
+     not enable it.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from raftcoord.testing.simulation.kinds.variable import EXPIRING_VARIABLES, VARI
 from raftcoord.testing.simulation.scenarios.scenario import ClientPlan, Settings, Step
 from raftcoord.testing.world.scheduler import seeded_rng
 
-THEME_SHARE: Final = 0.35  # of all seeds have a theme that is not basic
+THEME_SHARE: Final = 0.35  # share of seeds that enable each non-basic theme
 
-_Choice: TypeAlias = "tuple[Call, tuple[str, ...]]"  # a call, and the names on which it is made
+_Choice: TypeAlias = "tuple[Call, tuple[str, ...]]"  # a call and its object names
 
 
 def mixed_clients(rng: random.Random, heal_ms: int, settings: Settings) -> tuple[ClientPlan, ...]:
-    """Return clients that call whatever there is, as far as this seed has it."""
-    # A time to live must be longer than a few commits and than a value on its way, or no session lives.
+    """Return clients that make a random mix of the calls that this seed enables."""
+    # Sessions survive only if their TTL exceeds a few commits and the transfer time of a value.
     is_far = settings.latency_ms > 10
     choices = _choices(rng)
     pace_ms = rng.choice((3, 20, 60, 150))
@@ -48,7 +48,7 @@ def mixed_clients(rng: random.Random, heal_ms: int, settings: Settings) -> tuple
 
 
 def _choices(rng: random.Random) -> list[_Choice]:
-    """Choose what is called, and on which names; themes with the same names share the choice of them."""
+    """Choose the enabled calls and their object names. Themes with equal `names` get the same subset."""
     salt = rng.getrandbits(32)
 
     def is_chosen(label: str, share: float) -> bool:
@@ -115,7 +115,7 @@ def _step(rng: random.Random, call: Call, name: str, think_ms: int, size: int) -
 
 
 def busy_readers(rng: random.Random, heal_ms: int) -> tuple[ClientPlan, ...]:
-    """Return clients that change and read one object without a pause, for as long as they can."""
+    """Return clients that continuously write and read one object."""
     salt = rng.getrandbits(32)
     theme = min(
         THEMES, key=lambda theme: seeded_rng(salt, theme.name).expovariate(2 if theme.is_basic else 1)
@@ -125,7 +125,7 @@ def busy_readers(rng: random.Random, heal_ms: int) -> tuple[ClientPlan, ...]:
         choices = [(CALLS[call], theme.names[:1]) for call in calls]
         return mixed_thread(rng, choices, rng.choice((2, 10, 30)), heal_ms, steps_max=80)
 
-    # A change waits for a deposed leader for ever, so reads are made beside it.
+    # A write blocks indefinitely on a deposed leader, so the reads need their own thread.
     return tuple(
         ClientPlan(
             ttl_ms=rng.choice((500, 3000, 3000)),
@@ -137,9 +137,9 @@ def busy_readers(rng: random.Random, heal_ms: int) -> tuple[ClientPlan, ...]:
 
 
 def watching_client(rng: random.Random, heal_ms: int) -> ClientPlan:
-    """Return a client that waits for a variable to change while it deletes that variable again and again.
+    """Return a client that watches a variable while it repeatedly sets and deletes it.
 
-    A deletion shows nothing unless a call waits for it, and elsewhere hardly any call waits for just that.
+    A bug in deletion wakeups shows only if a call is waiting, which is rare in the mixed workload.
     """
     name = rng.choice(VARIABLES)
     at_ms = 0
@@ -153,13 +153,13 @@ def watching_client(rng: random.Random, heal_ms: int) -> ClientPlan:
 
 
 def holding_client(heal_ms: int, *, ttl_ms: int, hold_ms: int = 800) -> ClientPlan:
-    """Return a client that holds the same thing nearly all the time, and so loses it with each session."""
+    """Return a client that holds a lease almost constantly, so every session expiry costs it a lease."""
     held = Step(kind="semaphore", name="s3", think_ms=10, timeout_ms=500, hold_ms=hold_ms)
     return ClientPlan(ttl_ms=ttl_ms, timeout_ms=4000, threads=((held,) * (heal_ms // 500),))
 
 
 def idle_clients(rng: random.Random, heal_ms: int) -> tuple[ClientPlan, ...]:
-    """Return a client that sets variables for some seconds, and perhaps one that waits for their ends."""
+    """Return a client that sets variables with TTLs of seconds, and sometimes a client that watches them."""
     names = EXPIRING_VARIABLES
 
     def set_steps(name: str) -> tuple[Step, ...]:
@@ -179,15 +179,15 @@ def idle_clients(rng: random.Random, heal_ms: int) -> tuple[ClientPlan, ...]:
 
 
 def largest_request_bytes(step: Step) -> int:
-    """Return a bound on the size of the requests that a step makes."""
+    """Return an upper bound on the size of a step's requests."""
     values = CATCH_UP_MAX if step.kind == "publish_in_step" else step.count
     return 300 + values * (step.size + 50)
 
 
 def with_unbounded_waits(clients: tuple[ClientPlan, ...], rng: random.Random) -> tuple[ClientPlan, ...]:
-    """Return these clients with many waits that no time limit ends.
+    """Return `clients` with the timeout removed from about half of their cancellable waits.
 
-    When a call times out, its client asks how it ended, and hears of what was lost on the way.
+    Timeouts can hide a lost response, because a client asks for the outcome of a call that times out.
     """
 
     def waiting(step: Step) -> Step:

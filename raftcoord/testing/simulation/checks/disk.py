@@ -1,10 +1,11 @@
-"""What must hold of the files of a replica that has recovered, byte by byte.
+"""Checks on the files of a recovered replica.
 
-Invariants of what is checked:
-  1. Behind the last batch of the journal nothing but zeros is seen, and nothing else is durable: what a torn
-     write left is cut before anything is appended, so that no later recovery can take it for data.
-  2. A replica at rest has no files but those that it needs, and holds open only what it will write to.
-  3. A replica writes at most one snapshot at a time, and receives at most one. Of others, nothing is left.
+Checked invariants:
+  1. Only zeros follow the last batch of the journal, both in the page cache and on disk. A torn write is
+     truncated before the next append, so that no later recovery can mistake it for data.
+  2. A quiescent replica has only the files that it needs, and keeps open only files that it will write.
+  3. A replica writes at most one snapshot and receives at most one at a time. Other partial snapshots are
+     removed.
 """
 
 from __future__ import annotations
@@ -22,50 +23,50 @@ TEMPORARY: Final = ".tmp"
 
 
 def check_no_torn_tail(name: str, disk: FaultyDisk, ends: Mapping[str, int]) -> None:
-    """Look behind the ends of files, given by path.
+    """Check that only zeros follow the end offset of each file in `ends`.
 
     Raises:
-        Violation: there is something.
+        Violation: a file has data after its end.
     """
     for path, end in ends.items():
         inode = disk.files[path]
-        for what, data in (("is seen", inode.current), ("is durable", inode.durable)):
+        for what, data in (("in the page cache", inode.current), ("on disk", inode.durable)):
             leftovers = bytes(data[end:]).strip(b"\0")
             if leftovers:
                 raise Violation(
                     "a torn tail is cut",
-                    f"{name} goes on at byte {end} of {path}, behind which {leftovers!r:.80} {what}",
+                    f"{name} appends at byte {end} of {path}, but {leftovers!r:.80} follows {what}",
                 )
 
 
 def check_files(name: str, disk: FaultyDisk, needed: set[str], written: Iterable[str]) -> None:
-    """Look at what a replica at rest has on its disk, and has open there.
+    """Check which files a quiescent replica has on disk and has open.
 
     Args:
-        needed: the files of journal and snapshots that it needs.
-        written: those that it will write to.
+        needed: the journal and snapshot files that must exist.
+        written: the files that must be open, besides the lock file.
 
     Raises:
-        Violation: there is more, or less.
+        Violation: a file is leaked or missing.
     """
     opened = sorted(file.path for file in disk.open_files)
     present = {
         path for path in disk.files if path.count("/") > 2 and not path.startswith(QUARANTINE_PREFIXES)
     }
-    # A snapshot that the disk refused to remove stays until the next one is written.
+    # A snapshot whose removal failed stays until the next snapshot is written.
     present -= {path for path in disk.not_removed - needed if "/snapshots/" in path}
     if present != needed:
-        raise Violation("at rest", f"{name} has the files {sorted(present)}, and needs {sorted(needed)}")
+        raise Violation("at rest", f"{name} has the files {sorted(present)}, expected {sorted(needed)}")
     if opened != sorted((LOCK, *written)):
-        raise Violation("at rest", f"{name} has these files open: {opened}")
+        raise Violation("at rest", f"{name} has an unexpected set of open files: {opened}")
 
 
 def orphaned_snapshot_files(disk: FaultyDisk) -> list[str]:
-    """Return the unfinished snapshots that nobody works on; the disk did not refuse to remove them."""
+    """Return the partial snapshot files that are no longer in use, except those whose removal failed."""
     opened = [file.path for file in disk.open_files if file.path.endswith(TEMPORARY)]
     partial_files = {path for path in disk.files if path.startswith(SNAPSHOTS) and path.endswith(TEMPORARY)}
     leftovers = partial_files - {*opened} - disk.not_removed
-    for purpose in ("write", "receive"):  # the newest one is worked on
+    for purpose in ("write", "receive"):  # only the newest file of each purpose is in use
         same = sorted((path for path in opened if f"/{purpose}-" in path), key=_number)
         leftovers.update(same[:-1])
     return sorted(leftovers)

@@ -1,11 +1,11 @@
-"""What the callers saw, judged without a look inside: the last word on linearizability.
+"""Black-box checks on the clients' history, including linearizability.
 
-What is special about one kind of object is in its file in `kinds/`.
+Checks that are specific to one kind of object are in its module in `kinds/`.
 
-Invariants of what is checked:
-  1. The histories that a kind yields are linearizable.
-  2. A call is refused only when somebody closed or deleted what it was about.
-  3. What must hold of all that is held: see `mutual_exclusion.py`.
+Checked invariants:
+  1. The histories that each kind yields are linearizable.
+  2. A call is rejected only if a client closed or deleted its object.
+  3. Grants respect mutual exclusion: see `mutual_exclusion.py`.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from raftcoord.testing.simulation.model.store import Model
 from raftcoord.testing.simulation.records import Record
 from raftcoord.testing.world.violation import Violation
 
-STEPS_MAX: Final = 20_000  # of one search; undecided beyond that, which few histories are
+STEPS_MAX: Final = 20_000  # per linearizability search; the rare longer searches stay undecided
 
 _CLOSED_BY: Final = {error: call for kind in KINDS for error, call in kind.refusals.items()}
 _GRANTS: Final = {call: grant for kind in KINDS for call, grant in kind.grants.items()}
 
 
 def check_histories(records: list[Record], model: Model, fair_clocks: bool = False) -> None:
-    """Judge all calls of a run.
+    """Check the complete history of a run.
 
     Args:
-        model: what is left at its end.
+        model: the reference model at the end of the run.
         fair_clocks: see `Settings`.
 
     Raises:
-        Violation: it cannot have been so.
+        Violation: no correct store could have produced this history.
     """
     _check_refusals(records)
     check_holds(records, _GRANTS)
@@ -53,7 +53,7 @@ def _check_refusals(records: list[Record]) -> None:
         if not isinstance(record.result, Rejected):
             continue
         if isinstance(record.result, ValueTooLarge) and limits.GET_BYTES_MAX < RESULT_BYTES_MAX:
-            continue  # only then can "all items" be too much for one answer
+            continue  # with the limit lowered, a batch of items may not fit into one response
         names = record.argument if record.kind == "claim_many" else [record.name]
         if not any((_CLOSED_BY.get(type(record.result)), name) in closes for name in names):
             raise Violation("no call is refused without reason", f"{record}")

@@ -1,8 +1,8 @@
-"""What must always hold in the simulation: the name of each promise, and what its check asks for.
+"""The invariants that the simulation checks, by name.
 
-The checks name the promise that is broken. `raftcoord-sim` prints its meaning, and the manual lists them all.
+Each `Violation` names one of them. `raftcoord-sim` prints its description, and the manual lists them all.
 
-With *fair clocks*, no replica's clock is faster than a client's.
+*Fair clocks* means that no replica's clock runs faster than any client's clock.
 """
 
 from __future__ import annotations
@@ -10,247 +10,258 @@ from __future__ import annotations
 from typing import Final
 
 INVARIANTS: Final[dict[str, str]] = {
-    # Elections and members.
-    "election safety": "at most one replica leads in a term",
+    # Elections and membership.
+    "election safety": "at most one leader is elected per term",
     "elected by a majority": (
-        "a leader got the votes of a majority in its own term; votes of other terms do not count"
+        "a leader won the votes of a quorum in its own term; votes from other terms do not count"
     ),
-    "one vote a term": "a replica votes for at most one candidate in a term, also after a restart",
+    "one vote a term": "a replica votes for at most one candidate per term, even across restarts",
     "nobody disturbs a leader": (
-        "an election begins only after a majority, the candidate included, agreed to it in that term, or "
-        "when the leader asked for it"
+        "an election starts only after a quorum, including the candidate, granted a pre-vote for "
+        "that term, or when the leader transfers leadership"
     ),
     "one change at a time": (
-        "a leader logs new members only after it has committed an entry of its own term, and the change "
-        "before. Two committed lists of members in a row differ by at most one voter"
+        "a leader appends a membership change only after it has committed an entry of its own term "
+        "and the previous change. Consecutive committed configurations differ by at most one voter"
     ),
     "members count by the log": (
-        "each replica counts exactly the voters of the newest entry in its log, or of its snapshot"
+        "each replica counts exactly the voters of the latest configuration in its log or snapshot"
     ),
     "every replica answers": (
-        "a replica that takes part answers every candidate that was not removed, even if it does not know "
-        "that candidate yet"
+        "an active replica responds to every candidate that has not been removed, even one that it "
+        "does not know yet"
     ),
-    "told when it is certain": (
-        "a replica is told that it was removed only after the entry that removes it is committed"
-    ),
+    "told when it is certain": ("a replica is notified of its removal only after the removal is committed"),
     "one folder, one life": (
-        "a replica with an older copy of its folder never votes, acknowledges or leads. Neither does a "
-        "second process with the same folder. A replica that restarts takes part only after a majority has "
-        "its new start on disk"
+        "a replica with a rolled-back data directory never votes, acknowledges or leads, and "
+        "neither does a second process with a copy of the directory. A restarted replica becomes "
+        "active only after a quorum has stored its new boot id"
     ),
     "never two clusters": (
-        "a replica that began its cluster alone, and has lost its folder, never serves a cluster of its own"
-        " once members of the first one could reach it"
+        "no split brain: a replica that bootstrapped its cluster alone and then lost its data "
+        "directory never serves a second cluster once the original members could reach it"
     ),
     "others notice nothing": (
-        "strangers who flood the ports of replicas change nothing for others. From version 3 of the cluster "
-        "on, replicas tell them nothing of each other. What strangers say is shown nowhere"
+        "a flood of unauthenticated connections does not affect clients or peers, and its data is "
+        "never displayed. From cluster version 3, replicas reveal nothing about their peers before "
+        "authentication"
     ),
     # The log.
     "log matching": (
-        "if two logs have an entry with the same index and term, the entries are equal, and so are all "
-        "entries before them. All logs ever written are compared"
+        "if two logs have an entry with the same index and term, they are identical up to and "
+        "including that entry. Every log ever written is compared"
     ),
-    "leader completeness": "the log of a new leader has every committed entry",
+    "leader completeness": "a new leader's log contains every committed entry",
     "committed is for ever": (
-        "no index is ever committed with two different entries, and no replica removes a committed entry "
-        "from its log"
+        "no index is ever committed with two different entries, and no replica truncates a committed entry"
     ),
     "of its own term": (
-        "a leader commits by counting copies only up to an entry of its own term. It serves clients only "
-        "after it has applied such an entry"
+        "a leader commits by counting replicas only for entries of its own term, and serves clients "
+        "only after it has applied such an entry"
     ),
     "counted, so durable": (
-        "if a leader counts an entry as stored by a follower, the entry is on that follower's disk"
+        "every entry that a leader counts as replicated to a follower is on that follower's disk"
     ),
-    "durable majority": "when an index is first committed, a majority has synced it",
+    "durable majority": "an entry is committed only after a quorum has synced it",
     "nothing is said that is not durable": (
-        "a replica syncs its term, its vote and its entries before it sends a message that depends on them"
+        "a replica syncs its term, vote and entries before it sends a message that depends on them"
     ),
     "nothing goes back": (
-        "term and commit index never decrease while a replica runs. Entries, term, vote and snapshot are "
-        "still there after a restart"
+        "the term and commit index never decrease while a replica runs. Entries, term, vote and "
+        "snapshot survive a restart"
     ),
     "a torn tail is cut": (
-        "after recovery, there are only zeros behind the end of the journal, in memory and on the disk"
+        "after recovery, only zeros follow the end of the journal, both in the page cache and on disk"
     ),
-    "damage is refused": "a replica with a flipped bit on its disk does not serve from that file",
+    "damage is refused": "a replica never serves from a corrupt file",
     "no snapshot in a replay": (
-        "after a restart, a replica writes no snapshot before it has applied all entries that it knew to be"
-        " committed"
+        "a restarted replica takes no snapshot until it has applied all entries that it knows to be committed"
     ),
-    # The state machines.
-    "applied once and in order": "every replica applies each entry once, in the order of the log",
+    # The state machine.
+    "applied once and in order": "every replica applies each entry exactly once, in log order",
     "same log, same state": (
-        "all replicas have the same results and effects for every entry. Their states are the same after "
-        "the same entry, after every restore, and byte for byte in their snapshots at the end"
+        "all replicas compute the same results and effects for every entry. Their states match "
+        "after the same entry and after every restore, and their final snapshots are byte-identical"
     ),
-    "machine": "results and effects are those of the model, a second, deliberately simple implementation",
-    "first in, first out": "waiting calls are served in the order of the log",
+    "machine": "results and effects match the reference model, a deliberately simple second implementation",
+    "first in, first out": "waiters are served in log order",
     "fences grow": (
-        "if something is requested after another grant was reported, its fence is larger than that of the "
-        "other grant. This is true across all objects"
+        "a grant that is requested after another grant was returned has a larger fencing token, "
+        "across all objects"
     ),
     "bounds": (
-        "the store refuses an operation for a bound only if the bound is reached, and never exceeds it"
+        "the store rejects an operation for a limit only if that limit is reached, and never exceeds a limit"
     ),
-    "the store knows its size": "the store's count of its bytes is the sum over all its fields",
-    "full is a state": "at the end, a store is full only if it holds more than 0.9 of its limit",
+    "the store knows its size": "the store's byte count equals the sum over all of its fields",
+    "full is a state": "at the end, the store is over quota only if it uses more than 90% of its limit",
     "releases mix": (
-        "until the version rises, replicas write no file and send no message that release 0.1.0 cannot read"
+        "until the cluster version is raised, replicas write no file and send no message that "
+        "release 0.1.0 cannot read"
     ),
     "time does not run ahead": (
-        "with fair clocks: the time of the cluster, by which times to live end, grows no faster than the "
-        "clocks of the replicas, however often each of them leads"
+        "with fair clocks, cluster time (which TTLs use) advances no faster than the replicas' "
+        "clocks, however often leadership changes"
     ),
-    # What clients are told.
-    "acknowledged, so committed": "if a client accepts the answer to a change, the change is in the log",
-    "once": "that answer is the one that the log gave to exactly this command",
-    "real time": "no command takes effect before one that was answered before it was sent",
-    "linearizable reads": "no read shows a state that is older than what any client knew when it was sent",
+    # Responses to clients.
+    "acknowledged, so committed": "every acknowledged write is in the log",
+    "once": "the response to a write is the result that the log recorded for exactly that command",
+    "real time": "a command never takes effect before a command that was acknowledged before it was sent",
+    "linearizable reads": (
+        "a read never returns state older than what any client had observed when it was sent"
+    ),
     "linearizable": (
-        "for variables, events, queues, and locks without readers, a search finds an order that explains "
-        "what the callers saw. With fair clocks, no time to live ends early"
+        "the client histories of variables, events, queues, and locks without readers are "
+        "linearizable. With fair clocks, no TTL expires early"
     ),
-    "transactions see one moment": "what a transaction reads was so at one moment, also if it fails",
-    "lists are whole": "a list of a queue has all items that wait all the time, in the order of their turns",
-    "commands stay in order": "a leader logs the commands of a token in the order in which it took them",
-    "a read sees what was committed": "before it answers a read, a replica applies all that was committed",
+    "transactions see one moment": "a transaction reads a consistent snapshot, even if it fails",
+    "lists are whole": "a queue listing has every item that was queued throughout, in delivery order",
+    "commands stay in order": (
+        "a leader appends the commands of a token in the order in which it accepted them"
+    ),
+    "a read sees what was committed": "a replica applies all committed entries before it serves a read",
     "confirmed since it was asked": (
-        "a read is answered, and a session confirmed, only after a majority has answered a message that the"
-        " leader sent after the request arrived. A follower that asks counts by its question"
+        "a read is served, or a session confirmed, only after a quorum has acknowledged a message "
+        "that the leader sent after the request arrived. A follower's ReadIndex request counts as "
+        "its acknowledgement"
     ),
     "a session has its time": (
-        "no leader ends a session before its time to live has passed since the last bytes from its client. "
-        "That time is within the bounds of the replicas"
+        "a leader expires a session only after its TTL has passed since the last bytes from its "
+        "client. The TTL is within the replicas' configured limits"
     ),
     "known when it ends": (
-        "with fair clocks: when a session expires, its client already knows that it has ended"
+        "with fair clocks, a client knows that its session has ended by the time the cluster expires it"
     ),
     "told in time": (
-        "if a session expires, its client notices within 0.2 seconds, reports each lost lock once, and ends "
-        "guarded blocks. No subscriber waits for a message that its replica has. If replicas keep an answer"
-        " until it is confirmed, its client will confirm it. Without faults, answers arrive and times to "
-        "live end soon"
+        "a client notices an expired session within 0.2 seconds, reports each lost lock once, and "
+        "exits guarded blocks. No subscriber waits for a message that its replica has. A client "
+        "eventually confirms every result that the replicas store for it. Without faults, responses "
+        "arrive and TTLs expire promptly"
     ),
     "no call is refused without reason": (
-        "a call fails because its object was closed or deleted only if a client did that"
+        "a call fails with a closed or deleted object only if a client closed or deleted it"
     ),
     "memory is counted": (
-        "a replica counts all bytes of incomplete frames towards its bound. It stops reading from a client "
-        "that has reached its limit of unanswered requests"
+        "a replica counts all bytes of partial frames towards its memory limit, and stops reading "
+        "from a client that has reached its limit of in-flight requests"
     ),
     "a session ends with its token": (
-        "each session belongs to the token that its client has proved. If that is removed, or permits less, "
-        "the session ends at the same point of the log on all replicas, and releases what it held"
+        "each session belongs to the token that its client authenticated with. If the token is "
+        "removed or loses a permission, the session ends at the same log index on all replicas and "
+        "releases its grants"
     ),
     "nobody in between": (
-        "nobody believes somebody who decrypts connections, prevents TLS or answers in place of a replica"
+        "no client or replica trusts a man in the middle that decrypts traffic, blocks TLS or "
+        "impersonates a replica"
     ),
-    # What concerns several objects.
-    "how a replica is": "a replica always tells its state, whatever is wrong with it",
+    # Status, commands, and operations on several objects.
+    "how a replica is": "a replica always reports its status, whatever has failed",
     "how old a look is": (
-        "whoever looks at any replica, also while there is no leader, sees all that was acknowledged more "
-        "than a second before the time from which the replica says that its state is"
+        "a stale read on any replica, even without a leader, includes every write that was "
+        "acknowledged more than one second before the time implied by its reported age"
     ),
-    "names in order": "a list of names is in order, and no name is in it twice",
-    "changes in order": "who watches a folder sees the changes of each variable in their order",
-    "changes are whole": "who watches a folder soon knows what a new list of it says",
-    "transactions are whole": "all changes of a transaction take effect at one moment, or none does",
+    "names in order": "a name listing is sorted and has no duplicates",
+    "changes in order": "a prefix watch reports the changes of each variable in order",
+    "changes are whole": "a prefix watch soon converges on what a new listing returns",
+    "transactions are whole": "all changes of a transaction take effect atomically, or none does",
     "one item when it is due": (
-        "a schedule puts one item for each due time into its queue, however many clients run it, and also "
-        "if their clocks differ or jump"
+        "a schedule enqueues exactly one item per scheduled run, however many clients run it, and "
+        "even if their clocks differ or jump"
     ),
     "one cluster serves": (
-        "after the loss of a majority and a recovery, one cluster serves in the end: in whatever order the "
-        "lost replicas come back, and whoever cannot reach whom meanwhile"
+        "after quorum loss and disaster recovery, exactly one cluster eventually serves, whatever "
+        "the order in which the lost replicas return and whatever partitions occur"
     ),
-    "never above the rate": "in any time, a rate limit gives no more turns than it allows for that time",
+    "never above the rate": (
+        "a rate limit never grants more permits in an interval than it allows for that interval"
+    ),
     "commands": (
-        "a command tells what a program would get. If it fails, it says why in one line. It never says that "
-        "replicas differ, or that an object is there twice"
+        "a CLI command reports the same result as the API, and explains a failure in one line. It "
+        "never reports that replicas differ, and never lists an object twice"
     ),
     "waits outlast sessions": (
-        "a call that waits for a lock, a lease or an item goes on in the next session. Only who has lost "
-        "something with the session learns of that instead, and gets nothing in its place"
+        "a call that waits for a lock, lease or item continues in the next session. Only a caller "
+        "that lost a grant with the session gets an error instead, and acquires nothing further"
     ),
-    "no call outlasts its timeout": "a call that consists of several has one timeout for all of them",
-    "no call gives up early": "a call that nobody answers is repeated until its timeout",
-    # What clients hold.
+    "no call outlasts its timeout": (
+        "a call that consists of several requests has one timeout for all of them"
+    ),
+    "no call gives up early": "an unanswered call is retried until its timeout",
+    # Grants, and guarantees of individual primitives.
     "one holder": (
-        "with fair clocks, a client that believes that it holds a lock, a lease or a claim does hold it by "
-        "the log. With any clocks, the times in which callers held the same lock do not overlap, and a "
-        "semaphore never has more leases than allowed"
+        "with fair clocks, a client that believes it holds a lock, lease or claim does hold it "
+        "according to the log. With any clocks, exclusive holds of a lock never overlap, and a "
+        "semaphore never exceeds its number of leases"
     ),
     "locks": (
-        "every held lock can be released, and the inner levels of a re-entrant lock have the same fence"
+        "every held lock can be released, and nested acquisitions of a re-entrant lock have the "
+        "same fencing token"
     ),
     "idle clients hold nothing": (
-        "a client without open calls and without locks in its handles holds no lock and no loan"
+        "a client with no open calls and no locks in its handles holds no lock or loan"
     ),
-    "nothing is left of ended clients": "at the end there is no session, waiter, lock or loan",
+    "nothing is left of ended clients": "no session, waiter, lock or loan remains at the end",
     "items are conserved": (
-        "every item that was put is with one caller, acknowledged after a claim, among the dead letters, or"
-        " still in the queue. An acknowledged item never appears again"
+        "every item that was put was taken by one caller, claimed and acknowledged, dead-lettered, "
+        "or is still in the queue. An acknowledged item is never redelivered"
     ),
-    "items keep their headers": "whoever takes an item gets the headers with which it was put",
+    "items keep their headers": "an item is delivered with the headers that it was put with",
     "deliveries are counted": (
-        "each claim of an item has a larger number of deliveries than the claim before, and none exceeds "
-        "the limit"
+        "an item's delivery count increases with each claim, and never exceeds the limit"
     ),
-    "barriers": "nobody leaves a barrier before all parties have arrived",
+    "barriers": "no party leaves a barrier before all parties have arrived",
     "topics": (
-        "every published message is in the log once, at the offset that its publisher got. A reader gets "
-        "the messages in order and never twice, also after a failover or its own restart. If it misses "
-        "messages, it learns how many, and the topic had dropped them. It learns that its topic was deleted"
-        " only if that is true"
+        "every published message is in the log once, at the offset returned to its publisher. A "
+        "subscriber receives messages in order and without duplicates, even across a failover or "
+        "its own restart. It misses only messages that the topic has dropped, and is told how many. "
+        "It is told that its topic was deleted only if that is true"
     ),
     "leaders are known": (
-        "while a client leads, nobody is told that another one does. Everybody soon knows who leads, unless "
-        "the store is full, also beside programs of release 0.2.0"
+        "while a client leads an election, no other leader is reported. The leader soon becomes "
+        "visible to all clients unless the store is over quota, even alongside clients of release "
+        "0.2.0"
     ),
-    "elections harm nobody": "a variable with another use stays as it is, whoever leads under its name",
-    "services are listed": "whoever looks for a service finds each program that offers it all the time",
-    "services have left": "whoever looks for a service finds no program that had left before",
-    "services end with sessions": "at the end, no ended session offers a service",
+    "elections harm nobody": "an election never overwrites an unrelated variable with the same name",
+    "services are listed": "a service lookup returns every provider that was registered throughout",
+    "services have left": "a service lookup never returns a provider that had already left",
+    "services end with sessions": "at the end, no ended session has a registered address",
     "services are followed": (
-        "after each change, an object that was asked before finds what a new one finds, and it picks one of "
-        "the programs that are there"
+        "after each change, an existing service handle returns the same providers as a new handle, "
+        "and picks one of them"
     ),
     # Backups.
     "backups": (
-        "a backup is complete, and has everything that any client knew when the backup was requested. Its "
-        "state is that of the replicas after the same entry"
+        "a backup is complete and contains everything that any client had observed when it was "
+        "requested. Its state matches the replicas' state after the same entry"
     ),
     "a snapshot for whoever asks": (
-        "if a replica says that it has written a snapshot, that has all that it had applied before. It says "
-        "that the disk has no room only if that is true"
+        "a requested snapshot covers everything that the replica had applied before the request. "
+        "The replica reports a full disk only if the disk is full"
     ),
     "restores": (
-        "in a cluster that begins with a backup nothing is held, and every new number is larger than all "
-        "numbers that the old cluster ever gave out"
+        "a cluster restored from a backup has no grants, and issues only numbers larger than any "
+        "that the original cluster ever issued"
     ),
     "guests are not noticed": (
-        "however many calls of clients wait whose tokens permit only to read, and whatever these send, no "
-        "call of another client is refused for want of room"
+        "clients with read-only tokens never cause another client's call to be rejected as over "
+        "quota, however many calls they have waiting and whatever they send"
     ),
-    # That it goes on, and comes to rest.
+    # Liveness and quiescence.
     "replicas run on": (
-        "no replica stops by itself unless its disk failed. If its disk is full, it waits. No comparison of"
-        " states stops a replica with the right one"
+        "a replica stops on its own only if its disk has failed. On a full disk, it waits. The "
+        "corruption check never stops a replica whose state is correct"
     ),
-    "no unhandled exception": "in replicas and clients",
+    "no unhandled exception": "no replica or client has an unhandled exception",
     "liveness": (
-        "after the faults, every call ends in a bounded time, every session ends, and all replicas reach "
-        "the same point of the same log. From ten seconds after the last fault on, no call times out "
-        "without a reason"
+        "after the faults heal, every call finishes in bounded time, every session ends, and all "
+        "replicas converge on the same log. From ten seconds after the last fault, no call times "
+        "out without a reason"
     ),
-    "progress": "a run ends after a bounded number of steps",
+    "progress": "a run finishes in a bounded number of steps",
     "at rest": (
-        "at the end, and again after a restart of all replicas, no part has bytes, answers, deadlines, "
-        "tasks, timers, cache entries or open files left. The snapshot is recent, the log is short, and the"
-        " disk has only the files that are needed. No replica waits for what it had before a damage"
+        "at the end, and again after all replicas restart, no component leaks bytes, results, "
+        "deadlines, tasks, timers, cache entries or open files. The snapshot is recent, the log is "
+        "short, the disk has only the required files, and no replica is still waiting for entries "
+        "lost to corruption"
     ),
-    "simulation": "the simulated world itself is as it should be",
+    "simulation": "the simulator itself behaves as specified",
 }

@@ -1,20 +1,22 @@
-"""What should have happened by now: clients must learn in time what they are granted, refused, or have lost.
+"""Bounded liveness checker: clients must learn promptly what they were granted, denied or have lost.
 
-All of it is looked at every `POLL_INTERVAL_S`. If something is seen to be due for longer than its bound, a
-promise is broken. Otherwise a timeout could hide it: a call that times out asks for its answer once more.
+Every `POLL_INTERVAL_S`, the checker collects the outstanding obligations. An obligation that outlasts its
+bound is a violation. Without this check, timeouts would hide lost responses, because a call that times out
+asks for its result again.
 
-Invariants of what is checked:
-  1. If a session has run out, its client gives it up and tells each holder. No guarded block goes on.
-  2. A subscriber that waits at a replica has nothing to read there.
-  3. Without faults, a client that is attached has every answer that the log has given.
-  4. What replicas keep until it is confirmed, its client has not forgotten. It confirms loans at once.
-  5. A client ends calls that time out, and does not stay with a replica that has fallen silent.
-  6. Without faults, all that has a time to live ends with it: variables, messages, sessions of the killed.
-     Until then, the log gets the time now and then.
-  7. Half a snapshot stays on the disk of a replica only while that works on it.
+Checked invariants:
+  1. When a session expires, its client abandons it, notifies each holder and exits all guarded blocks.
+  2. A subscriber waits at a replica only if that replica has no message for it.
+  3. Without faults, an attached client receives every result in the log.
+  4. A client never forgets a result that replicas store until it is confirmed. It confirms loans immediately.
+  5. A client ends calls that time out, and leaves a replica that has stopped responding.
+  6. Without faults, TTLs expire on time: variables, messages, and the sessions of killed clients. While a TTL
+     is pending, the leader periodically appends the time to the log.
+  7. A partial snapshot stays on disk only while the replica is working on it.
   8. A client reports each loss once.
-  9. If a snapshot had no room, its entries count towards the next one. A journal that rests has a mark.
- 10. A client soon repeats what a busy replica has refused.
+  9. If a snapshot fails on a full disk, its entries count towards the next snapshot. An idle journal has a
+     synced mark.
+ 10. A client soon retries a call that a replica rejected as busy.
 """
 
 from __future__ import annotations
@@ -34,19 +36,19 @@ from raftcoord.testing.simulation.scenarios.knobs import replica_limits
 from raftcoord.testing.simulation.scenarios.scenario import Settings
 from raftcoord.testing.world.violation import Violation
 
-POLLS_PER_METRICS_CHECK: Final = 7  # looks at a replica
+POLLS_PER_METRICS_CHECK: Final = 7  # counted in polls of a replica
 POLL_INTERVAL_S: Final = 0.1
-LOCAL_BOUND_S: Final = 0.1  # for what needs no message
-PARTIAL_FILE_BOUND_S: Final = 0.5  # for the steps between the last write to a file and its new name
-SCRUBBING_S: Final = 0.5  # for reading or writing anew the few files of a run
-MARKED_S: Final = 0.7  # after the last write to a journal, and with a few heartbeats more
-REPLICAS_BOUND_S: Final = 0.5  # for what a commit and a few messages do, beside the time that these travel
-MESSAGE_HOPS_MAX: Final = 12  # one after the other, at most
-ELECTION_BOUND_S: Final = 3.0  # after the faults, a leader serves that stays
+LOCAL_BOUND_S: Final = 0.1  # for steps that need no network message
+PARTIAL_FILE_BOUND_S: Final = 0.5  # from the last write to a file until its rename
+SCRUBBING_S: Final = 0.5  # to read or rewrite the few files of a run
+MARKED_S: Final = 0.7  # from the last journal write to its synced mark, plus a few heartbeats
+REPLICAS_BOUND_S: Final = 0.5  # for a commit and a few messages, excluding network latency
+MESSAGE_HOPS_MAX: Final = 12  # the longest chain of messages
+ELECTION_BOUND_S: Final = 3.0  # from the last fault until a stable leader is serving
 
 
 class Obligation(NamedTuple):
-    """Something that should have happened: `key` tells it from all else, `within_s` is how late it may be."""
+    """An event that must happen within `within_s` seconds. `key` identifies it across polls."""
 
     key: object
     description: str
@@ -54,10 +56,10 @@ class Obligation(NamedTuple):
 
 
 class LivenessChecker:
-    """What one run has seen to be due, and since when.
+    """Tracks how long each obligation of a run has been outstanding.
 
     Args:
-        quiet_s: the time of the last fault.
+        quiet_s: the time at which the last fault ends; 0 if there are no faults.
     """
 
     def __init__(
@@ -77,26 +79,28 @@ class LivenessChecker:
         self._limits = replica_limits(settings.tuning)
         self._since: dict[object, float] = {}
         self._polls = 0
-        self._metric_values: dict[tuple[str, int], dict[Any, float]] = {}  # by the processes of replicas
+        self._metric_values: dict[tuple[str, int], dict[Any, float]] = {}  # by (host, incarnation)
 
     def __repr__(self) -> str:
         return f"<LivenessChecker {list(self._since)}>"
 
     def on_disturbance(self, now: float) -> None:
-        """Members change, and with them perhaps the leader: that counts as a fault."""
+        """Treat a membership change as a fault, since it may cause an election."""
         self._elected_s = max(self._elected_s, now + ELECTION_BOUND_S)
 
     def poll(self, now: float) -> None:
-        """Raise Violation if something has been due for too long."""
+        """Raise `Violation` if an obligation has been outstanding for longer than its bound."""
         for host in self._replicas.values():
             if host.process is not None and host.process.busy_until > now + POLL_INTERVAL_S:
-                # A disk that was slow keeps its replica busy for longer than the fault lasts.
+                # A slow disk operation can keep the replica busy after the fault has ended.
                 self._elected_s = max(self._elected_s, host.process.busy_until + ELECTION_BOUND_S)
         since, self._since = self._since, {}
         for obligation in self._obligations(now):
             seen_at = self._since[obligation.key] = since.get(obligation.key, now)
             if now - seen_at > obligation.within_s:
-                raise Violation("told in time", f"since {now - seen_at:.1f} s {obligation.description}")
+                raise Violation(
+                    "told in time", f"overdue for {now - seen_at:.1f} s: {obligation.description}"
+                )
 
     def _obligations(self, now: float) -> Iterator[Obligation]:
         is_quiet = now >= self._elected_s
@@ -116,13 +120,13 @@ class LivenessChecker:
                 Obligation((host.name, description), f"{host.name} {description}", self._bound_s)
                 for description in problems
             )
-            # A slow disk may hold it up for longer than that: with one sync after the other, too.
+            # A slow disk can exceed the bound, even if only through consecutive syncs.
             if host.process.busy_until <= now and host.disk.slow_factor == 1:
                 for path in disk.orphaned_snapshot_files(host.disk.store):
-                    description = f"{host.name} leaves {path} behind"
+                    description = f"{host.name} has not removed {path}"
                     yield Obligation((host.name, host.incarnation, path), description, PARTIAL_FILE_BOUND_S)
             for request in answerable_subscriptions(host.server):
-                yield Obligation(id(request), f"{host.name} has an answer to {request!r}", LOCAL_BOUND_S)
+                yield Obligation(id(request), f"{host.name} has not responded to {request!r}", LOCAL_BOUND_S)
             yield from _uncounted_log(host)
             if is_quiet:
                 yield from self._unmarked_end(host)
@@ -130,15 +134,17 @@ class LivenessChecker:
                 yield from _unfinished_scrubs(host)
                 clock = host.server.gateway.object_expirer
                 if not clock.is_at_rest:
-                    yield Obligation("expiry", f"something should have expired: {clock!r}", self._bound_s)
+                    yield Obligation("expiry", f"an expiry is due: {clock!r}", self._bound_s)
                 silent_ms = clock._batcher.now_ms() - clock._machine_now_ms()
                 expected_ms = self._oracle.model.next_deadline_ms()
                 if expected_ms is not None and expected_ms < clock._batcher.now_ms():
                     yield Obligation(
-                        ("due", expected_ms), f"something of {expected_ms} has not expired", self._bound_s
+                        ("due", expected_ms),
+                        f"the deadline at {expected_ms} ms has not expired",
+                        self._bound_s,
                     )
                 if clock._next_deadline_ms() is not None and silent_ms > 1000 * STAMP_EVERY_S:
-                    yield Obligation("stamp", f"the log should have the time: {clock!r}", self._bound_s)
+                    yield Obligation("stamp", f"a timestamp entry is due: {clock!r}", self._bound_s)
         if is_quiet:
             yield from self._orphaned_sessions(now)
 
@@ -146,27 +152,29 @@ class LivenessChecker:
         for key, description in client.unreported_losses():
             yield Obligation(key, f"{client.name} {description}", LOCAL_BOUND_S)
         for hold in client.stale_loss_callbacks():
-            raise Violation("told in time", f"{client.name} will tell again that it has lost {hold!r}")
+            raise Violation("told in time", f"{client.name} will report the loss of {hold!r} twice")
         for key, description in client.leaked_results():
-            yield Obligation(key, f"{client.name} {description}, which the replicas keep", LOCAL_BOUND_S)
+            yield Obligation(
+                key, f"{client.name} {description}, which the replicas still store", LOCAL_BOUND_S
+            )
         if (sequence := client.first_unconfirmed_sequence()) is not None:
             key = ("unconfirmed", client.session_id, sequence)
-            yield Obligation(key, f"{client.name} does not confirm answer {sequence}", LOCAL_BOUND_S)
+            yield Obligation(key, f"{client.name} has not confirmed result {sequence}", LOCAL_BOUND_S)
         for call in client.calls_to_retry():
-            description = f"{client.name} does not repeat {call!r}, which a busy replica has refused"
+            description = f"{client.name} has not retried {call!r}, which was rejected as busy"
             yield Obligation(("refused", id(call), call.rejections), description, 2 * BUSY_BACKOFF_MAX_S)
         for read in client.stalled_follower_reads():
-            yield Obligation(id(read), f"{client.name} waits for a follower that is silent", LOCAL_BOUND_S)
+            yield Obligation(id(read), f"{client.name} waits for an unresponsive follower", LOCAL_BOUND_S)
         for call in client.overdue_calls():
-            yield Obligation(("late", id(call)), f"{client.name} has not ended {call!r}", LOCAL_BOUND_S)
+            yield Obligation(("late", id(call)), f"{client.name} has not timed out {call!r}", LOCAL_BOUND_S)
         yield from self._paused_connections(client)
         if is_quiet:
             for key, call in client.pending_calls():
                 if key in self._oracle.final_results:
-                    yield Obligation(key, f"{client.name} waits for the answer to {call!r}", self._bound_s)
+                    yield Obligation(key, f"{client.name} waits for the response to {call!r}", self._bound_s)
 
     def _paused_connections(self, client: ClientHost) -> Iterator[Obligation]:
-        """Yield the replica at which a client stays although it is paused: another one may lead by now."""
+        """Require a client to leave a paused replica, since another replica may be the leader by now."""
         if (attached := client.awaited_connection()) is not None:
             connection, address, silent_s = attached
             host = self._replicas.get(address.partition(":")[0])
@@ -175,44 +183,47 @@ class LivenessChecker:
                 yield Obligation(("silent", id(connection)), description, silent_s + POLL_INTERVAL_S)
 
     def _unmarked_end(self, host: CheckedHost) -> Iterator[Obligation]:
-        """Yield a journal that rests, if its replica does not note up to where it was synced."""
+        """Require an idle journal to get a synced mark for its last batch."""
         assert host.server is not None
         engine = host.server._engine
         number = engine._journal.synced.number
         if engine._is_recovered and number != engine._compaction._marked_batch:
             key = ("mark", host.name, host.incarnation, number)
-            yield Obligation(key, f"{host.name} has no mark behind batch {number}", self._marked_s)
+            yield Obligation(key, f"{host.name} has no synced mark for batch {number}", self._marked_s)
 
     def _orphaned_sessions(self, now: float) -> Iterator[Obligation]:
-        """Yield the sessions of killed clients that should have expired."""
+        """Require the sessions of killed clients to expire after their TTL."""
         for client in self._clients.values():
             for session, killed_at in client.orphaned_sessions.items():
                 ttl_ms = max(client.plan.ttl_ms, self._limits.session_ttl_ms_min)
                 ttl_ms = min(ttl_ms, self._limits.session_ttl_ms_max)
                 ends_at = max(killed_at, self._elected_s) + ttl_ms / 1000 / self._slowest_rate
                 if now > ends_at and session in self._oracle.model.sessions:
-                    description = f"session {session} of {client.name} lives on without its client"
+                    description = f"session {session} of killed client {client.name} has not expired"
                     yield Obligation(("ghost", session), description, self._bound_s)
 
 
 def _uncounted_log(host: CheckedHost) -> Iterator[Obligation]:
-    """Yield a replica whose last snapshot had no room, if it has forgotten what the next one is to cover."""
+    """Require the entries of a failed snapshot to count towards the next snapshot."""
     assert host.server is not None
     engine = host.server._engine
     if not engine._is_recovered:
         return
     compaction, journal = engine._compaction, engine._journal
     if compaction.last_error is not None and not compaction._is_writing:
-        covered = max(compaction.snapshot_index, 1)  # no replica applies the first entry of a log
+        covered = max(compaction.snapshot_index, 1)  # the first entry of a log is never applied
         entries = range(covered + 1, journal.applied_index + 1)
         size_bytes = sum(len(journal.entries[index - journal.first_index][0]) for index in entries)
         if compaction.bytes_since_snapshot < size_bytes:
-            description = f"{host.name} counts {compaction.bytes_since_snapshot} bytes since its snapshot, not {size_bytes}"
+            description = (
+                f"{host.name} counts {compaction.bytes_since_snapshot} bytes since its snapshot, "
+                f"expected {size_bytes}"
+            )
             yield Obligation(("uncounted", host.name, host.incarnation), description, LOCAL_BOUND_S)
 
 
 def _unfinished_scrubs(host: CheckedHost) -> Iterator[Obligation]:
-    """Yield the search for damage, and its repair, if they have not ended; the next one waits for that."""
+    """Require a running scrub or rewrite to finish, since it blocks the next one."""
     assert host.server is not None
     scrubber = host.server._engine._scrubber
     for description, is_running in (("looks", scrubber._is_scrubbing), ("renews", scrubber._is_rewriting)):

@@ -1,16 +1,17 @@
-"""What is held: locks of all sorts, leases of semaphores, claims.
+"""Mutual exclusion checker for locks, semaphore leases and claims, and workload helpers to hold them.
 
-Here is how a call takes something and gives it back, and what must hold of it: by the log, in the belief of
-the clients, and by what callers saw. A grant is recorded as a call whose result is its fence, alone or as the
-first of several values. The call that gives it back has that result as its argument.
+Grants are checked in two ways: the clients' beliefs against the log, and the recorded history on its own. A
+grant is recorded as a call whose result is its fencing token, or a tuple that starts with the token. The
+matching release has that result as its argument.
 
-If a caller gave something back, and was told that this worked, it had that thing from when the grant was told
-until the release was called. That needs no clock but the world's, and no look inside.
+If a release succeeds, the caller held the grant from the return of the acquire until the call of the release.
+This needs only global simulated time, and no access to internal state.
 
-Invariants of what is checked:
-  1. A client that takes itself for a holder is one by the log.
-  2. What callers held at a time is never more than there is: see `Share`.
-  3. A grant that was asked for after another one was told has a larger fence, whatever the two are about.
+Checked invariants:
+  1. A client that believes it holds a grant does hold it according to the log.
+  2. Concurrent holders never exceed a resource's capacity: see `Share`.
+  3. A grant that is requested after another grant was returned has a larger fencing token, even on a
+     different object.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from raftcoord.testing.simulation.records import Outcome, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
-# Calls.
+# Workload helpers.
 
 
 async def hold_and_release(
@@ -38,11 +39,11 @@ async def hold_and_release(
     release: str,
     grant_of: Callable[[Any], Any] = attrgetter("fence"),
 ) -> None:
-    """Hold for a while what a call was granted, if it was, and give it back.
+    """If the call `granted` succeeded, hold its grant for `step.hold_ms` and release it.
 
     Args:
-        release: the call that gives it back.
-        told: returns what belongs to the grant, its fence first.
+        release: the record kind of the release call.
+        grant_of: returns the handle's fencing token, or a tuple that starts with the token.
     """
     if succeeded(granted) and granted.result:
         record_grant(granted, handle, grant_of)
@@ -53,44 +54,44 @@ async def hold_and_release(
 
 
 def record_grant(granted: Record, handle: Any, grant_of: Callable[[Any], Any] = attrgetter("fence")) -> None:
-    """Make what belongs to a grant the result of its call."""
+    """Store the handle's grant as the result of the call that acquired it."""
     try:
         granted.result = grant_of(handle)
-    except RaftcoordError:  # lost before it could be looked at
+    except RaftcoordError:  # the grant was lost before it could be read
         granted.outcome, granted.return_at = Outcome.UNKNOWN, float("inf")
 
 
 async def release_grant(caller: Caller, handle: Any) -> None:
-    """Release what a handle holds, which must work; if it was lost, the handle must have said so."""
+    """Release the handle's grant. Fail the run if it is not held, or was lost without notification."""
     is_lost = any(held.session.lost for held in handle._holdings)
     if is_lost and not caller.objects.was_notified_of_loss(handle):
-        caller.fail("told in time", f"{handle!r} was lost, and its holder was not told")
+        caller.fail("told in time", f"{handle!r} was lost, but its holder was not notified")
     try:
         released = await handle.release()
     except NotHolder as error:
-        caller.fail("locks", f"a release of what is held: {error}")
+        caller.fail("locks", f"releasing a held grant failed: {error}")
         return
     if released is False:
-        raise OutcomeUnknown("a release was not answered in time")
+        raise OutcomeUnknown("the release timed out")
 
 
 def check_release(caller: Caller, release_record: Record, handle: Any) -> None:
-    """What was given back had not been lost, as far as its holder was told."""
+    """Check that a release did not succeed after the holder was notified of a loss."""
     if succeeded(release_record) and caller.objects.was_notified_of_loss(handle):
-        caller.fail("one holder", f"{release_record} worked although the loss was told")
+        caller.fail("one holder", f"{release_record} succeeded after the loss was reported")
 
 
 async def query_handle(caller: Caller, step: Step, kind: str, handle: Any, work: Awaitable[Any]) -> None:
-    """Make a call on a handle that holds nothing."""
+    """Make a call on a handle that holds nothing, then return the handle."""
     await caller.call(step, kind, None, work)
     caller.objects.return_handle(handle)
 
 
-# By the log, and in the belief of the clients.
+# Client beliefs, checked against the log.
 
 
 class GrantHolder(Protocol):
-    """A client, as far as this file knows it."""
+    """A client that can list the grants that it believes it holds."""
 
     name: str
 
@@ -98,31 +99,32 @@ class GrantHolder(Protocol):
 
 
 def check_believed_grants(clients: Iterable[GrantHolder], held: set[int], reason: str) -> None:
-    """Check that each client that takes itself for a holder is one by the log.
+    """Check that every grant that a client believes it holds is held according to the log.
 
-    As the log never has two holders of what only one may hold, no two clients believe it at a time then.
+    The log never has two holders of an exclusive resource, so two clients can then never both believe that
+    they hold it.
 
     Args:
-        held: the fences that are held by the log, or are void without their holder having been told.
-        why: what has just happened.
+        held: the fencing tokens that the log considers held, or that were voided without notification.
+        reason: what just happened, for the violation message.
 
     Raises:
-        Violation: a client takes for its own what it has lost.
+        Violation: a client believes that it holds a grant that it has lost.
     """
     for client in clients:
         for description, fence in client.believed_grants():
             if fence not in held:
                 raise Violation(
                     "one holder",
-                    f"{reason}, and {client.name} takes itself for a holder of {description} with {fence=}",
+                    f"{reason}, but {client.name} believes it holds {description} with {fence=}",
                 )
 
 
-# By what callers saw.
+# History checks.
 
 
 class Share(NamedTuple):
-    """A part of something: so many of all that there are."""
+    """A share of a resource: `parts` of a capacity of `all_parts`."""
 
     resource: str
     parts: int = 1
@@ -130,14 +132,14 @@ class Share(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """What a call takes, given its record, and the call that gives it back."""
+    """Describes an acquiring call: the record kind that releases it, and the shares that a record takes."""
 
     release: str
     shares: Callable[[Record], Iterable[Share]]
 
 
 class Holding(NamedTuple):
-    """A share that a caller had for a while."""
+    """An interval in which a caller definitely held a share."""
 
     share: Share
     start: float
@@ -147,13 +149,13 @@ class Holding(NamedTuple):
 
 
 def check_holds(records: list[Record], grants: Mapping[str, Grant]) -> None:
-    """Judge all that was held.
+    """Check the history for mutual exclusion and increasing fencing tokens.
 
     Args:
-        grants: the calls that take something.
+        grants: the acquiring calls, by record kind.
 
     Raises:
-        Violation: it cannot have been so.
+        Violation: a resource was held beyond its capacity, or a fencing token did not increase.
     """
     granted = [r for r in records if r.kind in grants and succeeded(r) and r.result and r.result is not True]
     _check_fences(granted)
@@ -173,7 +175,7 @@ def check_holds(records: list[Record], grants: Mapping[str, Grant]) -> None:
 
 
 def fence_of(result: Any) -> Any:
-    """Return the fence of a grant: the result of its call, or the first part of that."""
+    """Return the fencing token from the recorded result of a grant."""
     return result[0] if isinstance(result, tuple) else result
 
 
@@ -188,7 +190,10 @@ def _check_fences(grants: list[Record]) -> None:
             highest_fence_at_call[grant] = highest_fence
             continue
         if fence_of(grant.result) <= highest_fence_at_call[grant]:
-            raise Violation("fences grow", f"{grant} came after fence {highest_fence_at_call[grant]}")
+            raise Violation(
+                "fences grow",
+                f"{grant} was requested after fencing token {highest_fence_at_call[grant]} was issued",
+            )
         highest_fence = max(highest_fence, fence_of(grant.result))
 
 
@@ -198,4 +203,4 @@ def _check_shares(holdings: list[Holding]) -> None:
         held = [other for other in held if other.end > holding.start]
         held.append(holding)
         if sum(one.share.parts for one in held) > holding.share.all_parts:
-            raise Violation("one holder", f"{holding.share.resource} was held by these at a time: {held}")
+            raise Violation("one holder", f"{holding.share.resource} had too many concurrent holders: {held}")

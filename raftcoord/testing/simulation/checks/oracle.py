@@ -1,14 +1,14 @@
-"""The log as the model understands it: what every command must have answered, and what a read may have seen.
+"""Test oracle: replays the log on the reference model to check every result and every read.
 
-Every entry is given to the model (`testing/simulation/model/store.py`) once, when the first replica applies it. From then on it is
-known what each command did, once and for all.
+Each entry is applied to the model (`model/store.py`) once, when the first replica applies it. That fixes the
+result of each of its commands.
 
-Invariants of what is checked:
-  1. Every result and every effect of the machine is the model's.
-  2. A client's answer is the one that the log gave to its command, and that command is in the log.
-  3. Nothing is out of order in time: a command that was sent after another one was answered comes behind
-     it in the log, and a read sees no state older than what was answered before it was sent. With the log
-     as the order, the history is therefore linearizable.
+Checked invariants:
+  1. Every result and effect of the state machine matches the model.
+  2. A client's command is in the log, and its response is the result that the log recorded for it.
+  3. The log respects real time. A command that is sent after another command was acknowledged comes later in
+     the log, and a read sees no state older than what was acknowledged before it was sent. The log order is
+     therefore a linearization of the history.
 """
 
 from __future__ import annotations
@@ -59,12 +59,12 @@ Key = tuple[int, int]  # session, sequence
 
 
 class Oracle:
-    """What the log says, entry by entry.
+    """Checks applied entries and client responses against the reference model.
 
     Args:
-        on_holders: told, after an entry that granted something or ended sessions, of all fences that are held
-            or were made void by a close, of which a holder is not told, and of what the entry did.
-        on_expired: told of every session that is ended because nothing was heard of it.
+        on_holders: called after each entry that made a grant or ended a session. It receives the fencing
+            tokens that are held or were voided without notification, and a description of the entry.
+        on_expired: called with each session that expires.
     """
 
     def __init__(
@@ -77,36 +77,38 @@ class Oracle:
         self.cluster = ClusterModel()
         self.tokens = TokenModel()
         self.model.owner_of, self.model.permits = self.tokens.owners.__getitem__, self.tokens.permits
-        self.index = 0  # of the last entry taken in
-        self.acknowledged_index = 0  # no client's answer shows anything newer
+        self.index = 0  # the last entry applied to the model
+        self.acknowledged_index = 0  # the highest index that any client has observed
         self.final_results: dict[Key, tuple[int, Any, int]] = {}  # code, payload, index
         self._on_holders, self._on_expired = on_holders, on_expired
-        self._holder_changes: list[str] = []  # what an entry did to those who hold something
+        self._holder_changes: list[str] = []  # grants and session ends in the current entry
         self._nonces: dict[bytes, int] = {}
-        self.ttls_ms: Container[int] = range(1 << 63)  # what sessions may have
-        self.last_number = 0  # that was given out: a session, a revision, a fence
-        # Of a transaction: each change serves waits, which get numbers between those of the changes.
+        self.ttls_ms: Container[int] = range(1 << 63)  # the allowed session TTLs
+        self.last_number = 0  # the highest session id, revision or fencing token issued
+        # `last_number` at the start of a transaction. Its changes may wake waiters, whose numbers interleave
+        # with its own, so all of them are compared with this floor.
         self._floor: int | None = None
-        self._assigned_number: int | None = None  # the number that the machine named in the answer at hand
+        self._assigned_number: int | None = None  # the number issued in the result being compared
         self._versions: dict[ObjectKey, list[tuple[int, Any]]] = {}
 
     def __repr__(self) -> str:
         return (
-            f"<Oracle index={self.index} answered={self.acknowledged_index} finals={len(self.final_results)}>"
+            f"<Oracle index={self.index} acknowledged={self.acknowledged_index} "
+            f"results={len(self.final_results)}>"
         )
 
     # The log.
 
     def apply_no_op(self, index: int) -> None:
-        """An entry without commands."""
+        """Advance past an entry that has no commands."""
         self.index = index
 
     def apply_entry(self, index: int, payload: bytes, applied: Applied) -> None:
-        """Take in the next entry with what a machine made of it. Raises Violation."""
+        """Apply the next entry to the model and compare it with the machine's output. Raises Violation."""
         self.index = index
         now_ms, commands = _decode(payload)
         ended: list[int] = []
-        served = 0  # effects of the commands so far: the machine lists them in the order of the commands
+        served = 0  # effects compared so far; the machine lists them in command order
         if len(commands) != len(applied.results):
             raise Violation("machine", f"{len(applied.results)} results for {len(commands)} commands")
         self.model.version = self.cluster.version
@@ -126,11 +128,13 @@ class Oracle:
             served += self._compare_effects(self.model.effects, applied.completed[served:])
         self._floor = None
         if ended != applied.ended:
-            raise Violation("machine", f"sessions {applied.ended} ended, not {ended}, at index {index}")
+            raise Violation("machine", f"sessions {applied.ended} ended at index {index}, expected {ended}")
         if served < len(applied.completed):
-            raise Violation("machine", f"served at index {index}: {applied.completed[served:]}")
+            raise Violation(
+                "machine", f"unexpected waiters served at index {index}: {applied.completed[served:]}"
+            )
         if (bound := limits.exceeded_limit(self.model)) is not None:
-            raise Violation("bounds", f"at index {index} the store has more than it may have: {bound}")
+            raise Violation("bounds", f"the store exceeds a limit at index {index}: {bound}")
         self._record_versions()
         if ended:
             self._holder_changes.append(f"sessions {ended} ended")
@@ -155,7 +159,7 @@ class Oracle:
             answer = self.model.of(Schedules).take_turns(operation)
             self._compare(answer, result, f"{operation!r:.200} at index {self.index}")
             return
-        if isinstance(operation, SetStoreLimit):  # it concerns leaders only
+        if isinstance(operation, SetStoreLimit):  # only leaders act on it
             self.model.effects = []
             return
         if isinstance(operation, LeaderOperation) and type(operation) in ClusterModel.operations:
@@ -170,14 +174,15 @@ class Oracle:
                 if self.tokens.owners[session_id] in self.tokens.lost
             ]
             ended += lost
-            # Nobody waits for the clients to notice it: until then, only the fences protect what they held.
+            # Revocation does not wait for clients to notice, so only fencing protects their grants until
+            # then.
             held = [hold for kind in self.model.kinds.values() for hold in kind.held()]
             self.model.voided_fences += [hold.fence for hold in held if hold.session in lost]
             self.model.end(lost)
             self._forget_nonces()
             return
         if isinstance(operation, ExpireSessions):
-            # `ended` may hold sessions that an earlier command of this entry closed: they did not expire.
+            # Sessions that an earlier command of this entry closed are in `ended`, but did not expire.
             expired = [
                 session_id
                 for session_id in dict.fromkeys(operation.sessions)
@@ -215,7 +220,9 @@ class Oracle:
         existing_session = self._nonces.get(nonce)
         owner = self.tokens.owner_of_new_session(operation, existing_session)
         if owner is None:
-            self._compare((Code.UNAUTHENTICATED, None), result, f"a session of another's at {self.index}")
+            self._compare(
+                (Code.UNAUTHENTICATED, None), result, f"an unauthorized session at index {self.index}"
+            )
             return
         is_full = self.model.counts()["sessions"] >= limits.SESSIONS_MAX or self._is_read_only(owner)
         if code == Code.LIMIT and existing_session is None and is_full:
@@ -224,7 +231,7 @@ class Oracle:
             raise Violation("machine", f"session {existing_session} is opened again as {result}")
         if existing_session is None:
             if operation.ttl_ms not in self.ttls_ms:
-                text = f"session {session} has {operation.ttl_ms} ms, outside the bounds {self.ttls_ms}"
+                text = f"session {session} has a TTL of {operation.ttl_ms} ms, outside {self.ttls_ms}"
                 raise Violation("a session has its time", text)
             self._new_number(session, f"session {session}")
             self._nonces[nonce] = session
@@ -243,7 +250,7 @@ class Oracle:
     def _compare_effects(
         self, effects: list[tuple[Wait, OperationResult]], completed: list[Completed]
     ) -> int:
-        """Hold the first of what the machine completed against the model; return how many these are."""
+        """Compare the model's `effects` with the start of `completed`, and return the number compared."""
         expected: dict[tuple[str, bytes], list[tuple[Wait, OperationResult]]] = {}
         waits: dict[Key, Wait] = {}
         for wait, result in effects:
@@ -254,34 +261,34 @@ class Oracle:
             served = waits.get((session, sequence))
             wait_queue = expected.get(served.object_key) if served is not None else None
             if served is None or not wait_queue:
-                raise Violation("machine", f"{where} is served, and should wait")
+                raise Violation("machine", f"{where} was served, but should still be waiting")
             wait, result = wait_queue.pop(0)
             if wait is not served:
-                raise Violation("first in, first out", f"{where} is served before {wait.session}")
+                raise Violation("first in, first out", f"{where} was served before session {wait.session}")
             self._compare(result, (code, payload), where)
             self._record_result((session, sequence), wait.operation, (code, payload))
         unserved = [wait for wait_queue in expected.values() for wait, _ in wait_queue]
         if unserved:
-            raise Violation("machine", f"not served at index {self.index}: {unserved}")
+            raise Violation("machine", f"waiters not served at index {self.index}: {unserved}")
         return len(effects)
 
     def _compare(self, expected: Any, actual: Any, where: str) -> None:
         if not compare(expected, actual, lambda number: self._new_number(number, where)):
-            raise Violation("machine", f"{where}: {actual!r:.200}, not {expected!r:.200}")
+            raise Violation("machine", f"{where}: got {actual!r:.200}, expected {expected!r:.200}")
 
     def _new_number(self, number: Any, where: str) -> None:
         before = self.last_number if self._floor is None else self._floor
         if type(number) is not int or number <= before:
-            raise Violation("fences grow", f"{where}: {number} after {before}")
+            raise Violation("fences grow", f"{where}: {number} was issued after {before}")
         self.last_number, self._assigned_number = max(self.last_number, number), number
 
     def check_holds_nothing(self, session: int) -> None:
-        """The client of a session has released and confirmed all that it ever got."""
+        """Check that the session of an idle client holds no lock and no loan."""
         held = self.model.held_by(session)
         if held:
-            raise Violation("idle clients hold nothing", f"session {session} is done and holds {held}")
+            raise Violation("idle clients hold nothing", f"session {session} is idle but holds {held}")
 
-    # What could be read when.
+    # State history, for checking reads.
 
     def _record_versions(self) -> None:
         versions, now = self._versions, {key: self.model.state(key) for key in self.model.object_keys()}
@@ -292,12 +299,15 @@ class Oracle:
                 history.append((self.index, state))
 
     def final_reads(self) -> Iterator[Operation[Any]]:
-        """Yield what replicas must answer as the model does when a run is over, about all that ever was."""
+        """Yield the reads that verify the final state of every object that ever existed."""
         for key in self._versions:
             yield from self.model.final_reads(key)
 
     def _seen_by_read(self, operation: Operation[Any], response: tuple[int, Any], oldest: int) -> int | None:
-        """Return the index since which the state was as a read saw it, or None when it never was."""
+        """Return the first index of the state that a read observed.
+
+        Only states that were current at index `oldest` or later count. Returns None if none matches.
+        """
         history: list[tuple[int, Any]] = [(0, None), *self._versions.get(object_key_of(operation), [])]
         until = self.index
         position, matches = len(history) - 1, []
@@ -307,51 +317,54 @@ class Oracle:
             if matches_read(expected, response, learns=False):
                 matches.append((since, expected))
             until, position = since - 1, position - 1
-        # A list without values fits every state of a variable whose revision is not known yet.
+        # A listing without values matches every state of a variable whose revision is still unknown.
         if len(matches) > 1 and any(has_unknown_numbers(expected) for _, expected in matches):
             return matches[-1][0]
         return next((since for since, expected in matches if matches_read(expected, response)), None)
 
-    # Clients.
+    # Client responses.
 
     def check_response(
         self, key: Key, operation: Operation[Any], code: int, payload: Any, sent_index: int
     ) -> None:
-        """Hold an answer that a client waits for against the log.
+        """Check a response that a client received against the log.
 
         Args:
-            sent_index: `acknowledged_index` when the request was first sent.
+            sent_index: the value of `acknowledged_index` when the request was first sent.
 
         Raises:
-            Violation: the log says otherwise.
+            Violation: the response contradicts the log.
         """
-        # What a release has brought is refused before the log until the version has risen.
+        # An operation that needs a newer cluster version is rejected before it reaches the log.
         is_too_new = code == Code.UPGRADE_NEEDED and operation.since > 1
         if code in _NON_FINAL_CODES or is_too_new:
             return
         where = f"{name_of(type(operation))} session {key[0]} sequence {key[1]}"
         if code == Code.STALE:
-            raise Violation("once", f"{where} is awaited, and was taken for a late duplicate")
+            raise Violation("once", f"{where} is still awaited, but was rejected as a stale duplicate")
         response = (code, payload)
         final = self.final_results.get(key)
         if final is not None and _deep_equal(final[:2], response):
             if final[2] <= sent_index:
-                raise Violation("real time", f"{where} took effect at {final[2]}, sent after {sent_index}")
+                raise Violation(
+                    "real time",
+                    f"{where} took effect at index {final[2]} but was sent after index {sent_index}",
+                )
             self.acknowledged_index = max(self.acknowledged_index, final[2])
         elif operation.is_read:
             since = self._seen_by_read(operation, (code, _as_list(payload)), sent_index)
             if since is None:
                 raise Violation(
                     "linearizable reads",
-                    f"{where} saw {response!r:.200}, which was not so since index {sent_index}",
+                    f"{where} read {response!r:.200}, which matches no state since index {sent_index}",
                 )
             self.acknowledged_index = max(self.acknowledged_index, since)
         elif final is None:
             raise Violation(
-                "acknowledged, so committed", f"{where} got {response!r:.200}; nothing is in the log"
+                "acknowledged, so committed", f"{where} got {response!r:.200}, but is not in the log"
             )
         else:
-            raise Violation("once", f"{where} got {response!r:.200}, the log says {final[:2]!r:.200}")
+            raise Violation("once", f"{where} got {response!r:.200}, but the log has {final[:2]!r:.200}")
 
 
 def _as_list(value: Any) -> Any:

@@ -1,10 +1,10 @@
-"""What a replica says of itself when an operator asks, at any moment.
+"""Checks on a replica's status report and metrics, which an operator may request at any time.
 
-Invariants of what is checked:
-  1. It always answers, whatever is wrong with it, and in plain values.
-  2. A leader soon says that it is ready if, and only if, it serves clients. Who is ready waits for nobody.
-  3. Its indexes are in order: snapshot, applied, committed, last.
-  4. Its metrics tell the same, and what they count never gets less.
+Checked invariants:
+  1. A replica always reports its status, in serializable values, whatever has failed.
+  2. A leader soon reports ready if and only if it serves clients. A ready replica reports no missing peers.
+  3. The reported indexes are ordered: snapshot <= applied <= commit <= last.
+  4. The metrics agree with the status, and counters never decrease.
 """
 
 from __future__ import annotations
@@ -23,29 +23,29 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def status_problems(name: str, server: ReplicaServer) -> Iterator[str]:
-    """Ask a replica how it is; yield what may be so for a moment only. Raises Violation for the rest."""
+    """Yield status inconsistencies that are allowed briefly. Raises Violation for any others."""
     try:
         status = server.status()
         _encode(status)
     except Exception as error:
-        raise Violation("how a replica is", f"{name} cannot tell: {error!r}") from error
+        raise Violation("how a replica is", f"{name} cannot report its status: {error!r}") from error
     indexes = [status[f"{what}_index"] for what in ("snapshot", "applied", "commit", "last")]
     if indexes != sorted(indexes):
-        raise Violation("how a replica is", f"{name} has the indexes {indexes}")
+        raise Violation("how a replica is", f"{name} reports indexes out of order: {indexes}")
     if status["role"] == "leader" and status["ready"] != server.gateway.is_serving:
-        yield "says that it is ready, and serves nobody" if status["ready"] else "serves, and does not say so"
+        yield "reports ready but is not serving" if status["ready"] else "is serving but not ready"
     if status["ready"] and status["missing"]:
-        yield f"says that it is ready, and waits for {status['missing']}"
+        yield f"reports ready but waits for {status['missing']}"
 
 
 def check_metrics(name: str, server: ReplicaServer, previous_values: dict[Any, float]) -> None:
-    """Collect the metrics of a replica, if the packages for that are installed.
+    """Collect and check a replica's metrics. Does nothing if `prometheus_client` is not installed.
 
     Args:
-        seen: what its process has counted before; gets what it counts now.
+        previous_values: the last counter values of this process; updated in place.
 
     Raises:
-        Violation: they are wrong.
+        Violation: a counter decreased, or a metric contradicts the status.
     """
     if not _HAS_METRICS:
         return
@@ -57,8 +57,8 @@ def check_metrics(name: str, server: ReplicaServer, previous_values: dict[Any, f
         key = sample.name, *sample.labels.values()
         if sample.name.endswith(("_total", "_count", "_bucket")):
             if sample.value < previous_values.get(key, 0):
-                raise Violation("how a replica is", f"{name} counts {sample}, and had {previous_values[key]}")
+                raise Violation("how a replica is", f"{name}: {sample} decreased from {previous_values[key]}")
             previous_values[key] = sample.value
         status_value = status.get(sample.name.removeprefix("raftcoord_"))
         if not sample.labels and type(status_value) is int and status_value != sample.value:
-            raise Violation("how a replica is", f"{name} has {sample}, and says {status_value} in its status")
+            raise Violation("how a replica is", f"{name} exports {sample}, but its status has {status_value}")

@@ -1,11 +1,11 @@
-"""An operator who takes backups of the running store, and the clusters that begin with them.
+"""Backup and restore checks: an operator backs up the running cluster, and each backup is restored.
 
-Invariants of what is checked:
-  1. A backup is whole, and has everything that any client knew when it was asked for.
-  2. Its state is what every replica had after the same entry.
-  3. A cluster that begins with it has no session, and everything that it gives out is above all that the old
-     one ever gave out, also after the backup. A second one from the same backup is above the first.
-  4. Every message of a topic has the offset that it had, also in a cluster that was restored twice.
+Checked invariants:
+  1. A backup is intact, and contains everything that any client had observed when it was requested.
+  2. Its state matches every replica's state after the same entry.
+  3. A restored cluster has no sessions, and issues only numbers larger than any that the original cluster
+     issued, even after the backup. A second restore of the same backup issues larger numbers than the first.
+  4. Topic messages keep their offsets, even across two restores.
 """
 
 from __future__ import annotations
@@ -43,18 +43,16 @@ from raftcoord.testing.world.scheduler import seeded_rng
 from raftcoord.testing.world.violation import Violation
 
 NAME: Final = "o1"
-NUMBER: Final = 200  # of its processes, in the hash of a run
-RESPONSE_TIMEOUT_S: Final = (
-    4.0  # for each answer: longer than a replica takes to say that it is not ready yet
-)
+NUMBER: Final = 200  # identifies its processes in the hash of a run
+RESPONSE_TIMEOUT_S: Final = 4.0  # per response; longer than a replica takes to report that it is not ready
 PAUSE_S: Final = 0.05
-STARTED_AT_MS: Final = 1_790_000_000_000  # when the world began, by the wall clock
+STARTED_AT_MS: Final = 1_790_000_000_000  # wall-clock time at the start of the run
 
 _T = TypeVar("_T")
 
 
 class Backup:
-    """The file of a snapshot as it was fetched, in memory."""
+    """A downloaded snapshot file, held in memory."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -69,22 +67,22 @@ class Backup:
         return len(self._data)
 
     def restore(self) -> tuple[int, Machine]:
-        """Return the last entry that it covers, and its state. Raises Violation."""
-        machine = machine_of(NEXT_RELEASE)  # which reads those of both releases
+        """Return the backup's last index and a machine with its state. Raises Violation if it is corrupt."""
+        machine = machine_of(NEXT_RELEASE)  # it also reads the snapshots of older releases
         try:
             index = read_header(self).index
             machine.restore(read_chunks(self))
         except ValueError as error:
-            raise Violation("backups", f"{self} is damaged: {error}") from error
+            raise Violation("backups", f"{self} is corrupt: {error}") from error
         return index, machine
 
 
 class BackupTaker:
-    """Takes one backup at a time, whatever happens to the replicas.
+    """Takes one backup at a time, retrying through any faults.
 
     Args:
-        addresses: returns those of all replicas that there are now.
-        on_state: told index and state of every backup.
+        addresses: returns the client addresses of the current replicas.
+        on_state: called with the index and the state of each backup.
     """
 
     def __init__(
@@ -107,16 +105,16 @@ class BackupTaker:
 
     @property
     def is_done(self) -> bool:
-        """Whether no backup is under way."""
+        """Whether no backup is in progress."""
         return self._process is None
 
     @property
     def processes(self) -> list[Process | None]:
-        """The process that takes a backup, if there is one."""
+        """The running backup process, or None, as a one-element list."""
         return [self._process]
 
     def start(self) -> None:
-        """Take a backup, unless one is under way."""
+        """Start a backup, unless one is in progress."""
         if self._process is not None:
             return
         rng = seeded_rng(self._seed, NAME, len(self.taken))
@@ -140,7 +138,7 @@ class BackupTaker:
         acknowledged_index = self._oracle.acknowledged_index
         key, started_on = runtime.rng.token(16), dict[str, None]()
         data = await _retry(lambda: self._fetch(runtime, key, started_on))
-        for address in started_on:  # else replicas would keep files open for a while
+        for address in started_on:  # otherwise the replicas keep the file open for a while
             await _retry(partial(self._end_backup, runtime, address, key))
         backup = Backup(data)
         self.taken.append(backup)
@@ -151,18 +149,20 @@ class BackupTaker:
         index, machine = backup.restore()
         if index < acknowledged_index:
             raise Violation(
-                "backups", f"one ends at entry {index}; entry {acknowledged_index} was known before it began"
+                "backups",
+                f"a backup ends at index {index}, but {acknowledged_index} was acknowledged before "
+                "it started",
             )
         self._on_state(index, machine)
 
     async def _end_backup(self, runtime: Runtime, address: str, key: bytes) -> bool | None:
-        """Let a replica close its file; None if this has to be repeated."""
+        """Tell a replica to close its backup file. Returns None if the request must be retried."""
         if address not in self._addresses():
-            return True  # it is gone for good
+            return True  # the replica was decommissioned
         return None if await _request_once(runtime, address, ["backup_end", key]) is None else True
 
     async def _fetch(self, runtime: Runtime, key: bytes, started_on: dict[str, None]) -> bytes | None:
-        """Try all replicas once; return the file from the first that leads, or None if it stops."""
+        """Try each replica once and return the leader's snapshot file, or None if no download succeeds."""
         for address in self._addresses():
             data = b""
             connection = await _connect(runtime, address)
@@ -177,9 +177,8 @@ class BackupTaker:
                     if response == (Code.OK, b""):
                         if _is_intact(Backup(data)):
                             return data
-                        await _request(
-                            connection, ["backup_end", key]
-                        )  # so that the replica writes another one
+                        # Make the replica write a new snapshot for the retry.
+                        await _request(connection, ["backup_end", key])
                         return None
                     data += response[1] if response is not None and response[0] == Code.OK else b""
             finally:
@@ -188,7 +187,7 @@ class BackupTaker:
 
 
 def _is_intact(backup: Backup) -> bool:
-    """Whether all parts are as they were written: an operator's tool checks that, too."""
+    """Whether all checksums match. The real backup command verifies them too."""
     try:
         read_header(backup)
         for _ in read_chunks(backup):
@@ -199,7 +198,7 @@ def _is_intact(backup: Backup) -> bool:
 
 
 async def _retry(attempt: Callable[[], Awaitable[_T | None]]) -> _T:
-    """Return what the first attempt yields that succeeds."""
+    """Call `attempt` until it returns a value other than None, and return that value."""
     while True:
         result = await attempt()
         if result is not None:
@@ -208,7 +207,7 @@ async def _retry(attempt: Callable[[], Awaitable[_T | None]]) -> _T:
 
 
 async def _request_once(runtime: Runtime, address: str, request: list[Any]) -> tuple[int, Any] | None:
-    """Make a request on a connection of its own; return code and payload of the answer, if there is one."""
+    """Send a request on a new connection. Return (code, payload), or None if there is no response."""
     connection = await _connect(runtime, address)
     if connection is None:
         return None
@@ -219,7 +218,7 @@ async def _request_once(runtime: Runtime, address: str, request: list[Any]) -> t
 
 
 async def _connect(runtime: Runtime, address: str) -> ClientLink | None:
-    """Return a connection to a replica that accepts it."""
+    """Connect to a replica as an observer. Returns None if the connection or the handshake fails."""
     try:
         [place] = await Resolver(runtime.network).resolve([address])
         connection, message, _ = await connect_and_handshake(
@@ -234,7 +233,7 @@ async def _connect(runtime: Runtime, address: str) -> ClientLink | None:
 
 
 async def _request(connection: ClientLink, request: list[Any]) -> tuple[int, Any] | None:
-    """Return code and payload of the answer; None if there is none."""
+    """Send a request. Return (code, payload), or None on a timeout or a closed connection."""
     response: asyncio.Future[tuple[int, Any] | None] = asyncio.get_running_loop().create_future()
 
     def resolve(message: Any) -> None:
@@ -251,10 +250,10 @@ async def _request(connection: ClientLink, request: list[Any]) -> tuple[int, Any
 
 
 def check_restores(backups: list[Backup], oracle: Oracle, now_s: float) -> None:
-    """Begin two clusters with each backup, one after the other, at the end of a run.
+    """Restore each backup twice at the end of a run, and check invariants 3 and 4.
 
     Raises:
-        Violation: something that the old cluster gave out could be taken for something of a new one.
+        Violation: a restored cluster loses messages, keeps grants, or reuses a number.
     """
     topics = oracle.model.of(Topics)
     end_offsets = {name: ends for name in topics.history if (ends := max(_ends_of(topics, name), default=0))}
@@ -265,30 +264,29 @@ def check_restores(backups: list[Backup], oracle: Oracle, now_s: float) -> None:
             _, machine = backup.restore()
             try:
                 before = _messages_of(machine, topics.history)
-                for _ in range(
-                    1 + attempt_number
-                ):  # a cluster may be restored before anything has happened in it
+                # A restored cluster may be restored again before its first write.
+                for _ in range(1 + attempt_number):
                     now_ms += 1
                     machine.reset_for_restore(now_ms * NUMBERS_PER_MS)
                     if (after := _messages_of(machine, topics.history)) != before:
-                        raise Violation("restores", f"of the messages {before}, {after} are left")
+                        raise Violation("restores", f"a restore changed the messages {before} to {after}")
                 is_at_rest = machine.is_at_rest
                 numbers = _numbers_of(machine, list(end_offsets))
             except Violation:
                 raise
-            except Exception as error:  # of the machine, which must have none
+            except Exception as error:  # the machine must never raise here
                 raise Violation("restores", f"{backup} cannot be restored: {error!r}") from error
             if not is_at_rest:
-                raise Violation("restores", f"somebody still holds something: {machine!r}")
+                raise Violation("restores", f"the restored machine is not quiescent: {machine!r}")
             if min(numbers) <= highest:
                 raise Violation(
-                    "restores", f"a new cluster gives out {min(numbers)}; {highest} was given out before"
+                    "restores", f"a restored cluster issues {min(numbers)}, but {highest} was already issued"
                 )
             highest = max(numbers)
 
 
 def _messages_of(machine: Machine, topics: Iterable[bytes]) -> list[tuple[bytes, int, Any]]:
-    """Return topic, offset and value of each message that a subscriber could still read."""
+    """Return (topic, offset, value) for each retained message."""
     messages = []
     for name in topics:
         (offset, end, _) = _read(machine, Status(name))
@@ -299,7 +297,7 @@ def _messages_of(machine: Machine, topics: Iterable[bytes]) -> list[tuple[bytes,
 
 
 def _read(machine: Machine, operation: Operation[Any]) -> Any:
-    """Return what is read, or None."""
+    """Return the payload of a read, or None if it does not succeed."""
     code, payload = machine.query(operation) or (Code.EMPTY, None)
     return payload if code == Code.OK else None
 
@@ -311,9 +309,9 @@ def _ends_of(topics: Topics, name: bytes) -> Iterator[int]:
 
 
 def _numbers_of(machine: Machine, topics: list[bytes]) -> list[int]:
-    """Let a client of a new cluster do something of everything; return the numbers that it gets.
+    """Issue a session id, fencing token, revision and topic offsets in a restored cluster; return them.
 
-    What the limits of the cluster refuse, because it was full when it was backed up, has no number.
+    Operations that are rejected because the backed-up store was full contribute no number.
     """
     opening: OpenSession | OpenTokenSession = OpenSession(bytes(16), 1000, "new")
     if not machine.tokens.admits(ANONYMOUS):

@@ -1,7 +1,7 @@
-"""Damage where a promise covers it: a flipped bit, an unreadable sector, or a journal whose end is lost.
+"""Disk corruption that a replica must detect: a flipped bit, a bad sector, or a lost journal tail.
 
-In files of the first format, the last batch cannot be told from one that was never finished. A lost end can
-be noticed only if a mark says that it was synced.
+Undetectable cases are not injected. In the first journal format, a corrupt last batch looks like a torn
+write. A lost tail is detectable only if a synced mark covers it.
 """
 
 from __future__ import annotations
@@ -28,32 +28,32 @@ METADATA_FILES = ("/data/identity", BOOT_HISTORY_PATH, VOTE_FLOOR_PATH, SYNCED_M
 
 
 class Corruption(Protocol):
-    """What is wrong on a disk."""
+    """A reversible corruption of one file."""
 
     @property
     def path(self) -> str: ...
 
     @property
     def original(self) -> bytes:
-        """What was there before."""
+        """The affected bytes before the corruption."""
 
     def inject(self, disk: FaultyDisk) -> None:
-        """Let it happen."""
+        """Corrupt the file."""
 
     def repair(self, disk: FaultyDisk) -> None:
-        """Undo it."""
+        """Undo the corruption."""
 
     def is_present(self, disk: FaultyDisk) -> bool:
-        """Whether a replica that uses the file as it is would be wrong."""
+        """Whether the file is still corrupt, so that a replica must not use it as is."""
 
 
 @dataclass(frozen=True, slots=True)
 class BitFlip:
-    """A byte of a file that one of its bits turns into another one.
+    """A single flipped bit, which turns the byte at `offset` from `good` into `bad`.
 
     Attributes:
-        start, whole: the place and the contents of the batch or snapshot that it belongs to. What is written
-            there later may have the same byte, and is another one.
+        start, original: the offset and contents of the enclosing batch or snapshot. They distinguish the
+            corruption from later writes that happen to put the same byte at that offset.
     """
 
     path: str
@@ -68,11 +68,11 @@ class BitFlip:
         self._put(disk, self.bad)
 
     def repair(self, disk: FaultyDisk) -> None:
-        """Flip it back."""
+        """Flip the bit back."""
         self._put(disk, self.good)
 
     def is_present(self, disk: FaultyDisk) -> bool:
-        """Whether what it was in is still there, with the flipped bit."""
+        """Whether the original batch or snapshot is still there, with the flipped bit."""
         inode, corrupted = disk.files.get(self.path), bytearray(self.original)
         corrupted[self.offset - self.start] = self.bad
         return inode is not None and inode.current[self.start : self.start + len(corrupted)] == corrupted
@@ -86,44 +86,44 @@ class BitFlip:
 
 @dataclass(frozen=True, slots=True)
 class BadSector:
-    """A sector that the disk cannot read, and says so, until somebody writes to it."""
+    """A sector whose reads fail with an I/O error until it is overwritten."""
 
     path: str
     page: int
     original: bytes = field(repr=False)
 
     def inject(self, disk: FaultyDisk) -> None:
-        """Lose it."""
+        """Make the sector unreadable."""
         disk.files[self.path].lost.add(self.page)
 
     def repair(self, disk: FaultyDisk) -> None:
-        """Read it after all."""
+        """Make the sector readable again."""
         disk.files[self.path].lost.discard(self.page)
 
     def is_present(self, disk: FaultyDisk) -> bool:
-        """Whether it cannot be read yet."""
+        """Whether the sector is still unreadable."""
         inode = disk.files.get(self.path)
         return inode is not None and self.page in inode.lost
 
 
 @dataclass(frozen=True, slots=True)
 class LostTail:
-    """The last batches of a journal, which a disk forgets with the power although it had synced them."""
+    """The last batches of a journal, which the disk drops on power loss although they were synced."""
 
     path: str
     start: int
     original: bytes = field(repr=False)
 
     def inject(self, disk: FaultyDisk) -> None:
-        """Bring back what was there before them: zeros."""
+        """Overwrite the batches with zeros, as if they had never been written."""
         self._put(disk, bytes(len(self.original)))
 
     def repair(self, disk: FaultyDisk) -> None:
-        """Remember them."""
+        """Restore the batches."""
         self._put(disk, self.original)
 
     def is_present(self, disk: FaultyDisk) -> bool:
-        """Whether they are missing, and the replica has not noted what it had promised."""
+        """Whether the batches are missing and the replica has not recorded a vote floor."""
         inode, end = disk.files.get(self.path), self.start + len(self.original)
         return (
             inode is not None
@@ -138,7 +138,7 @@ class LostTail:
 
 
 def find_lost_tail(disk: FaultyDisk, rng: random.Random) -> LostTail | None:
-    """Choose how many batches are lost at the end; None if nobody could notice that."""
+    """Choose up to three final batches to lose. Returns None if the loss would be undetectable."""
     as_disk: Disk = disk
     mark, (batches, _) = SyncedMark(as_disk, "/data").read(), _batches(disk)
     if mark is None or not batches or _number_at(disk, *batches[-1][:2]) != mark.number:
@@ -150,7 +150,12 @@ def find_lost_tail(disk: FaultyDisk, rng: random.Random) -> LostTail | None:
 
 
 def find_bit_flip(disk: FaultyDisk, target: str, rng: random.Random) -> BitFlip | None:
-    """Choose a bit of a "journal", its last "batch" or "header", a "snapshot", a "small" file, "starts"."""
+    """Choose a bit to flip, or return None if the target has no suitable data.
+
+    Args:
+        target: "journal", the journal's last "batch" or last segment "header", the newest "snapshot", a
+            "small" metadata file, or the boot history ("starts").
+    """
     find_ranges: dict[str, Callable[[FaultyDisk], list[tuple[str, int, int]]]] = {
         "journal": _journal_ranges,
         "batch": lambda disk: _journal_ranges(disk)[-1:],
@@ -170,7 +175,7 @@ def find_bit_flip(disk: FaultyDisk, target: str, rng: random.Random) -> BitFlip 
 
 
 def find_bad_sector(disk: FaultyDisk, target: str, rng: random.Random) -> BadSector | None:
-    """Choose a sector as `find_rot` chooses a bit."""
+    """Choose a sector in the same way that `find_bit_flip` chooses a bit."""
     bit_flip = find_bit_flip(disk, target, rng)
     return (
         None
@@ -190,7 +195,7 @@ def _metadata_ranges(disk: FaultyDisk) -> list[tuple[str, int, int]]:
 
 
 def _number_at(disk: FaultyDisk, path: str, offset: int) -> int:
-    """Return the number of the batch at an offset."""
+    """Return the number of the batch at `offset`, or 0 if there is no batch."""
     as_disk: Disk = disk
     number = segment_number(path.rpartition("/")[2]) or 0
     with contextlib.closing(StoredSegment(disk=as_disk, directory=JOURNAL, number=number)) as stored:
@@ -204,7 +209,7 @@ def _journal_ranges(disk: FaultyDisk) -> list[tuple[str, int, int]]:
 
 
 def _batches(disk: FaultyDisk) -> tuple[list[tuple[str, int, int]], int]:
-    """Return path, start and end of each batch, and the format of the last one."""
+    """Return (path, start, end) for each journal batch, and the format of the last batch."""
     as_disk: Disk = disk
     batches: list[tuple[str, int, int]] = []
     format_ = PLAIN

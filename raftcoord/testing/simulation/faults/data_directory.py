@@ -1,14 +1,13 @@
-"""Data folders that come back from the past, and replicas that run twice: neither may ever take part.
+"""Data directory faults: a rollback to an old copy, and a twin process that runs on a copy.
 
-With the option `heals`, the replica of an older folder gets its place back as a new member. With `hides`, one
-of five never meets the later start, and is the only one that the older copy reaches.
+Neither replica may ever participate. With the option `heals`, a rolled-back replica rejoins as a new member.
+With `hides`, one of five replicas misses the later boot, and is the only peer that the old copy can reach.
 
 Invariants:
-  1. An older copy is started only where every other replica has met a later start: elsewhere it cannot be
-     noticed. (With `hides`, one of them has, and can be asked.) It starts again and again, as a service
-     manager would have it.
-  2. A second process with the same folder runs only where nothing else goes wrong: the first one then
-     answers.
+  1. An old copy is started only if every other replica has seen a later boot id, since the rollback is
+     otherwise undetectable. (With `hides`, one replica that has seen it can be asked indirectly.) The copy is
+     restarted repeatedly, as a service manager would do.
+  2. A twin runs only in scenarios without other faults, so the original replica is responsive.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ _PARTICIPATION_MESSAGES = frozenset(
 
 
 def forbid_participation(host: str, server: ReplicaServer, fail: Callable[[Violation], None]) -> None:
-    """Have a replica fail the run as soon as it votes, acknowledges, or wants to lead."""
+    """Patch a replica to fail the run as soon as it votes, acknowledges, campaigns or leads."""
     transport = server._engine._transport
     send = transport.send
 
     def watched(peer: str, envelope: Envelope) -> None:
         if envelope["body"]["type"] in _PARTICIPATION_MESSAGES:
-            text = f"{host} has a folder that may not be used, and sends {envelope['body']!r:.200} to {peer}"
+            text = f"{host} must stay inactive, but sends {envelope['body']!r:.200} to {peer}"
             fail(Violation("one folder, one life", text))
         send(peer, envelope)
 
@@ -55,7 +54,7 @@ def forbid_participation(host: str, server: ReplicaServer, fail: Callable[[Viola
 
 
 def roll_back_directory(nemesis: Nemesis, fault: Fault) -> None:
-    """Copy a replica's folder while it is down, let it run on, and put the copy back a while later."""
+    """Copy a replica's data directory while it is down, let the replica run, and restore the copy later."""
     host = nemesis.choose_replica(fault.target)
     if host.view is None or host.allowed_stop_reason is not None or host.must_stay_inactive:
         return
@@ -73,17 +72,17 @@ def _others(nemesis: Nemesis, host: CheckedHost) -> list[CheckedHost]:
 def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes], fault: Fault) -> None:
     others, hides = _others(nemesis, host), bool(fault.options.get("hides"))
     if hides:
-        others.pop()  # which has met no later start
+        others.pop()  # this replica was isolated, and missed the later boot
     witnesses = [other for other in others if _has_seen_later_boot(other.disk.store, host.replica_id, copy)]
     is_known = bool(witnesses) if hides else witnesses == others
     if host.view is None or host.allowed_stop_reason is not None or host.must_stay_inactive or not is_known:
         return
-    if host.is_corrupt:  # the copy would hide that, and a second disk could be damaged meanwhile
+    if host.is_corrupt:  # the copy would hide the corruption, allowing a second disk to be corrupted
         return
     heals = bool(fault.options.get("heals"))
     if heals and not (can_auto_heal(nemesis.world, host) and _has_recorded_location(copy, host.replica_id)):
         return
-    nemesis.world.trace("fault", f"{host.name} gets an older folder back")
+    nemesis.world.trace("fault", f"{host.name} is rolled back to an old data directory")
     nemesis.count("older_folder: put back")
     host.crash(power=True, down_s=0.05)
     newest = host.disk.store.contents()
@@ -95,7 +94,7 @@ def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes
         return
     host.must_stay_inactive, host.heals = True, False
     if hides:
-        nemesis.world.network.reset(host.name, witnesses[0].name)  # it knows that nobody is there
+        nemesis.world.network.reset(host.name, witnesses[0].name)  # so that it knows the link is down
         nemesis.isolate(host.name, [witnesses[0].name], fault.last_ms)
         for other in others:
             if other is not witnesses[0]:
@@ -105,7 +104,7 @@ def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes
         host.crash(power=True, down_s=0.05)
         starts = _boot_history_of(host.disk.store.contents())["starts"]
         host.disk.put(newest)
-        fields = _boot_history_of(newest)  # else it would now lack those that the older copy has had
+        fields = _boot_history_of(newest)  # keep the boot ids that peers saw from the old copy
         write_fields(host.disk.store, BOOT_HISTORY_PATH, fields | {"starts": [*starts, *fields["starts"]]})
         host.must_stay_inactive, host.heals = False, True
 
@@ -113,10 +112,10 @@ def _restore_old_copy(nemesis: Nemesis, host: CheckedHost, copy: dict[str, bytes
 
 
 def _has_recorded_location(copy: dict[str, bytes], replica_id: str) -> bool:
-    """Whether the log in a folder says where that is. Else its replica stops, and waits for people."""
+    """Whether the copy's log records the directory's location. If not, healing needs an operator."""
     store = FaultyDisk()
     store.put(copy)
-    for directory in ("journal", "snapshots"):  # no file says that there is one without files
+    for directory in ("journal", "snapshots"):  # a copy has only files, so recreate empty directories
         store.make_directory(f"/data/{directory}")
     now = salvage_membership(store, "/data")
     own_member = None if now is None else now.find(replica_id)
@@ -129,9 +128,12 @@ def check_boot_id_is_stored(
     others: Iterable[CheckedHost],
     has_majority: Callable[..., bool],
 ) -> None:
-    """Look on the disks who has stored the start of a replica that takes part again. Raises Violation.
+    """Check that a quorum has durably stored the boot id of a replica that becomes active again.
 
-    Voters are those by its own log, or by that of a replica that has stored it.
+    The quorum may be of the replica's own configuration, or of any witness's configuration.
+
+    Raises:
+        Violation: too few replicas have the boot id on disk.
     """
     witnesses = [
         replica_id
@@ -140,17 +142,16 @@ def check_boot_id_is_stored(
         if newest == boot_id
     ]
     if not has_majority([host.replica_id, *witnesses], host.replica_id, *witnesses):
-        text = f"{host.name} takes part again, and only {witnesses} have stored its start"
+        text = f"{host.name} is active again, but only {witnesses} have stored its boot id"
         raise Violation("one folder, one life", text)
 
 
 def _latest_seen_boot_ids(host: CheckedHost, replica_id: str) -> Iterator[tuple[str, str]]:
-    """Yield which start of a replica was met last: by this one, and by the one before it gave up a folder."""
+    """Yield (witness id, last boot id seen of `replica_id`) from the host's data directory and archive."""
     store = host.disk.store
     contents = store.durable_contents()
-    if host.corruption is not None and host.corruption.is_present(
-        store
-    ):  # the replica goes on with what it has read
+    # The replica continues with what it read before the corruption.
+    if host.corruption is not None and host.corruption.is_present(store):
         contents[host.corruption.path] = host.corruption.original
     for directory in "/data", f"/data/{ARCHIVE_DIRECTORY}":
         seen = _fields(contents, f"{directory}/starts").get("met", {}).get(replica_id)
@@ -163,7 +164,7 @@ def _boot_history_of(contents: dict[str, bytes]) -> dict[str, Any]:
 
 
 def _fields(contents: dict[str, bytes], path: str) -> dict[str, Any]:
-    """Return what a small file says; nothing if there is none, or it is damaged."""
+    """Return the fields of a metadata file; empty if it is missing or corrupt."""
     stored: dict[str, Any] = {}
     with contextlib.suppress(ValueError):
         stored = json.loads(contents.get(path, b"").split(b"\n")[0])
@@ -176,7 +177,7 @@ def _has_seen_later_boot(store: FaultyDisk, replica_id: str, copy: dict[str, byt
 
 
 def start_twin(nemesis: Nemesis, fault: Fault) -> None:
-    """Start a second process of a replica, elsewhere, with a copy of its folder."""
+    """Start a second process of a replica on another host, with a copy of its data directory."""
     host = nemesis.choose_replica(fault.target)
     if host.view is None:
         return

@@ -1,8 +1,8 @@
-"""A cluster is taken for lost, one begins with the data of a survivor, and the lost ones come back.
+"""Disaster recovery simulation: a cluster is recovered from one survivor, then the lost replicas return.
 
-Invariants of what is checked:
-  1. In the end, one cluster serves: whatever order the old and the new replicas started in, and whoever could
-     not reach whom meanwhile.
+Checked invariants:
+  1. Exactly one cluster eventually serves, whatever the order in which the old and new replicas start and
+     whatever partitions occur.
 """
 
 from __future__ import annotations
@@ -28,26 +28,25 @@ from raftcoord.testing.world.world import World
 
 SECRET: Final = "the secret of simulated replicas"
 BOOTSTRAP_S: Final = 20.0
-LOST_S: Final = 1e6  # until somebody brings it back
+LOST_S: Final = 1e6  # down until explicitly restarted
 FAULTS_S: Final = 12.0
-SETTLED_S: Final = 30.0  # the longest pause of a replica that seeks others, several times
+SETTLED_S: Final = 30.0  # several times the longest backoff of peer discovery
 QUIET_S: Final = 3.0
 HEARTBEAT_MS, ELECTION_TIMEOUT_MS, SEGMENT_BYTES = 75, 300, 1 << 16
 
 
 class _Host(ReplicaHost):
-    """A host whose replica stays out once it was told to."""
+    """A host that does not restart its replica once the replica has been excluded."""
 
     def on_stopped(self, error: BaseException | None) -> None:
-        """See `ReplicaHost`."""
         self.is_retired = isinstance(error, Excluded)
 
 
 class RecoveryWorld(World[_Host]):
-    """One loss, one recovery, and whoever comes back.
+    """One run with quorum loss, a recovery, and the return of the old replicas.
 
     Args:
-        tell: takes (time, who, what) of everything worth reading.
+        on_event: called with (time, source, event) for each traced event.
     """
 
     def __init__(self, seed: int, on_event: Callable[[float, str, Any], None] | None = None) -> None:
@@ -76,7 +75,7 @@ class RecoveryWorld(World[_Host]):
             self._on_event(self.scheduler.now, source, what)
 
     def run(self) -> None:
-        """Run it to its end. Raises Violation."""
+        """Run the simulation to completion. Raises Violation."""
         rng, scheduler = self._rng, self.scheduler
         for host in self.replicas.values():
             host.start()
@@ -85,7 +84,7 @@ class RecoveryWorld(World[_Host]):
         for host in self.replicas.values():
             host.crash(power=True, down_s=LOST_S)
         survivor = rng.choice([*self.replicas.values()])
-        self._trace(survivor.name, "is recovered, the others are taken for lost")
+        self._trace(survivor.name, "is recovered; the other replicas are presumed lost")
         survivor.disk.put(recover_directory(survivor, seeded_rng(self.seed, "operator")))
         self._inject_faults(rng)
         scheduler.run(scheduler.now + FAULTS_S)
@@ -95,13 +94,15 @@ class RecoveryWorld(World[_Host]):
         self._wait_until(lambda: len(self._serving()) == 1, SETTLED_S, "one cluster serves")
         scheduler.run(scheduler.now + SETTLED_S)
         until = scheduler.now + QUIET_S
-        while scheduler.now < until:  # and goes on to
+        while scheduler.now < until:  # it must keep serving
             if len(serving := self._serving()) != 1:
-                raise Violation("one cluster serves", f"after a recovery, these do: {serving}")
+                raise Violation(
+                    "one cluster serves", f"expected one serving replica after recovery, got {serving}"
+                )
             scheduler.run(scheduler.now + QUIET_S / 10)
 
     def _inject_faults(self, rng: random.Random) -> None:
-        """Bring everybody back at some moment; kill some again, and separate some for a while."""
+        """Schedule random restarts, crashes and partitions."""
         after, hosts = self.scheduler.after, [*self.replicas.values()]
         for host in hosts:
             if rng.random() < 0.8:
@@ -122,18 +123,21 @@ class RecoveryWorld(World[_Host]):
         self.scheduler.after(end_s, rules.unblock, directions)
 
     def _serving(self) -> list[str]:
-        """Return the hosts whose replicas serve clients."""
+        """Return the names of the hosts whose replicas serve clients."""
         running = [host for host in self.replicas.values() if host.server is not None]
         return [host.name for host in running if host.server and host.server.gateway.is_serving]
 
     def _wait_until(self, condition: Callable[[], bool], limit_s: float, what: str) -> None:
         self.scheduler.run(self.scheduler.now + limit_s, condition)
         if not condition():
-            raise Violation("one cluster serves", f"{what}: not within {limit_s:g} s; {self._serving()} do")
+            raise Violation(
+                "one cluster serves",
+                f"timed out after {limit_s:g} s waiting until {what}; serving: {self._serving()}",
+            )
 
 
 def recover_directory(host: ReplicaHost, rng: random.Random) -> dict[str, bytes]:
-    """Return the folder of a new cluster with the data of a replica that is down."""
+    """Return the files of a new cluster's data directory, recovered from a stopped replica."""
     old, disk = FaultyDisk(), FaultyDisk()
     old.put(host.disk.store.contents())
     runtime = Runtime(disk=disk, rng=SimRng(rng))

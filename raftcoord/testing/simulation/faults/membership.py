@@ -1,12 +1,13 @@
-"""Members that change in a run: an operator who orders it, machines that come and go, disks that are lost.
+"""Membership faults: an operator adds, removes and replaces members, hosts move, and disks are lost.
 
-Orders are repeated until the leader has carried them out, as `Admin` does.
+Like `Admin`, the operator retries each request until the leader has carried it out.
 
 Invariants:
-  1. Nothing is ordered that a cluster cannot survive: at most one disk is lost at a time, while enough others
-     are whole. All else must go well, whatever fails meanwhile.
-  2. At the end, whoever runs is a member, and whoever was told to leave was removed.
-  3. One of the machines of the beginning stays, so that clients which know no others find the cluster.
+  1. Only survivable changes are made: at most one disk is lost at a time (or two of five, with the option
+     `two`), while enough other disks are intact. Every other change must succeed despite concurrent faults.
+  2. At the end, every running replica is a member, and every replica that was notified of its removal was in
+     fact removed.
+  3. One initial host always stays, so that clients that know only the initial addresses find the cluster.
 """
 
 from __future__ import annotations
@@ -37,27 +38,27 @@ _MembershipRequest: TypeAlias = Callable[[Engine], Coroutine[Any, Any, object]]
 
 
 class Operator:
-    """Whoever orders changes of members."""
+    """A simulated operator that submits membership requests and tracks their completion."""
 
     def __init__(self, world: CheckedWorld) -> None:
         self._world = world
         self._pending: dict[int, str] = {}
         self.count = 0
-        self.lost_members: dict[str, str] = {}  # by host: the member that was on its last lost disk
-        self.retries_rejections = True  # until all faults are over: then a refusal is final
+        self.lost_members: dict[str, str] = {}  # host -> the member on its last lost disk
+        self.retries_rejections = True  # once all faults have healed, a rejection is final
 
     def __repr__(self) -> str:
         return f"<Operator open={list(self._pending.values())}>"
 
     @property
     def is_done(self) -> bool:
-        """Whether all orders were carried out or refused."""
+        """Whether every request has completed or been rejected."""
         return not self._pending
 
     def request_change(
         self, request: str, on_rejected: Callable[[], object] = lambda: None, **arguments: Any
     ) -> None:
-        """Make one of the leader's `MemberRequests`; `refused` is called if that is impossible."""
+        """Submit one of the leader's `MemberRequests`. Calls `on_rejected` if it is finally rejected."""
         self.count += 1
         arguments |= {"name": self._display_name(arguments["name"]), "order": f"order {self.count}"}
 
@@ -68,14 +69,14 @@ class Operator:
         self._submit(self.count, execute, on_rejected)
 
     def _display_name(self, own_id: str) -> str:
-        """Return what people call a member: by its name, unless another one has the same."""
+        """Return the name by which an operator would refer to a member, or its id if that is ambiguous."""
         newest = self._world.raft_checks.voter_tracker.newest
         member = None if newest is None else newest.find(own_id)
         names = [] if newest is None else [each.name for each in newest.members]
         return own_id if member is None or names.count(member.name) > 1 else member.name
 
     def wait_for_healing(self, own_id: str) -> None:
-        """Nothing else may be lost until a new replica has taken the place of a member."""
+        """Block further disk losses until a new replica has replaced member `own_id`."""
         self.count += 1
         self._pending[self.count] = f"{own_id} heals"
         self._poll_healing(self.count, own_id)
@@ -117,34 +118,36 @@ class Operator:
             self._world.trace("operator", f"{self._pending.pop(number)}: done")
 
     def unsettled_reason(self) -> str | None:
-        """Return what still has to happen to the members, or None. Raises Violation."""
+        """Describe why the membership has not settled yet, or return None if it has. Raises Violation."""
         if not self.count:
             return None
         if self._pending:
-            return f"orders {list(self._pending.values())}"
+            return f"pending requests {list(self._pending.values())}"
         self._stop_non_members()
         servers = [host.server for host in self._world.replicas.values() if host.server is not None]
         for server in servers:
             own_id, membership, is_committed = members_of(server)
             changing = [member.id for member in membership.members if is_changing(member)]
             if changing or membership.expected or not is_committed:
-                return f"{own_id} sees {changing} change, and expects {membership.expected}"
+                return f"{own_id} sees {changing} changing, and expects {membership.expected}"
             if {member.id for member in membership.members} != {members_of(each)[0] for each in servers}:
                 return f"{own_id} sees the members {[member.id for member in membership.members]}"
         wrong = self._world.notified_of_removal - self._world.raft_checks.voter_tracker.removed
         if wrong:
-            raise Violation("told when it is certain", f"{sorted(wrong)} were told that they are removed")
+            raise Violation(
+                "told when it is certain", f"{sorted(wrong)} were wrongly notified of their removal"
+            )
         return None
 
     def _stop_non_members(self) -> None:
-        """End replicas whose order to join was withdrawn with the member that they were to replace."""
+        """Decommission joining replicas whose request was withdrawn with the member they were to replace."""
         known: set[str] = set()
         newest = self._world.raft_checks.voter_tracker.newest
         for host in self._world.replicas.values():
             if host.server is not None and host.view is not None and host.view.is_ready_leader:
                 _, membership, is_committed = members_of(host.server)
                 if not is_committed or self._pending or membership != (newest or membership):
-                    return  # a deposed leader does not know who has joined since
+                    return  # a deposed leader does not know the newer members
                 known |= {member.id for member in membership.members}
                 known |= {former.id for former in membership.removed}
                 known |= {each.peer_address for each in membership.expected}
@@ -153,23 +156,23 @@ class Operator:
                 continue
             is_healing = newest is not None and newest.find(host.abandoned_replica_id) is not None
             if not is_healing and not known & {host.view.name, host.address}:
-                self._world.trace("operator", f"{host.name} is not needed")
+                self._world.trace("operator", f"{host.name} is no longer needed")
                 host.decommission()
 
 
 def _may_leave(world: CheckedWorld, host: CheckedHost) -> bool:
-    """Whether a machine may leave the cluster (invariant 3)."""
+    """Whether a host may leave the cluster (invariant 3)."""
     settings = world.scenario.settings
     return host.name != f"r{1 + world.scenario.seed % settings.replicas}"
 
 
 def change_members(nemesis: Nemesis, fault: Fault) -> None:
-    """See `ACTIONS`."""
+    """Run the entry of `ACTIONS` that the fault's "action" option names."""
     ACTIONS[str(fault.options["action"])](nemesis.world, nemesis, fault)
 
 
 def _new_member_host(world: CheckedWorld, replica: str | None = None) -> CheckedHost | None:
-    """Return a host that has not been used, ready to join."""
+    """Return a spare host configured to join, or None if no spare is left."""
     host = world.take_spare()
     if host is not None:
         host.replica = replica or host.name
@@ -178,7 +181,7 @@ def _new_member_host(world: CheckedWorld, replica: str | None = None) -> Checked
 
 
 def configure_join(world: CheckedWorld, host: CheckedHost) -> None:
-    """From its next start on, a replica joins the cluster of all others."""
+    """Configure a replica to join through all other replicas at its next start."""
     host.join = ",".join(each.address for each in world.replicas.values() if each is not host)
     host.peers = None
 
@@ -200,12 +203,12 @@ def _remove(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
     if own_id is not None and len(world.replicas) > 1 and _may_leave(world, host):
         world.operator.request_change("member_remove", name=own_id)
         if (lost := world.operator.lost_members.pop(host.name, None)) is not None:
-            # If it had not taken that one's place yet, that one would stay a member for ever.
+            # If the replica had not replaced the lost member yet, that member would never be removed.
             world.operator.request_change("member_remove", name=lost)
 
 
 def _replace(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
-    """Another machine takes the place of a replica that runs."""
+    """Replace a running replica with a replica on a spare host."""
     old = nemesis.choose_replica(fault.target)
     own_id = _id_of(old)
     if own_id is None or not _may_leave(world, old):
@@ -218,7 +221,7 @@ def _replace(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
 
 
 def _lose_disk(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
-    """A disk is lost for good, and its machine takes its own place with an empty one."""
+    """Wipe a replica's disk, and have the operator replace the member with the same host."""
     host = nemesis.choose_replica(fault.target)
     own_id = _id_of(host)
     if own_id is None or host.allowed_stop_reason is not None or not tolerates_disk_loss(world, own_id):
@@ -228,15 +231,15 @@ def _lose_disk(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
     host.lose_disk(fault.last_ms / 1000)
     world.operator.lost_members[host.name] = own_id
     configure_join(world, host)
-    # If it was no member yet, that is refused, and it joins as it was to do before.
+    # If the replica was not a member yet, this is rejected and its original join proceeds.
     world.operator.request_change("member_replace", name=own_id, address=host.address)
-    world.operator.wait_for_healing(own_id)  # the order is carried out before a new replica has the data
+    world.operator.wait_for_healing(own_id)  # the request completes before the new replica has caught up
 
 
 def _lose_directory(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
-    """The disk of a replica is empty at its next start, and nobody does anything about it.
+    """Wipe a replica's disk and leave it to heal without an operator.
 
-    With the option `two`, another replica loses its disk at the same time, if there are five.
+    With the option `two` and at least five replicas, a second disk is wiped at the same time.
     """
     host = nemesis.choose_replica(fault.target)
     others = [each for each in world.replicas.values() if each is not host and _id_of(each) is not None]
@@ -256,14 +259,14 @@ def _lose_directory(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None
         assert own_id is not None
         lose(each)
         world.operator.wait_for_healing(own_id)
-    if again_ms := int(fault.options.get("again_ms", 0)):  # perhaps on the way
+    if again_ms := int(fault.options.get("again_ms", 0)):  # possibly while it is healing
         nemesis.later(again_ms / 1000, lambda: _lose_again(world, host, lose))
 
 
 def can_auto_heal(world: CheckedWorld, host: CheckedHost) -> bool:
-    """Whether a replica would get its place back by itself, if it lost its folder now."""
+    """Whether a replica would rejoin automatically if it lost its data directory now."""
     if not all(other.heals for other in world.replicas.values() if other is not host):
-        return False  # one of these may lead then, and leaves that to the operator
+        return False  # a leader with healing disabled would wait for the operator
     own_id = _id_of(host)
     if own_id is None or host.allowed_stop_reason is not None or not tolerates_disk_loss(world, own_id):
         return False
@@ -271,12 +274,12 @@ def can_auto_heal(world: CheckedWorld, host: CheckedHost) -> bool:
     _, membership, _ = members_of(host.server)
     old, directory = membership.find(own_id), host.disk.store.place("/data")
     contact = Contact(host.replica, "", host.address, "", directory)
-    # Else its cluster has version 1, or has not noted yet where its folder is.
+    # False at cluster version 1, or until the log records the location of the data directory.
     return old is not None and can_auto_rejoin(membership, old, contact)
 
 
 def _lose_again(world: CheckedWorld, host: CheckedHost, lose: Callable[[], None]) -> None:
-    """Lose the folder of a replica that has no vote yet."""
+    """Wipe a rejoining replica's disk again, if the replica is not a voter yet."""
     voters = world.raft_checks.voter_tracker.newest.voters if world.raft_checks.voter_tracker.newest else []
     own_id = _id_of(host)
     if host.is_rejoining or (own_id is not None and "~" in own_id and own_id not in voters):
@@ -284,7 +287,7 @@ def _lose_again(world: CheckedWorld, host: CheckedHost, lose: Callable[[], None]
 
 
 def disks_are_intact(world: CheckedWorld, excluding: CheckedHost | None = None) -> bool:
-    """Whether no replica, but perhaps this one, lacks what was on its disk: the last copy could be lost."""
+    """Whether no replica but `excluding` has lost data. Otherwise a fault could destroy the last copy."""
     newest = world.raft_checks.voter_tracker.newest
     for host in world.replicas.values():
         old_id = host.abandoned_replica_id
@@ -295,7 +298,7 @@ def disks_are_intact(world: CheckedWorld, excluding: CheckedHost | None = None) 
 
 
 def tolerates_disk_loss(world: CheckedWorld, own_id: str) -> bool:
-    """Whether a leader sees that no change is under way, and enough voters (invariant 1)."""
+    """Whether a leader sees a settled membership with enough voters to lose this disk (invariant 1)."""
     if not disks_are_intact(world):
         return False
     for host in world.replicas.values():
@@ -308,11 +311,11 @@ def tolerates_disk_loss(world: CheckedWorld, own_id: str) -> bool:
 
 
 def _move_all(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
-    """All replicas end, and start at new addresses. Each knows those of two others."""
+    """Restart all replicas on new ports, each configured with the addresses of two peers."""
     hosts = list(world.replicas.values())
     has_leader = any(host.view is not None and host.view.is_ready_leader for host in hosts)
     if not has_leader or world.operator.unsettled_reason() is not None:
-        return  # who is expected at an address must come from there, and a leader knows who is expected
+        return  # an expected member must join from its announced address, and only a leader knows about it
     for host in hosts:
         host.port += 10
     for number, host in enumerate(hosts):
@@ -324,7 +327,7 @@ def _move_all(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
 
 
 def _crash_mid_change(world: CheckedWorld, nemesis: Nemesis, fault: Fault) -> None:
-    """A leader crashes when it has told so many others of a change, and stays down for long."""
+    """Cut a leader's power just before it sends its nth message with a membership entry."""
     for host in list(world.replicas.values()):
         crash = partial(host.crash_now, power=True, down_s=fault.last_ms / 1000)
         nemesis.trap_message("send:members", host, int(fault.options.get("nth", 2)), crash)

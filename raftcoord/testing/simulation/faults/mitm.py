@@ -1,10 +1,11 @@
-"""Somebody in between: what he does to some of the connections that are to be encrypted.
+"""Man-in-the-middle attacker on a random share of the simulated TLS connections.
 
-He never learns a secret, so no side may believe him, or go on without encryption because of him.
+The attacker never learns a secret, so neither end may trust it or fall back to plaintext. It has three
+attacks:
 
-    PASSES_ON   decrypts: both ends see another certificate, and he passes on what they say
-    PREVENTS    lets TLS fail, as if the other side did not know it
-    PRETENDS    answers in place of a replica
+- terminate TLS with its own certificate, and relay the traffic;
+- make the TLS handshake fail, as if the peer did not support TLS;
+- impersonate a replica.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ _AUTHENTICATED_STATES: Final = frozenset({ConnectionState.SESSION, ConnectionSta
 
 
 class ManInTheMiddle:
-    """He is there until a certain time, and tries one of his tricks now and then.
+    """Attacks random connections until `until_s`, and checks that no attack succeeds.
 
     Args:
-        fail: takes the violation that ends the run.
+        fail: called with the violation when an attack succeeds.
     """
 
     def __init__(self, rng: random.Random, until_s: float, fail: Callable[[Violation], None]) -> None:
@@ -42,7 +43,7 @@ class ManInTheMiddle:
         return f"<ManInTheMiddle {self.counts}>"
 
     def draw(self, now: float) -> Attack | None:
-        """Return what he does to a connection that begins now."""
+        """Choose the attack on a connection that opens now, or None to leave it alone."""
         if now >= self._until_s or self._rng.random() >= PROBABILITY:
             return None
         trick = self._rng.choice(list(Attack))
@@ -50,23 +51,23 @@ class ManInTheMiddle:
         return trick
 
     def check_decrypted(self, protocol: Any) -> None:
-        """Nobody may believe what comes over a connection that he decrypts."""
+        """Check that an intercepted connection has not been authenticated."""
         is_client = isinstance(protocol, Connection) and protocol.state in _AUTHENTICATED_STATES
         if is_client or (isinstance(protocol, PeerLink) and protocol.was_up):
-            self._fail(Violation("nobody in between", f"{protocol!r} is believed, and somebody decrypts it"))
+            self._fail(Violation("nobody in between", f"{protocol!r} is trusted although it is intercepted"))
 
     def check_plain(self, protocol: Any) -> None:
-        """Two replicas that know TLS may not meet in plain text."""
+        """Check that a link between two TLS-capable replicas has not come up in plaintext."""
         if isinstance(protocol, PeerLink) and protocol.was_up:
-            self._fail(Violation("nobody in between", f"{protocol!r} goes on in plain text"))
+            self._fail(Violation("nobody in between", f"{protocol!r} fell back to plaintext"))
 
     def pretend(self) -> Impostor:
-        """Return what answers in place of a replica."""
+        """Return a protocol that impersonates a replica."""
         return Impostor(self._fail)
 
 
 class Impostor(asyncio.Protocol):
-    """Says that it knows the token, and would welcome any client."""
+    """A fake replica that forges the challenge response. A client must not continue the handshake."""
 
     def __init__(self, fail: Callable[[Violation], None]) -> None:
         self._fail = fail
@@ -78,7 +79,8 @@ class Impostor(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         for message in self._decoder.feed(data):
-            if len(message) != 4 or message[0] != MAGIC:  # a replica, which waits for a proof
+            # the peer is a replica, which expects authentication
+            if len(message) != 4 or message[0] != MAGIC:
                 self._transport.close()
             elif message[2] == PROVE:
                 response = {
@@ -88,4 +90,6 @@ class Impostor(asyncio.Protocol):
                 }
                 self._transport.write(encode_frame([MAGIC, PROTOCOL_VERSION, int(Code.OK), response]))
             else:
-                self._fail(Violation("nobody in between", "a client with a token greets an impostor"))
+                self._fail(
+                    Violation("nobody in between", "a client with a token sent its hello to an impostor")
+                )

@@ -1,11 +1,11 @@
-"""Other releases, which replicas of the simulation run beside this one, and the faults that mix them.
+"""Mixed-version clusters: emulated older and newer releases, and rolling upgrade faults.
 
-The release to come has one more operation, `Mark`, which its leaders log on command. The first release is the
-present code, without what came after it.
+The next release adds one operation, `Mark`, which its leaders propose on request. The first release is
+emulated by the current code with all later features disabled.
 
 Invariants:
-  1. A replica of the first release meets no entry, file or message that it does not know, unless it came back
-     after the version rose.
+  1. A replica of the first release never encounters an unknown entry, file or message, unless it was
+     downgraded after the cluster version was raised.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ RELEASE_FAULTS: Final = frozenset({"install", "upgrade", "mark"})
 FIRST_RELEASE: Final = Release("0.1.0", THIS_RELEASE.first_releases[:1])
 NEXT_RELEASE: Final = Release("next", (*THIS_RELEASE.first_releases, "next"))
 RELEASES: Final = {"first": FIRST_RELEASE, "this": THIS_RELEASE, "next": NEXT_RELEASE}
-# Its members learn by the profile whether a replica knows these.
+# Replicas must send these messages only to peers whose hello announces support for them.
 _NEGOTIATED_MESSAGES: Final = frozenset({m.BOOT_IDS, m.BOOT_ID_STORED, m.READ_INDEX, m.READ_INDEX_REPLY})
 _UNKNOWN_TO_FIRST: Final = frozenset({m.LOG_REPAIRED, m.SNAPSHOT_REFUSED}) | _NEGOTIATED_MESSAGES
 
 
 class Mark(LeaderOperation[int], tag=9000):
-    """Count the marks. Answers with their number."""
+    """Increment the mark counter and return its new value."""
 
     since: ClassVar[int] = NEXT_RELEASE.max_version
 
@@ -76,39 +76,40 @@ class FirstMachine(Machine):
         super().__init__(KINDS, FIRST_RELEASE)
 
     def apply(self, now_ms: int, commands: list[Command[Any]]) -> Applied:
-        """See `Machine.apply`."""
+        """Apply commands, and raise `MachineError` for an operation that the first release does not know."""
         for command in commands:
             if (
                 isinstance(command.operation, RaiseVersion)
                 and command.operation.version > self.release.max_version
             ):
-                break  # it stops there, and says which release it needs
+                break  # the machine stops at this command and reports the release that it needs
             if version_needed(command.operation) > self.release.max_version:
                 raise MachineError(f"raftcoord {self.release.name} does not know {command.operation}")
         return super().apply(now_ms, commands)
 
 
 def machine_of(release: Release) -> Machine:
-    """Return an empty machine of a release."""
+    """Return an empty state machine for a release."""
     if release is FIRST_RELEASE:
         return FirstMachine()
     return NextMachine() if release is NEXT_RELEASE else Machine(KINDS, release)
 
 
 def refuse_newer_files(files: Mapping[str, bytes], version: int) -> None:
-    """Do what the first release does with a journal that has files of the second format.
+    """Emulate the first release's refusal to open journal segments in the second format.
 
     Args:
-        version: that of the cluster.
+        version: the cluster version.
 
     Raises:
-        FatalError: there are some, as there may be now.
-        Violation: there are some, though the version has not risen.
+        FatalError: such segments exist, and the cluster version allows them.
+        Violation: such segments exist although the cluster version has not been raised.
     """
     newer = _newer_files(files)
     if newer and version <= FIRST_RELEASE.max_version:
         raise Violation(
-            "releases mix", f"the version has not risen, and the first release cannot read {newer}"
+            "releases mix",
+            f"the first release cannot read {newer}, although the cluster version is unchanged",
         )
     if newer:
         raise FatalError(FIRST_RELEASE.upgrade_message(THIS_RELEASE.first_releases[1], version))
@@ -131,7 +132,7 @@ def _newer_files(files: Mapping[str, bytes]) -> list[str]:
 
 
 def emulate_first_release(server: ReplicaServer, fail: Callable[[Violation], None]) -> None:
-    """Have a replica that has just recovered say and understand no more than the first release does."""
+    """Patch a newly recovered replica to send and accept only what the first release does."""
     engine = server._engine
     handshake, peer_message = engine._transport.handshake, engine.peer_message
     make_profile, make_blank = handshake.make_hello, handshake.make_anonymous_hello
@@ -167,7 +168,7 @@ def emulate_first_release(server: ReplicaServer, fail: Callable[[Violation], Non
 
 
 class ReleaseFaults:
-    """The part of the nemesis that installs releases, and uses what they bring."""
+    """A `Nemesis` mixin that installs releases, finalizes upgrades and uses the new operation."""
 
     _world: CheckedWorld
     _replica: Callable[[str], CheckedHost]
@@ -178,14 +179,14 @@ class ReleaseFaults:
         self._replica(fault.target).install(RELEASES[fault.options["release"]])
 
     def install_everywhere(self) -> None:
-        """Bring all replicas to the newest release of the run: a cluster whose version rose needs it."""
+        """Install the run's newest release on all replicas, since the cluster version may now require it."""
         hosts = self._world.replicas.values()
         newest = max((host.newest_release for host in hosts), key=lambda release: release.max_version)
         for host in hosts:
             host.install(newest)
 
     def upgrade(self, fault: Fault) -> None:
-        """An operator raises the version, if that is possible."""
+        """Ask the leader to raise the cluster version, if it can."""
         self._replica("leader").request(self._raise_version)
 
     async def _raise_version(self, server: ReplicaServer) -> None:
@@ -194,7 +195,7 @@ class ReleaseFaults:
             self.count(f"upgrade: from {response['before']} to {response['after']}")
 
     def mark(self, fault: Fault) -> None:
-        """A leader of the next release logs what only that release knows, as soon as it may."""
+        """Have the leader propose a `Mark`, if it runs the next release."""
         host = self._replica("leader")
         if host.running_release is NEXT_RELEASE:
             host.request(lambda server: server.gateway.proposer.apply(Mark()))

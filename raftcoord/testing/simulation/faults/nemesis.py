@@ -1,8 +1,8 @@
-"""What goes wrong: every kind of fault, how it begins and how it ends.
+"""The nemesis: injects every kind of fault, and heals it again.
 
 Invariants:
-  1. A fault changes hosts, links and disks only; no code of replicas or clients is touched.
-  2. After `heal` nothing is wrong any more, whatever was under way.
+  1. A fault affects only hosts, links and disks. It never changes the code of replicas or clients.
+  2. After `heal`, no fault is active, including faults that were still in progress.
 """
 
 from __future__ import annotations
@@ -67,36 +67,35 @@ MESSAGE_MOMENTS: Final = tuple(
     )
 )
 MEMBERS_TAG: Final = bytes([MEMBERS])
-INTERNAL_ENTRY_MOMENT: Final = "send:own"  # what the leader logs for itself
-STOP_GRACE_S: Final = 5.0  # a replica may still be busy with stopping when its disk is well again
+INTERNAL_ENTRY_MOMENT: Final = "send:own"  # an entry that the leader proposes itself
+STOP_GRACE_S: Final = 5.0  # a replica may still be stopping after its disk has healed
 KEPT_CLIENT_EXTRA_MS: Final = 400
-DEAD_LINK_DETECTION_S: Final = 7.0  # after that, no replica uses a connection on which it hears nothing
+DEAD_LINK_DETECTION_S: Final = 7.0  # replicas must abandon a silent connection within this time
 ALL_MOMENTS: Final = (*FAILPOINTS, *MESSAGE_MOMENTS)
 
 
 class Nemesis(ActiveFaults, ReleaseFaults):
-    """Brings the faults of a scenario over a world."""
+    """Injects a scenario's faults into a world. `FAULTS` maps each fault kind to its method."""
 
     def __init__(self, world: CheckedWorld, rng: random.Random) -> None:
         super().__init__(world)
         self.world = self._world = world
         self._rng = rng
-        self._message_traps: list[
-            tuple[str, str, int, Callable[[], None]]
-        ] = []  # moment, sender, nth, action
+        # (moment, sender, nth, action)
+        self._message_traps: list[tuple[str, str, int, Callable[[], None]]] = []
         self.event_counts: dict[str, int] = {}
 
     def __repr__(self) -> str:
-        return f"<Nemesis under_way={len(self._undo)} happened={sum(self.event_counts.values())}>"
+        return f"<Nemesis active={len(self._undo)} events={sum(self.event_counts.values())}>"
 
     def inject(self, fault: Fault) -> None:
-        """Let one fault happen now."""
+        """Inject a fault now."""
         self._world.trace("fault", fault)
         self.count(fault.kind)
         FAULTS[fault.kind](self, fault)
 
     def heal(self) -> None:
-        """End everything that is wrong."""
+        """End all faults, and restart all replicas that are down."""
         self._message_traps.clear()
         super().heal()
         if "install" in self.event_counts:
@@ -112,21 +111,21 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             host.allowed_stop_reason = None
 
     def count(self, what: str) -> None:
-        """Count something for the summary of the run."""
+        """Increment an event counter for the run's summary."""
         self.event_counts[what] = self.event_counts.get(what, 0) + 1
 
-    # Choosing.
+    # Targets and message traps.
 
     def random(self) -> float:
-        """Return a number from 0 to 1."""
+        """Return a random number in [0, 1)."""
         return self._rng.random()
 
     def choose_replica(self, target: str) -> CheckedHost:
-        """Return a host by its name, or one that leads or does not."""
+        """Return the named host, a random leader for "leader", or otherwise a random non-leader."""
         return self._replica(target)
 
     def trap_message(self, moment: str, host: CheckedHost, nth: int, action: Callable[[], None]) -> None:
-        """Have `action` called before a host sends the nth message of a kind; it may end the sender."""
+        """Call `action` just before `host` sends its nth message matching `moment`. It may kill the host."""
         self._message_traps.append((moment, host.name, nth, action))
 
     def _replica(self, target: str) -> CheckedHost:
@@ -143,7 +142,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         return self._rng.sample(list(self._world.replicas.values()), count)
 
     def on_message(self, sender: str, _receiver: str, envelope: Envelope) -> None:
-        """A replica is about to send a message; may end it."""
+        """Trigger a matching trap for a message that is about to be sent. This may kill the sender."""
         if not self._message_traps:
             return
         moments = {f"send:{envelope['body']['type']}"}
@@ -161,7 +160,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
                 action()
                 return
 
-    # Replicas that end or stop.
+    # Crashes, stops and pauses.
 
     def crash(self, fault: Fault) -> None:
         power = bool(fault.options.get("power"))
@@ -188,7 +187,8 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             is_triggered = True
             self._world.trace("crash_at", (host.name, moment))
             self.count(f"crash_at {moment}")
-            if fault.options.get("twice"):  # and again when the restarted process comes to that point
+            # crash again when the restarted process reaches the same failpoint
+            if fault.options.get("twice"):
                 crash_again = partial(host.crash_now, power=True, down_s=fault.last_ms / 1000)
                 self._set_trap(host, fault, moment, 1, crash_again)
             host.crash_now(power=power, down_s=fault.last_ms / 1000)
@@ -213,14 +213,14 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             host.process.pause()
             self.until(fault.last_ms, host.process.resume)
         leave = self._cut_off_clients(str(fault.options.get("clients", "none")))
-        for client in leave:  # the others stay, and wait for it
+        for client in leave:  # the other clients stay connected and wait
             self._world.network.reset(client, host.name)
         self.block(both_directions([host.name], leave), fault.last_ms)
 
-    # Links.
+    # Network faults.
 
     def isolate(self, name: str, others: list[str], last_ms: int) -> None:
-        """Keep a host from some others for a while."""
+        """Partition a host from `others` for `last_ms`."""
         self.block(both_directions([name], others), last_ms)
 
     def partition(self, fault: Fault) -> None:
@@ -232,14 +232,14 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             self._rng.shuffle(names)
             half = len(names) // 2
             cut = both_directions(names[:half], names[half:])
-        elif shape == "pair":  # one other stays with the target
+        elif shape == "pair":  # the target keeps one peer
             self._rng.shuffle(others)
             cut = both_directions([target, others[0]], others[1:])
-        elif shape == "bridge":  # the target sees both sides, which do not see each other
+        elif shape == "bridge":  # only the target reaches both sides
             self._rng.shuffle(others)
             half = len(others) // 2
             cut = both_directions(others[:half], others[half:])
-        elif shape == "ring":  # everybody sees its two neighbours only
+        elif shape == "ring":  # each replica reaches only its two neighbours
             far = {(a, b) for a in range(len(names)) for b in range(len(names)) if _is_far(a, b, len(names))}
             cut = [(names[a], names[b]) for a, b in sorted(far)]
         elif shape == "deaf":
@@ -248,9 +248,8 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             cut = [(target, other) for other in others]
         else:
             cut = both_directions([target], others)
-        kept = fault.options.get(
-            "keeps"
-        )  # a client that reaches only the target, also for a while afterwards
+        # A client that reaches only the target, until shortly after the partition ends.
+        kept = fault.options.get("keeps")
         if kept is None:
             leave = self._cut_off_clients(str(fault.options.get("clients", "none")))
         else:
@@ -263,7 +262,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         self.block(cut, fault.last_ms)
 
     def isolate_on_internal_entry(self, fault: Fault) -> None:
-        """A leader is cut off while it logs something for itself, and does not learn what became of that."""
+        """Isolate a leader as it replicates an entry of its own, so that it does not learn the outcome."""
         is_triggered = False
 
         def trigger(host: CheckedHost) -> None:
@@ -280,7 +279,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             )
 
     def _cut_off_clients(self, which: str) -> list[str]:
-        """Choose the clients that a partition keeps from its target; the others stay with it."""
+        """Choose the clients to partition from the target: "all", "some" or none."""
         clients = list(self._world.clients)
         if which == "some":
             return [client for client in clients if self._rng.random() < 0.5]
@@ -290,9 +289,9 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         self.block(both_directions([fault.target], list(self._world.replicas)), fault.last_ms)
 
     def lure_clients_to_stale_leader(self, fault: Fault) -> None:
-        """A replica stands still while clients reach nobody else; it runs again, and then they reach nobody.
+        """Pause a replica while clients can reach only that replica, then resume it and isolate the clients.
 
-        If it was the leader it is deposed by then, hears of that late, and first of all answers the clients.
+        A paused leader is deposed meanwhile. On resuming, it handles client requests before it learns that.
         """
         host = self._replica(fault.target)
         pause_s, cut_ms = fault.last_ms / 1000, int(fault.options.get("cut_ms", 1000))
@@ -314,11 +313,11 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         else:
             other = self._rng.choice([name for name in self._world.replicas if name != target] or [target])
         self.block([(target, other)], fault.last_ms)
-        if fault.options.get("reset"):  # its sender cannot know how much of what was under way arrived
+        if fault.options.get("reset"):  # the sender cannot know how much of the data in flight arrived
             self.later(fault.last_ms / 1000 * 0.99, lambda: self._world.network.reset(target, other))
 
     def fade_client(self, fault: Fault) -> None:
-        """A client hears late, and then nothing: what it was told last is old by then."""
+        """Delay a client's incoming traffic, then partition it, so that its last response is already old."""
         directions = [(replica, fault.target) for replica in self._world.replicas]
         self.slow_down(directions, float(fault.options.get("factor", 100)), fault.last_ms)
         self.later(fault.last_ms / 2000, lambda: self.cut_client(fault))
@@ -337,25 +336,25 @@ class Nemesis(ActiveFaults, ReleaseFaults):
                 self._world.network.reset(target, other)
 
     def blackhole_connections(self, fault: Fault) -> None:
-        """The connections of a replica to others carry nothing any more, and nobody is told; new ones do."""
+        """Silently drop all traffic on a replica's existing peer connections. New connections work."""
         host, world = self._replica(fault.target), self._world
         others = [name for name in world.replicas if name != host.name]
         silent = [end for other in others for end in world.network.blackhole(host.name, other)]
 
         def check() -> None:
             if used := [end for end in silent if end.is_used]:
-                text = f"{used} are still used, and have carried nothing for {DEAD_LINK_DETECTION_S} s"
+                text = f"{used} are still in use after {DEAD_LINK_DETECTION_S} s without traffic"
                 world.scheduler.fail(Violation("told in time", text))
 
         world.scheduler.after(DEAD_LINK_DETECTION_S, check)
 
     def break_call(self, fault: Fault) -> None:
-        """The connection of a client breaks at one of its next messages. The replica may learn that later."""
+        """Break a client's connection at one of its next messages. The replica may notice only later."""
         nth, is_read = int(fault.options.get("nth", 0)), bool(fault.options.get("is_read"))
         self._world.network.break_later(fault.target, ConnectionBreak(nth, fault.last_ms / 1000, is_read))
 
     def fail_dns(self, fault: Fault) -> None:
-        """The name server of a client is silent, or knows no host."""
+        """Make a client's DNS lookups hang or fail."""
         network, dns_failure = self._world.network, DnsOutage(is_silent=bool(fault.options.get("is_silent")))
         network.dns_outages[fault.target] = dns_failure
 
@@ -368,7 +367,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         self.until(fault.last_ms, restore_dns)
 
     def flood_unauthenticated(self, fault: Fault) -> None:
-        """Somebody connects to a replica many times, and says nothing, or only what is odd."""
+        """Flood a replica with unauthenticated connections that stay idle or send malformed data."""
         world, name = self._world, f"x{self._rng.getrandbits(32):x}"
         clock = SimClock(world.scheduler, start_s=0.0, rate=1.0)
         process = Process(world.scheduler, name=name, number=0, clock=clock, rng=self._rng)
@@ -393,7 +392,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
 
         self.until(fault.last_ms, leave)
 
-    # Disks.
+    # Disk faults.
 
     def slow_disk(self, fault: Fault) -> None:
         disk = self._replica(fault.target).disk
@@ -403,7 +402,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
     def fail_disk(self, fault: Fault) -> None:
         host = self._replica(fault.target)
         number = int(fault.options.get("errno", errno.EIO))
-        power_ms = fault.options.get("then_power_ms")  # its host loses power, too: a disk rarely fails alone
+        power_ms = fault.options.get("then_power_ms")  # follow the I/O error with a power loss
 
         def action() -> None:
             host.allowed_stop_reason = "its disk failed"
@@ -426,7 +425,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
 
     def corrupt_disk(self, fault: Fault) -> None:
         host, what = self._replica(fault.target), str(fault.options.get("what", "journal"))
-        # Each entry must have a majority of whole disks. What a replica lacks after damage, others must have.
+        # Keep a quorum of intact disks, so that peers still have every entry that this replica loses.
         may_lack = host if fault.options.get("again") and host.corruption is None else None
         if not disks_are_intact(self._world, may_lack):
             return
@@ -434,7 +433,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         if is_end and (
             self._world.scenario.settings.spares or len(self._world.replicas) < VOTERS_FOR_ONE_LOSS
         ):
-            return  # a replica alone that has lost its end goes on without it
+            return  # a single replica that loses its journal tail continues without it
         is_live = bool(fault.options.get("live")) and host.is_serving
         if not is_live:
             host.crash(power=is_end, down_s=0.05)
@@ -457,20 +456,20 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         self.count(f"rot: {fault.options.get('what', 'journal')}")
         corruption.inject(host.disk.store)
         host.corruption = corruption
-        host.allowed_stop_reason = "its disk is damaged"
+        host.allowed_stop_reason = "its disk is corrupt"
 
         def repair() -> None:
-            if host.corruption is corruption:  # else the replica has set it aside
+            if host.corruption is corruption:  # otherwise the replica has already repaired it
                 host.corruption = None
-                if corruption.is_present(host.disk.store):  # else it has written the file anew
+                if corruption.is_present(host.disk.store):  # otherwise the replica has rewritten the file
                     corruption.repair(host.disk.store)
                 elif is_live:
                     self.count("rot: written anew")
 
-        if not fault.options.get("stays"):  # else the replica must write the file anew
+        if not fault.options.get("stays"):  # with "stays", only the replica can repair the file
             self.until(fault.last_ms, repair)
 
-    # Clocks and commands.
+    # Clock jumps and operator commands.
 
     def jump_clock(self, fault: Fault) -> None:
         hosts: dict[str, Any] = {**self._world.replicas, **self._world.clients}
@@ -485,11 +484,11 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             host.request(lambda _: self._transfer(host, is_free=bool(fault.options.get("free"))))
 
     async def _transfer(self, host: CheckedHost, *, is_free: bool) -> None:
-        """Transfer the leadership to anyone or, if the leader may choose, to who is up to date."""
+        """Transfer leadership to a random replica or, if `is_free`, to the replica that the leader picks."""
         assert host.view is not None
         others = [name for name in self._world.replicas if name != host.name]
         target = None if is_free else self._rng.choice([None, *others])
-        # It lost the lead in the meantime, or its target has no vote.
+        # The host may have lost leadership meanwhile, or the target may not be a voter.
         with contextlib.suppress(NotLeaderError, ValueError):
             await host.view.engine.transfer_leadership(target)
 
@@ -499,7 +498,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
             host.process.spawn(_ignore_errors(self._request_snapshot(host, host.view)))
 
     async def _request_snapshot(self, host: CheckedHost, view: EngineView) -> None:
-        """Ask twice, as whoever takes a backup: the first snapshot may have begun before."""
+        """Request a snapshot twice, as a backup does, since the first one may already be in progress."""
         index, disk = view.applied_index, host.disk.store
         with contextlib.suppress(RequestImpossible):
             await view.engine.snapshot()
@@ -507,21 +506,19 @@ class Nemesis(ActiveFaults, ReleaseFaults):
         try:
             written = await view.engine.snapshot()
         except RequestImpossible as refusal:
-            problem = (
-                f"says {refusal}, and its disk has refused nothing" if disk.full_count == refusals else ""
-            )
+            problem = f"reports {refusal}, but its disk is not full" if disk.full_count == refusals else ""
         else:
-            problem = f"says that it has one at {written}, and had applied {index}" if written < index else ""
+            problem = f"reports a snapshot at {written}, but had applied {index}" if written < index else ""
         if problem:
             self._world.scheduler.fail(Violation("a snapshot for whoever asks", f"{host.name} {problem}"))
 
     def backup(self, fault: Fault) -> None:
-        """No fault, but something that happens in the middle of all the others."""
+        """Start a backup. It is not a fault, but is scheduled like one so that it overlaps with faults."""
         self._world.backups.start()
 
-    # Clients.
+    # Client faults.
 
-    # (When a scenario is cut down, a client may be gone before the faults that are about it.)
+    # The shrinker may remove a client but keep the faults that target it.
 
     def kill_client(self, fault: Fault) -> None:
         client = self._world.clients.get(fault.target)
@@ -539,7 +536,7 @@ class Nemesis(ActiveFaults, ReleaseFaults):
 
 
 def _is_internal_entry(command: bytes) -> bool:
-    """Whether an entry has a command of no session: the leader has logged that for itself."""
+    """Whether an entry has a command without a session, which the leader proposed itself."""
     return command[:1] == COMMAND and any(
         session == 0 for session, *_ in msgspec.msgpack.decode(command[1:])[1]
     )
@@ -549,7 +546,7 @@ async def _ignore_errors(work: Any) -> None:
     try:
         await work
     except Exception:
-        return  # the replica's own way of failing is watched elsewhere
+        return  # replica failures are checked elsewhere
 
 
 def _is_far(one: int, other: int, count: int) -> bool:

@@ -1,12 +1,13 @@
-"""A replica that began its cluster alone loses its folder, and starts with the same command line.
+"""Split-brain fault: a replica that bootstrapped alone loses its data directory and restarts unchanged.
 
-It looks like a new one then, and would found a second cluster beside the one of the others. Meanwhile these
-run, cannot be reached, or are down.
+The replica then looks new, and would bootstrap a second cluster next to the original cluster. Meanwhile the
+other members are running, unreachable or down.
 
 Invariants:
-  1. Once the others could reach it for a while, it never leads again, however often it starts, also if nobody
-     reaches it any more. If they could from the beginning, it never leads at all.
-  2. No client reaches it. What it tells clients before that is beyond help, and the manual says so.
+  1. Once the other members have been able to reach it for a while, the replica never leads again, even after
+     restarts or a new partition. If they can reach it from the start, it never leads at all.
+  2. No client reaches the replica. Responses that it gives before the split brain is detected cannot be
+     prevented, as the manual explains.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from raftcoord.testing.world.violation import Violation
 if TYPE_CHECKING:
     from raftcoord.testing.simulation.faults.nemesis import Nemesis
 
-REACHED_MS: Final = 6000  # enough to notice that it is there, and to connect
+REACHED_MS: Final = 6000  # long enough for the other members to discover it and connect
 POLL_INTERVAL_S: Final = 0.05
 
 
 def bootstrap_second_cluster(nemesis: Nemesis, fault: Fault) -> None:
-    """Lose the folder of a replica, which is alone in its settings, and let the others object."""
+    """Wipe the disk of a replica configured as a single-member cluster, and expect its peers to object."""
     world, host = nemesis.world, nemesis.choose_replica(fault.target)
     own_id = host.replica_id
     detects_split_brain = host.release is not FIRST_RELEASE
@@ -65,10 +66,10 @@ def bootstrap_second_cluster(nemesis: Nemesis, fault: Fault) -> None:
 
 
 def _watch(nemesis: Nemesis, host: CheckedHost) -> None:
-    """Fail the run if the second cluster serves from now on."""
+    """Fail the run if the second cluster serves at any time from now on."""
     if not host.must_stay_inactive:
         return
     if host.server is not None and host.server.gateway.is_serving:
-        text = f"{host.name} serves a cluster of its own, and members of the first one could reach it"
+        text = f"{host.name} serves a second cluster although the original members could reach it"
         nemesis.world.scheduler.fail(Violation("never two clusters", text))
     nemesis.later(POLL_INTERVAL_S, partial(_watch, nemesis, host))

@@ -1,9 +1,9 @@
-"""Clients with tokens, and administrators who take these away during faults, and give them back.
+"""Token faults: an administrator removes, revokes and rotates client tokens, and then restores them.
 
-Clients without a token are let in as well: the cluster is observed.
+The cluster runs in observe mode, so it also admits clients without a token.
 
 Invariants:
-  1. When all faults are over, each client that has a token is known by it again.
+  1. After all faults have healed, every client's token is valid again.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from raftcoord.testing.simulation.checked_world import CheckedWorld
     from raftcoord.testing.simulation.faults.nemesis import Nemesis
 
-SHARE: Final = 0.1  # of all seeds
+SHARE: Final = 0.1  # share of all seeds
 _INCOMPATIBLE_FAULTS: Final = frozenset(
     {"install", "begin_again", "twin", "older_folder"}
-)  # tokens may be unknown
+)  # these faults can leave a replica unaware of tokens
 _RETRY_INTERVAL_S: Final = 0.05
 _READ_WRITE: Final = Permissions(writes=("*",))
 _READ_ONLY: Final = Permissions(reads=("*",))
@@ -47,12 +47,14 @@ _ACTIONS: Final = ("remove", "remove", "revoke", "rotate")
 
 
 def token_of(client: str) -> Token:
-    """Return the token of a client's host."""
+    """Return the token of a client host, derived from its name."""
     return Token(client, hashlib.sha256(client.encode()).digest())
 
 
 def with_tokens(base: Scenario, *, always: bool = False) -> Scenario:
-    """Return a scenario in which clients have tokens, if the seed is one of those."""
+    """Add client tokens and token faults to a share of the scenarios, or to any compatible one if
+    `always`.
+    """
     rng = seeded_rng(base.seed, "tokens")
     if (rng.random() >= SHARE and not always) or any(
         fault.kind in _INCOMPATIBLE_FAULTS for fault in base.faults
@@ -83,7 +85,7 @@ def _fault(rng: random.Random, principals: list[str], heal_ms: int) -> Fault:
 
 
 def change_tokens(nemesis: Nemesis, fault: Fault) -> None:
-    """An administrator takes away the token of a client, its rights or its secret, and then gives it back."""
+    """Remove a client's token, revoke its permissions or rotate its secret. "begin" starts reconciling."""
     world, action = nemesis.world, fault.options["action"]
     if action == "begin":
         _reconcile_tokens(world)
@@ -97,7 +99,7 @@ def change_tokens(nemesis: Nemesis, fault: Fault) -> None:
 
 
 def _reconcile_tokens(world: CheckedWorld) -> None:
-    """Give each client what it lacks, again and again."""
+    """Periodically restore each client's token, secret and permissions."""
     tokens = world.oracle.tokens
     if tokens.access is not Access.OBSERVED:
         has_end = world.oracle.cluster.version >= ObserveAccess.since

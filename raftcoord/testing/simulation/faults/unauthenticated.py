@@ -1,6 +1,7 @@
-"""Strangers: they know where replicas listen, and no secret. They come again whenever they are cut off.
+"""Connection floods from simulated attackers that know the replicas' addresses but no secret.
 
-Some say nothing. Others send odd frames, or profiles and reasons of replicas that they made up.
+They send malformed frames, forged peer hellos and forged rejection reasons, and reconnect whenever they are
+disconnected.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from raftcoord.testing.world.hosts import CLIENT_PORT
 from raftcoord.testing.world.process import Process
 from raftcoord.testing.world.violation import Violation
 
-FORGED_TEXT: Final = "made-up"  # is in all texts of strangers
+FORGED_TEXT: Final = "made-up"  # marks every string that an attacker sends
 RECONNECT_DELAY_S: Final = 0.1
 _IDENTITY: Final = "5" * 32
-_ADDRESS: Final = b":740"  # is in each address of a replica, and so in each profile
+_ADDRESS: Final = b":740"  # occurs in every replica address, and so in every peer hello
 
 
 def _forged_hello(rng: random.Random) -> bytes:
-    """Return the profile of a replica that does not exist, or that claims to be another one."""
+    """Return a peer hello from a nonexistent replica, or one that impersonates a member."""
     name, joins = rng.choice((("r1", False), ("r2", False), ("r3", False), (FORGED_TEXT, True)))
     return encode_hello(
         PeerHello(
@@ -55,7 +56,7 @@ def _forged_hello(rng: random.Random) -> bytes:
 
 
 def _frames(rng: random.Random) -> bytes:
-    """Return what a stranger says on one connection."""
+    """Return the random payload for one connection."""
     challenge = {"token": FORGED_TEXT, "nonce": bytes(32)}
     malformed: tuple[Callable[[], bytes], ...] = (
         lambda: rng.randbytes(rng.randrange(1, 200)),
@@ -71,7 +72,7 @@ def _frames(rng: random.Random) -> bytes:
 
 
 class UnauthenticatedConnection(asyncio.Protocol):
-    """One connection."""
+    """A connection that sends one payload and reports what it receives."""
 
     def __init__(
         self, payload: bytes, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
@@ -89,11 +90,11 @@ class UnauthenticatedConnection(asyncio.Protocol):
 
 
 class UnauthenticatedFlood:
-    """Keeps a number of connections to one replica open, until their process ends.
+    """Keeps unauthenticated connections to one replica open until `process` is killed.
 
     Args:
         connect: opens a connection to a port of the replica.
-        fail: takes the violation that ends the run.
+        fail: called with the violation if the replica leaks or displays data.
     """
 
     def __init__(
@@ -111,13 +112,13 @@ class UnauthenticatedFlood:
         return f"<UnauthenticatedFlood at {self._host.name}>"
 
     def open_connection(self) -> None:
-        """Open one of the connections, and another one when it is cut off."""
+        """Open one connection, and reopen it whenever it closes."""
         port = self._rng.choice((CLIENT_PORT, self._host.port, self._host.port))
         must_be_silent = port == self._host.port and self._is_guarded
 
         def on_data(data: bytes) -> None:
             if must_be_silent and _ADDRESS in data:
-                text = f"{self._host.name} has told strangers where replicas are"
+                text = f"{self._host.name} revealed replica addresses before authentication"
                 self._fail(Violation("others notice nothing", text))
 
         def on_closed() -> None:
@@ -135,13 +136,13 @@ class UnauthenticatedFlood:
 
     @property
     def _is_guarded(self) -> bool:
-        """Whether the replica has learned that its cluster has version 3, be it before its last start."""
+        """Whether the replica knows, possibly from an earlier boot, that the cluster is at version 3."""
         view = self._host.view
         return view is not None and view.engine._recovered.admission.requires_preauth
 
     def check(self) -> None:
-        """Nothing that they said may be shown to others."""
+        """Check that no attacker-supplied text appears in the replica's status."""
         server = self._host.server
         if server is not None and FORGED_TEXT in repr(server.engine_status()):
-            text = f"{self._host.name} shows what strangers said: {server.engine_status()!r}"
+            text = f"{self._host.name} displays unauthenticated data: {server.engine_status()!r}"
             self._fail(Violation("others notice nothing", text))

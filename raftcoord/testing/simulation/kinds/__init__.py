@@ -1,16 +1,16 @@
-"""What the simulation knows of each kind of object, in one file for each.
+"""The reference model, workload and history check of each kind of object, one module per kind.
 
-The files are found by the folders of `raftcoord/objects/`, in the order of its list of kinds: `queue.py` here
-is for `objects/queue/`. A large kind has its model in a file of its own. `event.py` is a short example, and
-`recipes.py`, `services.py`, `commands.py` and `dask_objects.py` have what clients make of several operations.
+Modules are found by name, in the order of the kinds in `raftcoord/objects/`: `queue.py` here covers
+`objects/queue/`. A large kind keeps its model in a separate module. `event.py` is a short example.
+`election.py`, `services.py`, `cli_commands.py` and `dask_objects.py` cover features that clients build from
+several operations.
 
-Each file has three parts, and a `KIND` (see `kind.py`) that combines them:
-  1. The model: a subclass of `ObjectKind` in `testing/simulation/model/store.py`. Its methods `do_…` and `read_…` are named after the
-     operations. They take an operation and return its answer, or None if the call has to wait. `state` is
-     what reads may see. The model shares no code with the state in `objects/`.
-  2. The calls: coroutines that make and record a call of a handle. A `Theme` lists them.
-  3. What callers saw: a function that checks the records of a run, or returns histories for the search for an
-     order. If calls hold something, `grants` says which grants exclude each other.
+A module has three parts, combined in its `KIND` (see `kind.py`):
+  1. The model: a subclass of `ObjectKind` (`model/store.py`) with a `do_…` or `read_…` method for each
+     operation. It shares no code with the state in `objects/`.
+  2. The workload: coroutines that call a handle and record the call. A `Theme` lists them.
+  3. The history check: a function that checks the call records, or returns histories for the linearizability
+     checker. If calls acquire something, `grants` defines which grants exclude each other.
 """
 
 from __future__ import annotations

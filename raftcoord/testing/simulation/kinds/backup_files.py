@@ -1,7 +1,7 @@
-"""Backups that operators take while the cluster works: files on a real disk, which can be restored.
+"""Workload that backs up the running cluster to a real file, and restores it with the CLI.
 
-Invariants of what is checked:
-  1. A backup is whole, and has what was acknowledged before it was asked for.
+Checked invariants:
+  1. A backup is intact, and contains the writes that were acknowledged before it was requested.
   2. It can be restored.
 """
 
@@ -22,7 +22,7 @@ from raftcoord.testing.world.programs import call_on_thread
 
 
 def _backup_and_restore(address: str, mark: str) -> str:
-    """Take a backup and restore it; return what is wrong with it, or an empty text."""
+    """Take a backup and restore it. Return a description of the problem, or "" if there is none."""
     with TemporaryDirectory() as directory:
         file, restored = f"{directory}/store.backup", Path(directory, "restored")
         Admin(address).backup(file)
@@ -31,7 +31,7 @@ def _backup_and_restore(address: str, mark: str) -> str:
         if inspect_result.code or restore_result.code:
             return f"{inspect_result} {restore_result}"
         stored = b"".join(path.read_bytes() for path in restored.rglob("*.snap"))
-        return "" if mark.encode() in stored else f"it lacks {mark}"
+        return "" if mark.encode() in stored else f"it does not contain {mark}"
 
 
 async def _take(caller: Caller, step: Step, value: str) -> None:
@@ -43,7 +43,7 @@ async def _take(caller: Caller, step: Step, value: str) -> None:
         step, "take_backup", None, call_on_thread(lambda: _backup_and_restore(client.address, value))
     )
     if succeeded(record) and record.result:
-        caller.fail("backups", f"{caller.host.name} took a backup: {record.result}")
+        caller.fail("backups", f"{caller.host.name} took a bad backup: {record.result}")
 
 
 CALLS: Final = (Call("take_backup", 1, _take),)

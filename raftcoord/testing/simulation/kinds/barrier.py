@@ -1,4 +1,4 @@
-"""Barriers: parties that wait for each other, or all learn that one of them gave up."""
+"""Model, workload and history check for barriers."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from raftcoord.testing.simulation.records import History, Outcome, Record, group
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
-# The model.
+# Model.
 
 
 class Barriers(ObjectKind):
-    """All barriers, as the names of those that are broken; who has arrived waits."""
+    """Model of barriers: the set of broken barriers. Parties that have arrived are ordinary waits."""
 
     prefix = "barrier"
     tag = "barriers"
@@ -50,7 +50,7 @@ class Barriers(ObjectKind):
         if name in self.broken:
             return Code.CLOSED, None
         if self.store.wait_of(session_id, sequence):
-            return None  # the last one lets all of them go
+            return None  # the last party to arrive completes all waits
         first = waiting[0].operation if waiting else operation
         assert isinstance(first, ops.Arrive)
         if first.parties != operation.parties:
@@ -89,11 +89,11 @@ class Barriers(ObjectKind):
         return Code.OK, state or (0, False)
 
 
-# What clients do.
+# Workload.
 
 
 def _handle(caller: Caller, name: str) -> aio.Barrier:
-    """Return the handle of a barrier: "p2" is for two parties."""
+    """Return a barrier handle. The name encodes the number of parties: "p2" has two."""
     objects = caller.objects
     return objects.get_or_create(
         ("barrier", name), lambda: objects.new(aio.Barrier, numeric_suffix(name, "p"), name)
@@ -129,7 +129,7 @@ _THEME: Final = Theme(
     reads=("barrier_status",),
 )
 
-# What callers saw: nobody leaves before the last one has come. A party whose caller gave up may stay a while.
+# History check. A party whose caller gave up may still count as arrived for a while.
 
 
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterable[History]:
@@ -138,7 +138,7 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterable[H
 
 
 def check_barriers(records: list[Record]) -> None:
-    """Check that nobody left a barrier alone. Raises Violation."""
+    """Check that no party left a barrier before all parties had arrived. Raises Violation."""
     for name, calls in group_by_name(records, {"barrier_wait"}):
         parties = numeric_suffix(name, "p")
         for finished in [record for record in calls if succeeded(record)]:
@@ -149,7 +149,7 @@ def check_barriers(records: list[Record]) -> None:
                 if call.return_at > finished.call_at or call.outcome is Outcome.UNKNOWN
             ]
             if len(overlapping) < parties or not 0 <= finished.result < parties:
-                raise Violation("barriers", f"{finished} left before {parties} parties had come")
+                raise Violation("barriers", f"{finished} left before {parties} parties had arrived")
 
 
 KIND: Final = Kind(

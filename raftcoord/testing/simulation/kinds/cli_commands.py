@@ -1,10 +1,10 @@
-"""What people type: the commands of `raftcoord`, amid all faults.
+"""Workload that runs `raftcoord` CLI commands, web UI queries and HTTP probes during faults.
 
-Commands that change or read something are recorded as the calls of programs are, and judged with them.
+Commands that read or write objects are recorded like API calls, and checked in the same history.
 
-Invariants of what is checked:
-  1. A command that fails says why in one line, and its exit code is one of those of the manual.
-  2. No command says that replicas differ, or lists an object twice.
+Checked invariants:
+  1. A failing command explains the failure in one line, and uses a documented exit code.
+  2. No command reports that replicas differ, or lists an object twice.
 """
 
 from __future__ import annotations
@@ -33,20 +33,20 @@ from raftcoord.testing.world.programs import call_on_thread
 
 STATUS: Final = "status --json"
 LIST: Final = "ls --json --kind variable"
-# While there are commands, a majority is never away for so long; nor does anybody name that address.
+# These scenarios never lose quorum for that long, and never pass that address to a command.
 _FORBIDDEN_ERRORS: Final = ("no leader within", UNREACHABLE_ADDRESS)
-WORDS_MIN: Final = 5  # in a text that says why
+WORDS_MIN: Final = 5  # the minimum length of a useful error message
 _FAILURES: Final = (Exit.NO, Exit.UNREACHABLE)
 
 
 class _Command(NamedTuple):
-    """A command that does what a call of a program does.
+    """The CLI equivalent of an API call.
 
     Attributes:
-        line: what is typed, with the fields of the step.
-        result: what a program would have got, by the output; None for nothing.
-        argument: that of the call.
-        refused: what the command says if the call would have returned False.
+        template: the command line, with placeholders for the step's fields.
+        result: converts the output to the result of the API call.
+        argument: returns the argument to record.
+        false_message: the error text that corresponds to the API call returning False.
     """
 
     template: str
@@ -64,7 +64,7 @@ def _offsets(output: str) -> range:
     return range(int(output), int(output) + 1)
 
 
-_COMMANDS: Final = {  # by the call
+_COMMANDS: Final = {  # by record kind
     "set": _Command("variable set {name} {value}", argument=lambda step, value: value),
     "get": _Command("variable watch {name} --count 1 --timeout {wait}", _versioned),
     "add": _Command("variable add {name} {count}", json.loads, lambda step, value: step.count),
@@ -76,7 +76,7 @@ _COMMANDS: Final = {  # by the call
 
 
 async def _run(caller: Caller, command_line: str) -> CommandResult:
-    """Run a command, and return what came of it."""
+    """Run a command and return its result, checking invariant 1."""
     result = await call_on_thread(partial(run_command, *command_line.split()))
     if result.code == Exit.INTERRUPTED:
         raise asyncio.CancelledError
@@ -90,7 +90,7 @@ async def _run(caller: Caller, command_line: str) -> CommandResult:
 
 
 async def _call_via_cli(name: str, caller: Caller, step: Step, value: str) -> None:
-    """Make a call by its command."""
+    """Make the API call `name` through its CLI equivalent."""
     command = _COMMANDS[name]
     wait = f"{step.timeout_ms or 1000}ms"
 
@@ -107,18 +107,18 @@ async def _call_via_cli(name: str, caller: Caller, step: Step, value: str) -> No
 
 
 async def _run_any_command(caller: Caller, step: Step, value: str) -> None:
-    """Run any command; the name of the step is what is typed."""
+    """Run the command line in `step.name`, checking invariant 2."""
     record = await caller.call(step, "command", None, _run(caller, step.name))
     if not succeeded(record):
         return
     output, errors = record.result.output, record.result.errors
     listed = [json.loads(each)["name"] for each in output.splitlines()] if step.name == LIST else []
     if "differ" in errors or listed != sorted(set(listed)) or not _names_newest_leader(step.name, output):
-        caller.fail("commands", f"{step.name!r} says: {output}{errors}")
+        caller.fail("commands", f"{step.name!r} printed: {output}{errors}")
 
 
 def _names_newest_leader(command_line: str, output: str) -> bool:
-    """Whether the replica that a status names as the leader is the newest one that says so."""
+    """Whether a status report names the ready leader with the highest term. True for other commands."""
     if command_line != STATUS:
         return True
     status = json.loads(output)
@@ -128,7 +128,7 @@ def _names_newest_leader(command_line: str, output: str) -> bool:
 
 
 async def _query_web_ui(caller: Caller, step: Step, value: str) -> None:
-    """Ask what a part of the page of `raftcoord ui` asks."""
+    """Make one of the API queries of `raftcoord ui`."""
     client = caller.objects.client
     page = Api(Viewer(client, Admin(client.address)))
 
@@ -140,7 +140,7 @@ async def _query_web_ui(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _probe(caller: Caller, step: Step, value: str) -> None:
-    """Ask a replica over HTTP, as Kubernetes and Prometheus do. Whoever answers is healthy."""
+    """Probe a replica over HTTP, like Kubernetes or Prometheus. Only /readyz may return an error."""
     path, _, host = step.name.partition(" ")
 
     async def get_status() -> int:
@@ -151,7 +151,7 @@ async def _probe(caller: Caller, step: Step, value: str) -> None:
         status, _, rest = response.partition(b"\r\n")
         code = int(status.split()[1])
         if code != HTTPStatus.OK and path != "readyz":
-            caller.fail("how a replica is", f"{host} answers {response!r}")
+            caller.fail("how a replica is", f"{host} responded with {response!r}")
         if path != "metrics":
             json.loads(rest.partition(b"\r\n\r\n")[2])
         return code

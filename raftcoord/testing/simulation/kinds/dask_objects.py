@@ -1,10 +1,9 @@
-"""The objects of `raftcoord.dask`, which programs use next to the others. Without Dask, nothing is called.
+"""Workload for the objects of `raftcoord.dask`. Its calls do nothing if Dask is not installed.
 
-Their calls are recorded as those of the other objects are, and judged with them: both are the same things in
-the store.
+These objects share their state with the native objects, so their calls are checked in the same history.
 
-Invariants of what is checked:
-  1. A subscription gets the messages of each publisher in their order, and none twice.
+Checked invariants:
+  1. A subscriber receives each publisher's messages in order and without duplicates.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _HAS_DASK: Final = find_spec("distributed") is not None
 
 
 def _object(caller: Caller, kind: str, name: str, *arguments: Any) -> Any:
-    """Return the object of a thread."""
+    """Return this thread's cached Dask object."""
     from raftcoord import dask
 
     address = caller.objects.client.address
@@ -37,7 +36,7 @@ def _object(caller: Caller, kind: str, name: str, *arguments: Any) -> Any:
 
 
 def _call(caller: Caller, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    """Call a method as a program does, with threads or on an event loop; return an awaitable."""
+    """Return an awaitable that calls `method` on a thread or on the event loop, as the client would."""
     if caller.objects.is_synchronous:
         return call_on_thread(partial(method, *arguments, **options))
     return method(*arguments, **options)
@@ -52,7 +51,8 @@ async def _get(caller: Caller, step: Step, value: str) -> None:
     variable = _object(caller, "Variable", step.name)
 
     async def get() -> tuple[Any, None]:
-        return await _call(caller, variable.get, timeout=step_timeout_s(step)), None  # it has no revision
+        # the Dask API returns no revision
+        return await _call(caller, variable.get, timeout=step_timeout_s(step)), None
 
     await caller.call(step, "get", None, get())
 
@@ -83,21 +83,21 @@ async def _semaphore(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _hold(caller: Caller, step: Step, granted: Record, held: Any, release: str) -> None:
-    """Hold for a while what a call was granted, if it was, and give it back."""
+    """If the call `granted` succeeded, hold its grant for `step.hold_ms` and release it."""
     if succeeded(granted) and granted.result:
         fences = [hold.fence for hold in held._object._holdings]
-        if not fences:  # lost before it could be looked at
+        if not fences:  # the grant was lost before it could be read
             granted.outcome, granted.return_at = Outcome.UNKNOWN, float("inf")
             return
         granted.result = fences[0]
         await asyncio.sleep(step.hold_ms / 1000)
         if caller.host.notes.get("closed", -1) >= granted.return_at:
-            return  # it has ended with its client
+            return  # closing the client released the grant
         await caller.call(step, release, granted.result, _call(caller, held.release))
 
 
 async def _publish(caller: Caller, step: Step, value: str) -> None:
-    """Publish a message with its sender and a number, in the background."""
+    """Publish (sender, sequence number) in the background, and sometimes flush."""
     sent: list[int] = caller.objects.get_or_create(("sent", step.name, caller.thread), list)
     topic = _object(caller, "Pub", step.name)
     sent.append(len(sent))
@@ -107,12 +107,12 @@ async def _publish(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _read(caller: Caller, step: Step, value: str) -> None:
-    """Read a message."""
+    """Read a message and check invariant 1."""
     seen: dict[str, int] = caller.objects.get_or_create(("seen", step.name, caller.thread), dict)
 
     async def read() -> Any:
         if caller.objects.is_synchronous:
-            await call_on_thread(partial(_object, caller, "Sub", step.name))  # which waits for the topic
+            await call_on_thread(partial(_object, caller, "Sub", step.name))  # the constructor blocks
         return await _call(caller, _object(caller, "Sub", step.name).get, step_timeout_s(step))
 
     record = await caller.call(step, "dask_read", None, read())
@@ -124,7 +124,7 @@ async def _read(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _close_clients(caller: Caller, step: Step, value: str) -> None:
-    """Close the client of all objects, as the last worker of a process does that ends."""
+    """Close the Dask objects' shared client, as happens when a process's last worker exits."""
     for client in clients_in_use():
         if client is not caller.objects.client:
             caller.host.notes["closed"] = caller.host.now
@@ -134,7 +134,7 @@ async def _close_clients(caller: Caller, step: Step, value: str) -> None:
 
 def _if_dask_installed(work: Any) -> Any:
     async def nothing(caller: Caller, step: Step, value: str) -> None:
-        """Dask is not installed."""
+        """Skip the step, because Dask is not installed."""
 
     return work if _HAS_DASK else nothing
 

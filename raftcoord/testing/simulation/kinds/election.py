@@ -1,6 +1,6 @@
-"""Elections, which clients make of several operations. Whoever leads reads its own value as the leader's.
+"""Workload for leader elections. An elected client checks that it is reported as the leader.
 
-`testing/simulation/scenarios/directed.py` has scenarios with them; no other seed does.
+Only directed scenarios use it.
 """
 
 from __future__ import annotations
@@ -28,39 +28,39 @@ from raftcoord.testing.simulation.records import succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.process import ProcessLoop
 
-IN_USE: Final = "in use"  # an election whose variable has another use
+IN_USE: Final = "in use"  # an election whose name is taken by an unrelated variable
 _USER_VALUE: Final = "the newest report"
-_START_TIME_S: Final = 1_790_000_000.0  # the time of day when a run begins
-_KNOWN_AFTER_S: Final = 12.0  # longer than all faults, and than the store is full
+_START_TIME_S: Final = 1_790_000_000.0  # wall-clock time at the start of a run
+_KNOWN_AFTER_S: Final = 12.0  # longer than any fault or period over quota
 _POLL_INTERVAL_S: Final = 0.05
 
 
 class _HostTime:
-    """The time of day on the host whose process runs."""
+    """A stand-in for the `time` module that uses the wall clock of the current simulated host."""
 
     @staticmethod
     def time() -> float:
-        """Return seconds since 1970."""
+        """Return the Unix time in seconds."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, ProcessLoop)
         return _START_TIME_S + loop.time_of_day()
 
     @classmethod
     def time_ms(cls) -> int:
-        """Return the same in milliseconds."""
+        """Return the Unix time in milliseconds."""
         return round(cls.time() * 1000)
 
 
 @contextmanager
 def with_host_clocks() -> Iterator[None]:
-    """Have schedules and replicas go by the clocks of simulated hosts inside a block."""
+    """Make schedules and replicas use the simulated wall clocks for the duration of the block."""
     leaders_clock = mock.patch.object(gateway, "wall_clock_ms", _HostTime.time_ms)
     with mock.patch.object(compat_handle, "time", _HostTime), leaders_clock:
         yield
 
 
 class LegacyElection(aio.Lock):
-    """A candidate of release 0.2.0: it sets the variable whatever is there, and removes its value last."""
+    """The election of release 0.2.0: overwrites the variable, and deletes it after releasing the lock."""
 
     KIND = "election"
 
@@ -71,7 +71,7 @@ class LegacyElection(aio.Lock):
 
     @acquires
     async def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Become the leader, and say so."""
+        """Acquire the lock, then publish this candidate's value."""
         if not await super().acquire(blocking, timeout):
             return False
         hold = self._holdings.current()
@@ -86,7 +86,7 @@ class LegacyElection(aio.Lock):
         return True
 
     async def leader(self) -> Any:
-        """Return what is in the variable."""
+        """Return the variable's value, or None if it is unset."""
         return await aio.Variable(self.name, self.client).get(default=None)
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
@@ -97,17 +97,17 @@ class LegacyElection(aio.Lock):
 
 
 async def _lead(caller: Caller, step: Step, value: str) -> None:
-    """Lead for a while, if elected, and see what the others are told."""
+    """Campaign and, if elected, check the reported leader and lead for a while."""
     await _campaign(caller, step, aio.Election, caller.host.name)
 
 
 async def _lead_by_name(caller: Caller, step: Step, value: str) -> None:
-    """Do the same without a value: the others are told the name of this client."""
+    """Like `_lead`, but without a value, so the client's name is reported."""
     await _campaign(caller, step, aio.Election, None)
 
 
 async def _lead_legacy(caller: Caller, step: Step, value: str) -> None:
-    """Do the same as programs of release 0.2.0 do; their blocking calls are not imitated."""
+    """Like `_lead`, but as release 0.2.0. Its synchronous API is not emulated."""
     kind = aio.Election if caller.objects.is_synchronous else LegacyElection
     await _campaign(caller, step, kind, caller.host.name)
 
@@ -122,13 +122,13 @@ async def _campaign(caller: Caller, step: Step, kind: Callable[..., Any], value:
     work = election.acquire(timeout=step_timeout_s(step))
     granted = await caller.call(step, "acquire", step.timeout_ms != 0, work)
     if succeeded(granted) and granted.result:
-        record_grant(granted, election)  # now: the client may be killed while it asks
+        record_grant(granted, election)  # before the check, during which the client may be killed
         await _check_leader_visible(caller, step, election)
     await hold_and_release(caller, step, granted, election, "release")
 
 
 async def _check_leader_visible(caller: Caller, step: Step, election: Any) -> None:
-    """The others are never told that somebody else leads, and soon that this client does."""
+    """Check that this client is soon reported as the leader, and that no other client ever is."""
     now, name = asyncio.get_running_loop().time, caller.host.name
     until = now() + _KNOWN_AFTER_S
     while not caller.objects.was_notified_of_loss(election):
@@ -139,22 +139,22 @@ async def _check_leader_visible(caller: Caller, step: Step, election: Any) -> No
             return
         if succeeded(seen) and seen.result is not None:
             caller.fail(
-                "leaders are known", f"{name} leads {step.name}, and others are told that {seen.result} does"
+                "leaders are known", f"{name} leads {step.name}, but {seen.result} is reported as the leader"
             )
         if now() > until:
-            caller.fail("leaders are known", f"{name} leads {step.name}, and others are not told")
+            caller.fail("leaders are known", f"{name} leads {step.name}, but no leader is reported")
         await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 async def _use_variable(caller: Caller, step: Step) -> bool:
-    """Use the variable of an election for something else, which must stay there; return whether it does."""
+    """Store an unrelated value under the election's name and check that it stays. False if that fails."""
     variable = caller.objects.new(aio.Variable, step.name)
     kept = await caller.call(step, "use", None, variable.compare_and_set(aio.UNSET, _USER_VALUE))
     if not succeeded(kept):
         return False
     there = await caller.call(step, "look", None, variable.get(default=None))
     if succeeded(there) and there.result != _USER_VALUE:
-        caller.fail("elections harm nobody", f"the variable {step.name} has become {there.result}")
+        caller.fail("elections harm nobody", f"variable {step.name} was overwritten with {there.result}")
     return True
 
 

@@ -1,4 +1,4 @@
-"""Events: set or not."""
+"""Model, workload and history check for events."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from raftcoord.testing.simulation.model.store import Model, ObjectKind, Operatio
 from raftcoord.testing.simulation.records import History, Outcome, Record, group_by_name, operation_of
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
-# The model.
+# Model.
 
 
 class Events(ObjectKind):
-    """All events that are set."""
+    """Model of events: the names of the events that are set."""
 
     prefix = "event"
     tag = "events"
@@ -42,7 +42,7 @@ class Events(ObjectKind):
     def do_set(self, session_id: int, sequence: int, operation: ops.Set) -> OperationResult:
         was_clear = operation.name not in self.set
         self.set.add(operation.name)
-        for wait in self.wait_queue(operation.name):  # at once: a transaction may clear it again
+        for wait in self.wait_queue(operation.name):  # wake them now: a transaction may clear the event again
             self.store.finish(wait, (Code.OK, None))
         return Code.OK, was_clear
 
@@ -60,7 +60,7 @@ class Events(ObjectKind):
         return Code.OK, state is not None
 
 
-# What clients do.
+# Workload.
 
 
 def _handle(caller: Caller, name: str) -> aio.Event:
@@ -98,7 +98,7 @@ _THEME: Final = Theme(
     reads=("event_is_set", "event_wait"),
 )
 
-# What callers saw: the history of every event is linearizable.
+# History check: each event is linearizable.
 
 
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:

@@ -1,4 +1,4 @@
-"""Latches: a count that only goes down."""
+"""Model and workload for countdown latches."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from raftcoord.testing.simulation.kind import Call, Kind, Theme
 from raftcoord.testing.simulation.model.store import Model, ObjectKind, OperationResult
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
-# The model.
+# Model.
 
 
 class Latches(ObjectKind):
-    """All latches, as [count at the beginning, count now]."""
+    """Model of latches: (initial count, current count) by name."""
 
     prefix = "latch"
     tag = "latches"
@@ -68,11 +68,11 @@ class Latches(ObjectKind):
         return (Code.OK, left) if begins_at == operation.begins_at else (Code.CONFLICT, [begins_at])
 
 
-# What clients do.
+# Workload.
 
 
 def _handle(caller: Caller, name: str) -> aio.Latch:
-    """Return the handle of a latch: "d3" begins at 3."""
+    """Return a latch handle. The name encodes the initial count: "d3" starts at 3."""
     objects = caller.objects
     return objects.get_or_create(
         ("latch", name), lambda: objects.new(aio.Latch, numeric_suffix(name, "d"), name)

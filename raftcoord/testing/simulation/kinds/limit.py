@@ -1,6 +1,6 @@
-"""Rate limits: a level of turns that sinks evenly, and a line of calls that wait for room.
+"""Model, workload and history check for rate limits: a token bucket with a wait queue.
 
-Programs of release 0.2.0 stand in the same line, but have their answer already: it says how long they wait.
+Clients of release 0.2.0 share the wait queue, but get an immediate response that says how long to sleep.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftcoord.testing.simulation.records import History, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
-# The model.
+# Model.
 
 _LATE_US: Final = 100_000
 _FORGET_EVERY_MS: Final = 5000
@@ -33,7 +33,7 @@ _FORGET_EVERY_MS: Final = 5000
 
 @dataclass
 class _Waiter:
-    """A place in line; `is_told` if its program waits by itself."""
+    """A wait queue entry. If `is_legacy`, its client sleeps on its own and expects no further response."""
 
     session: int
     sequence: int
@@ -43,7 +43,7 @@ class _Waiter:
 
 @dataclass
 class Limit:
-    """One limit; `empty_us` is when nothing is taken any more."""
+    """A limit of `turns` permits per `per_us`. `empty_us` is when all taken permits are replenished."""
 
     turns: int
     per_us: int
@@ -51,27 +51,27 @@ class Limit:
     wait_queue: list[_Waiter] = field(default_factory=list)
 
     def lasts_us(self, cost: int) -> int:
-        """Return how long so many turns last."""
+        """Return the time needed to replenish `cost` permits."""
         return cost * self.per_us // self.turns
 
     def first_us(self) -> int:
-        """Return when the first in line has its turn."""
+        """Return when the first waiter can be served."""
         return self.empty_us + self.lasts_us(min(self.wait_queue[0].cost, self.turns)) - self.per_us
 
     def wait_ms(self, cost: int, now_us: int) -> int:
-        """Return how long a call waits that comes now."""
+        """Return how long a call that arrives now has to wait."""
         ahead = sum(waiter.cost for waiter in self.wait_queue)
         late_us = max(now_us, self.empty_us) + self.lasts_us(ahead + cost) - self.per_us - now_us
         return -(-late_us // 1000) if late_us > 0 else 0
 
     def take(self, cost: int, from_us: int) -> int:
-        """Take turns; return when nothing is taken any more."""
+        """Take `cost` permits and return the new `empty_us`."""
         self.empty_us = max(from_us, self.empty_us) + self.lasts_us(min(cost, self.turns))
         return self.empty_us
 
 
 class Limits(ObjectKind):
-    """All limits."""
+    """Model of rate limits."""
 
     prefix = "limit"
     tag = "limits"
@@ -79,7 +79,7 @@ class Limits(ObjectKind):
     def __init__(self, store: Model) -> None:
         super().__init__(store)
         self.table: dict[bytes, Limit] = {}
-        self.used: set[bytes] = set()  # what a command or its time concerns: only there is anybody served
+        self.used: set[bytes] = set()  # limits touched by a command or deadline; only these serve waiters
 
     @property
     def _now_us(self) -> int:
@@ -92,7 +92,7 @@ class Limits(ObjectKind):
         return None if name not in self.table else self.table[name].empty_us
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
-        return ()  # the answer depends on the clock of the leader
+        return ()  # the result depends on the leader's clock
 
     def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
         for name, limit in self.table.items():
@@ -121,7 +121,7 @@ class Limits(ObjectKind):
         self.used.clear()
 
     def _release_legacy_waiters(self, name: bytes) -> None:
-        """Let those go whose turn has come, and who need no answer."""
+        """Charge and remove the legacy waiters that are due at the head of the wait queue."""
         self.used.add(name)
         limit = self.table[name]
         while limit.wait_queue and limit.wait_queue[0].is_legacy and limit.first_us() <= self._now_us:
@@ -135,7 +135,7 @@ class Limits(ObjectKind):
         self.used.add(name)
 
     def _open(self, operation: Any) -> Limit:
-        """Return the limit of a new call, with the call's options, after serving whose turn has come."""
+        """Return the limit for a new call, after serving due waiters and applying the call's options."""
         name, turns, per_us = operation.name, operation.limit, operation.per_ms * 1000
         if name not in self.table:
             self.table[name] = Limit(turns, per_us, self.store.of(Variables).take_over_limit(name))
@@ -178,7 +178,7 @@ class Limits(ObjectKind):
         return Code.OK, None
 
     def reserve_legacy(self, session_id: int, sequence: int, operation: Reserve) -> OperationResult:
-        """Tell a program of release 0.2.0 how long it has to wait."""
+        """Reserve permits for a client of release 0.2.0, and return how long it must wait."""
         limit, now_us = self._open(operation), self._now_us
         if not operation.cost:
             taken_us = max(now_us, limit.empty_us) - now_us
@@ -198,12 +198,12 @@ class Limits(ObjectKind):
         return Code.OK, ANYTHING
 
 
-# What clients do.
+# Workload.
 
 TURNS: Final = 3
 PER_S: Final = 0.3
 _PACE: Final = 1.1
-_STEADY: Final = "turns"  # all its calls are of this release, and have the same options
+_STEADY: Final = "turns"  # a limit that only current clients use, always with the same options
 
 
 def _handle(caller: Caller, step: Step) -> aio.RateLimit:
@@ -228,7 +228,7 @@ async def _retry_after(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _take_turn_legacy(caller: Caller, step: Step, value: str) -> None:
-    """Take a turn as programs of release 0.2.0 do."""
+    """Acquire permits as release 0.2.0 does."""
     limit = aio.RateLimit(step.name, TURNS, PER_S, caller.objects.client)
 
     def acquire() -> Awaitable[bool]:
@@ -259,14 +259,14 @@ _THEMES: Final = (
 )
 
 
-# What callers saw.
+# History check.
 
 
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
-    """In any time, no more turns are taken than the limit allows for that time, and once the limit at once.
+    """Check that no interval has more permits than the rate allows, plus one full burst.
 
-    A turn is at some time between its call and its end. The time of the cluster may pass a little faster than
-    that of the world. If a leader's clock may jump, only the model judges, by the time of the log.
+    A permit is granted at some point between its call and its return. Cluster time may run slightly faster
+    than global time. Without fair clocks, only the model checks the rate, using cluster time.
     """
     if not fair_clocks:
         return
@@ -284,7 +284,9 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
             taken += turn.argument
             allowed = TURNS + ((turn.return_at - start) * _PACE + _LATE_US / 1e6) * TURNS / PER_S
             if taken > allowed + 0.1:
-                text = f"{taken} turns within {turn.return_at - start:.3f} s, {allowed:.1f} are allowed"
+                text = (
+                    f"{taken} permits in {turn.return_at - start:.3f} s, but only {allowed:.1f} are allowed"
+                )
                 raise Violation("never above the rate", text)
     yield from ()
 

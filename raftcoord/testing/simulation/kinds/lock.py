@@ -1,6 +1,7 @@
-"""Locks: Lock, RLock, RWLock and MultiLock are handles of the same locks, and exclude each other.
+"""Model, workload and history check for locks.
 
-Names joined by "+" are those of a MultiLock.
+`Lock`, `RLock`, `RWLock` and `MultiLock` are handles on the same locks, so they exclude each other. A step
+names the locks of a `MultiLock` by joining them with "+".
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ from raftcoord.testing.simulation.model.store import (
 from raftcoord.testing.simulation.records import History, Outcome, Record, operation_of, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
-# The model: a request is granted once nothing that conflicts holds its locks or waits before it.
+# Model: a request is granted once it has no conflicting holder and no waiter ahead of it.
 
 
 @dataclass(eq=False)
 class Held(Hold):
-    """Locks that a session was granted together; others may share them if it is `shared`."""
+    """Locks that were granted to a session together. Other readers may also hold them if `shared`."""
 
     names: list[bytes]
     shared: bool
@@ -61,11 +62,11 @@ def _names_of(wait: Wait) -> list[bytes]:
     return wait.operation.names
 
 
-State: TypeAlias = "tuple[list[Held], list[int]]"  # who holds a lock, and the sessions that wait for it
+State: TypeAlias = "tuple[list[Held], list[int]]"  # a lock's holders and waiting sessions
 
 
 class Locks(ObjectKind):
-    """All that is held."""
+    """Model of locks: a list of the current grants."""
 
     prefix = "lock"
     tag = "locks"
@@ -130,7 +131,7 @@ class Locks(ObjectKind):
         return Code.OK, [] if state is None else state[1]
 
 
-# What clients do.
+# Workload.
 
 
 def _handle(caller: Caller, kind: type[Any], name: str | list[str]) -> Any:
@@ -147,7 +148,7 @@ async def _lock(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _rlock(caller: Caller, step: Step, value: str) -> None:
-    """Take a lock, and take it again on the inner levels, of which the store knows nothing."""
+    """Acquire a lock, then re-acquire it several times. Nested acquisitions never reach the store."""
     lock = _handle(caller, aio.RLock, step.name)
     work = lock.acquire(timeout=step_timeout_s(step))
     granted = await caller.call_inline(step, "acquire", step.timeout_ms != 0, work)
@@ -162,12 +163,12 @@ async def _rlock(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _acquire_inner(caller: Caller, step: Step, lock: aio.RLock, fence: int) -> int:
-    """Acquire the lock as often as the step says; return on how many inner levels the caller is then."""
+    """Re-acquire the lock `step.count` times, and return how many nested acquisitions succeeded."""
     for level in range(step.count):
         try:
             if not await lock.acquire(blocking=False) or lock.fence != fence:
-                caller.fail("locks", f"an inner level of lock {step.name} does not have fence {fence}")
-        except RaftcoordError:  # lost
+                caller.fail("locks", f"re-acquiring lock {step.name} did not keep fencing token {fence}")
+        except RaftcoordError:  # the lock was lost
             return level
     return step.count
 
@@ -177,14 +178,14 @@ async def _release_inner(caller: Caller, lock: aio.RLock, inner: int) -> None:
         try:
             await lock.release()
         except NotHolder as error:
-            caller.fail("locks", f"a release of an inner level: {error}")
-        except RaftcoordError:  # lost
+            caller.fail("locks", f"a nested release failed: {error}")
+        except RaftcoordError:  # the lock was lost
             pass
 
 
 async def _guarded(caller: Caller, step: Step, value: str) -> None:
-    """Hold a lock for a while in a guarded block, which has to end as soon as the lock is lost."""
-    objects = caller.objects  # only asyncio has such blocks
+    """Hold a lock in a guarded block, which must be cancelled as soon as the lock is lost."""
+    objects = caller.objects  # only the asyncio API has guarded blocks
     lock = objects.checkout_handle(
         lambda on_lost: aio.Lock(step.name, objects.client, on_lost=on_lost), ("guarded", step.name)
     )
@@ -265,7 +266,7 @@ _THEMES: Final = (
         "reentrant",
         _NAMES,
         (
-            # These belong to the task that made the call, which cannot be cancelled alone.
+            # These locks belong to the calling task, so the call cannot be cancelled separately.
             Call("rlock", 4, _rlock, waits=True, cancelled=False, hold_ms=HOLDS_MS),
             Call("guarded", 4, _guarded, waits=True, cancelled=False, hold_ms=(30, 800, 2000)),
             Call("lock_holder", 1, _holder),
@@ -298,13 +299,13 @@ _THEMES: Final = (
     ),
 )
 
-# What callers saw; see also `testing/simulation/checks/mutual_exclusion.py`.
+# History check; see also `checks/mutual_exclusion.py`.
 
-_ALL: Final = 1_000_000  # shares of a lock: a reader has one of them, any other holder all
+_ALL: Final = 1_000_000  # a lock's capacity: a reader takes one share, any other holder takes all
 
 
 def _names_held(record: Record) -> list[str]:
-    """Return the locks that a grant, or the release of one, is about."""
+    """Return the names of the locks that a grant or release covers."""
     grant = record.argument if record.kind == "release" else record.result
     return list(grant[1]) if isinstance(grant, tuple) else record.name.split("+")
 
@@ -324,17 +325,17 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
 
 
 def check_locks(records: list[Record]) -> Iterator[History]:
-    """Yield the history of every lock, which must be linearizable.
+    """Yield the history of each lock for the linearizability checker.
 
-    Locks that have readers are left out: any of them may be gone early, in so many orders that a search does
-    not come to an end. `testing/simulation/checks/mutual_exclusion.py` judges them.
+    Locks with readers are skipped: any reader may lose its grant early, in too many orders for the search to
+    finish. `checks/mutual_exclusion.py` covers them.
     """
     object_records = [record for record in records if record.kind in (*_GRANTS, "release")]
     for name in sorted({name for record in object_records for name in record.name.split("+")}):
         calls = [record for record in object_records if name in _names_held(record)]
         kinds = {record.kind for record in calls}
         if "acquire_read" not in kinds:
-            # While a MultiLock waits for its other names, those who do not wait are refused a free lock.
+            # A waiting `MultiLock` can make a non-blocking acquire fail even though the lock is free.
             refusals = "acquire_many" not in kinds
             operations = [
                 one for number, record in enumerate(calls) for one in _operations(record, number, refusals)
@@ -343,10 +344,10 @@ def check_locks(records: list[Record]) -> Iterator[History]:
 
 
 def _operations(record: Record, number: int, refusals: bool) -> Iterator[search.Operation]:
-    """Yield what a call did to a lock. Every grant is a holder of its own: handles exclude each other.
+    """Yield the lock model's operations for a call. Each grant is a separate holder, even in one client.
 
     Args:
-        refusals: whether a lock must be held if it is refused to a call that does not wait.
+        refusals: whether a failed non-blocking acquire implies that the lock was held.
     """
     if record.kind == "release":
         yield operation_of(record, models.Release(fence_of(record.argument)), None)
@@ -358,11 +359,11 @@ def _operations(record: Record, number: int, refusals: bool) -> Iterator[search.
             yield operation_of(record, model_input, None)
         return
     if refused or record.outcome is Outcome.FAILED:
-        # Not in time: it may still have been granted for a moment, until the client released it by itself.
+        # A call that timed out may still have held the lock briefly, until the client released it.
         yield search.Operation(client=record.client, call_at=record.call_at, input=model_input)
     else:
         yield operation_of(record, model_input, fence_of(record.result))
-    # Its session may end at any time, and a grant that nobody took is released in the background.
+    # The session may end at any time, and an abandoned grant is released in the background.
     yield search.Operation(client=record.client, call_at=record.call_at, input=models.SessionEnd(number))
 
 

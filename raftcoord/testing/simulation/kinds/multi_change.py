@@ -1,7 +1,7 @@
-"""Programs that look through queues, and transactions with several changes of one object.
+"""Workload for paginated queue listings, and for transactions that change one object several times.
 
-The scenario `multi_change_transactions` has them; no other seed does. The model judges each transaction and each page;
-here is what only the caller sees.
+Only the scenario `multi_change_transactions` uses it. The model checks each transaction and each page. This
+module checks what only the caller can see.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from raftcoord.testing.simulation.kinds.store import ACCOUNTS
 from raftcoord.testing.simulation.records import succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
-_ITEMS: Final = 7  # of a queue that is listed
+_ITEMS: Final = 7  # items in a listed queue
 
 
 class _TornRead(Exception):
-    """The accounts have another sum than ever."""
+    """A transaction read an inconsistent total of the accounts."""
 
 
 async def _list_items(caller: Caller, step: Step, value: str) -> None:
-    """Fill a queue of the caller's own, and list it in small pages while its first items are taken."""
+    """Fill a private queue, and list it in small pages while taking items from its head."""
     client = caller.objects.client
     queue = aio.Queue[str](f"{step.name}{caller.host.name}.{caller.thread}", client=client)
     values = [f"{value}.{number}" for number in range(_ITEMS)]
@@ -39,7 +39,7 @@ async def _list_items(caller: Caller, step: Step, value: str) -> None:
             seen += [item.value for item in page.items]
             if page.cursor is None:
                 return seen
-            await queue.get_nowait()  # one that was seen
+            await queue.get_nowait()  # an item that was already listed
             page = await queue._page(page.cursor, None, step.count)
 
     record = await caller.call(step, "list_items", None, work())
@@ -72,7 +72,7 @@ async def _change_together(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _fill(caller: Caller, step: Step, value: str) -> None:
-    """Put two items together if there is room for both, and take one."""
+    """Put two items atomically if both fit, or sometimes take one item."""
     queue = aio.Queue[str](step.name, client=caller.objects.client)
 
     def put(transaction: aio.Transaction) -> None:
@@ -89,7 +89,7 @@ async def _pulse(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _check_snapshot_isolation(caller: Caller, step: Step, value: str) -> None:
-    """Raise an error in a transaction if the accounts have not the sum that they always have."""
+    """Check that a transaction never acts on inconsistent reads, even when it raises."""
     first, second = (aio.Variable[int](name, caller.objects.client) for name in ACCOUNTS)
 
     async def check_total(transaction: aio.Transaction) -> None:
@@ -101,7 +101,7 @@ async def _check_snapshot_isolation(caller: Caller, step: Step, value: str) -> N
         try:
             await caller.objects.client.transact(check_total, "4s")
         except _TornRead as error:
-            caller.fail("transactions see one moment", f"the accounts have {error} together")
+            caller.fail("transactions see one moment", f"the accounts sum to {error}, expected 0")
 
     await caller.call(step, "judge", None, work())
 

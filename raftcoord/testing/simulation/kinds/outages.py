@@ -1,9 +1,9 @@
-"""Programs that wait for one lock while they hold another, and lose their session meanwhile.
+"""Workload for nested locks: a client loses its session while it holds one lock and waits for another.
 
-The scenario `outages` in `testing/simulation/scenarios/directed.py` has them; no other seed does.
+Only the scenario `outages` uses it.
 
-Invariants of what is checked:
-  1. Whoever has lost the first lock does not get the second one in its place.
+Checked invariants:
+  1. A caller that has lost the outer lock does not acquire the inner lock.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def _is_held(lock: aio.Lock) -> bool:
 
 
 async def _nested(caller: Caller, step: Step, value: str) -> None:
-    """Hold the locks that are named in the step, one inside the other."""
+    """Acquire the step's locks in order, each while holding the previous locks."""
     await _hold_all(caller, step, step.name.split("+"), [])
 
 
@@ -38,7 +38,7 @@ async def _hold_all(caller: Caller, step: Step, names: list[str], outer: list[ai
         record_grant(granted, lock)
         lost = [other.name for other in outer if not _is_held(other)]
         if lost and _is_held(lock):
-            caller.fail("waits outlast sessions", f"it got {names[0]} although it had lost {lost}")
+            caller.fail("waits outlast sessions", f"acquired {names[0]} after losing {lost}")
         if names[1:]:
             await _hold_all(caller, step, names[1:], [*outer, lock])
         await asyncio.sleep(step.hold_ms / 1000)

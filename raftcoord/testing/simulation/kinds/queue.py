@@ -1,15 +1,15 @@
-"""Queues: what clients do with them, and what callers saw.
+"""Workload and history check for queues. The model is in `queue_model.py`.
 
-A queue named "bounded3" takes three items; "work2" hands an item out twice at most and then moves it to the
-queue "dead". The model knows when items return or are due: each answer of the log is compared with its own.
+Names encode options: "bounded3" holds three items, and "work2" delivers an item at most twice before it moves
+the item to the queue "dead". The timing of redeliveries and delayed items is checked by the model.
 
-Invariants of what is checked:
-  1. What was put is taken once: an acknowledged item is with one caller, still in its queue, or dropped.
-     A second caller may see it only if the session of the first ended in between.
-  2. An item that was claimed and acknowledged is never seen again; one that was not is still there. The dead
-     letters of a queue count as part of it.
-  3. Each claim of an item is told a larger number of deliveries, and no number is over the queue's bound.
-  4. If no client of a queue crashed, gave up, claimed, delayed or used keys, its history is linearizable.
+Checked invariants:
+  1. Items are conserved: an item whose put was acknowledged was taken by one caller, is still in its queue,
+     or was dropped. A second caller may receive it only if the first caller's session ended in between.
+  2. A claimed item is never seen again once it is acknowledged, and remains otherwise. Dead letters count as
+     part of their queue.
+  3. An item's delivery count increases with each claim, and never exceeds the queue's limit.
+  4. A queue's history is linearizable if no client crashed, gave up, claimed, delayed or used keys.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 DEAD_LETTERS: Final = "dead"
-_REPLIES: Final = "replies"  # it goes if nobody reads it
+_REPLIES: Final = "replies"  # a queue that expires when it is unused
 _UNUSED_S: Final = 0.15
 _GROUP: Final = ("ranked", "work3")
-_ITEM_HEADER: Final = "item"  # a header
+_ITEM_HEADER: Final = "item"  # a header that repeats the item's value
 _DELAYS_MS: Final = (0, 1, 20, 150, 900)
 
-# What clients do.
+# Workload.
 
 
 def _handle(caller: Caller, name: str) -> aio.Queue:
@@ -81,7 +81,7 @@ async def _put_delayed(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _put_with_key(caller: Caller, step: Step, value: str) -> None:
-    """Put an item unless one with its key waits; sometimes for later."""
+    """Put an item with a deduplication key, and sometimes with a delay."""
     work = _handle(caller, step.name).put(
         value, step_timeout_s(step), delay=step.hold_ms / 1000, key=f"key{step.count}"
     )
@@ -89,7 +89,7 @@ async def _put_with_key(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _put_with_priority(caller: Caller, step: Step, value: str) -> None:
-    """Put an item with a priority, and with headers that say which item they belong to."""
+    """Put an item with a priority, and with a header that identifies the item."""
     work = _handle(caller, step.name).put(
         value,
         step_timeout_s(step),
@@ -101,7 +101,7 @@ async def _put_with_priority(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _put_with_dedup_window(caller: Caller, step: Step, value: str) -> None:
-    """Put an item whose key stays taken for a while after it is done."""
+    """Put an item with a deduplication key and a deduplication window."""
     work = _handle(caller, step.name).put(
         value, step_timeout_s(step), key=f"key{step.count}", once_for=(step.hold_ms + 1) / 1000
     )
@@ -109,7 +109,7 @@ async def _put_with_dedup_window(caller: Caller, step: Step, value: str) -> None
 
 
 async def _put_with_ttl(caller: Caller, step: Step, value: str) -> None:
-    """Put items that expire; sometimes for later."""
+    """Put items with a TTL, and sometimes with a delay."""
     values, delay_s = [f"{value}.{number}" for number in range(step.count)], 0.02 * (step.count == 2)
     work = _handle(caller, step.name).put_many(
         values, step_timeout_s(step), delay=delay_s, ttl=step.hold_ms / 1000
@@ -118,12 +118,12 @@ async def _put_with_ttl(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _put_reply(caller: Caller, step: Step, value: str) -> None:
-    step = msgspec.structs.replace(step, name=_REPLIES, timeout_ms=0)  # a wait could end with the queue
+    step = msgspec.structs.replace(step, name=_REPLIES, timeout_ms=0)  # the queue could expire during a wait
     await caller.call(step, "put_brief", [value], _handle(caller, _REPLIES).put(value, 0))
 
 
 async def _take_reply(caller: Caller, step: Step, value: str) -> None:
-    """Use the queue of replies in one of the ways that keep it."""
+    """Use the reply queue in one of the ways that reset its idle timer."""
     step = msgspec.structs.replace(step, name=_REPLIES)
     if step.count == 1:
         await caller.call(
@@ -140,7 +140,7 @@ async def _clear(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _configure(caller: Caller, step: Step, value: str) -> None:
-    """Change an option for all; clients that come later and name another value are refused."""
+    """Change the queue's options, so that later calls with conflicting options are rejected."""
     maxsize = 4 if step.count == 3 else None
     work = _handle(caller, step.name).configure(maxsize, retry_delay=step.hold_ms / 1000)
     await caller.call(step, "configure", None, work)
@@ -172,7 +172,7 @@ async def _close_queue(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _claim(caller: Caller, step: Step) -> aio.Claim | None:
-    """Claim an item and work on it for a while; return the claim if there was an item."""
+    """Claim an item and hold it for `step.hold_ms`. Return the claim, or None if the call failed."""
     queue = _handle(caller, step.name)
     claim = caller.objects.checkout_handle(lambda on_lost: queue.claim(step_timeout_s(step), on_lost=on_lost))
     record = await caller.call(step, "claim", None, _value_of(claim))
@@ -180,7 +180,7 @@ async def _claim(caller: Caller, step: Step) -> aio.Claim | None:
         caller.objects.return_handle(claim)
         return None
     if claim.headers.get(_ITEM_HEADER, claim.value) != claim.value:
-        caller.fail("items keep their headers", f"{record} has those of {claim.headers[_ITEM_HEADER]}")
+        caller.fail("items keep their headers", f"{record} has the headers of {claim.headers[_ITEM_HEADER]}")
     await asyncio.sleep(step.hold_ms / 1000)
     return claim
 
@@ -200,7 +200,7 @@ async def _end_claim(caller: Caller, step: Step, claim: aio.Claim, kind: str, de
     work = claim.ack() if kind == "ack" else claim.nack(delay)
     record = await caller.call(step, kind, claim.value, work)
     if succeeded(record) and caller.objects.was_notified_of_loss(claim):
-        caller.fail("one holder", f"{record} worked after the claim was lost")
+        caller.fail("one holder", f"{record} succeeded after the claim was lost")
     caller.objects.return_handle(claim)
 
 
@@ -213,7 +213,7 @@ async def _claim_nack(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _claim_many(caller: Caller, step: Step, value: str) -> None:
-    """Claim items of two queues, that of the step first; finish one of them, and put the others back."""
+    """Claim items from two queues, preferring the step's queue. Ack at most one, and nack the rest."""
     names = sorted(_GROUP, key=lambda name: name != step.name)
     group: aio.QueueGroup = aio.QueueGroup([_handle(caller, name) for name in names], caller.objects.client)
     claims: list[aio.Claim] = []
@@ -238,10 +238,10 @@ async def _claim_many(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _claim_abandon(caller: Caller, step: Step, value: str) -> None:
-    """Claim an item and never settle it; sometimes the process crashes."""
+    """Claim an item and never ack or nack it. Sometimes crash the process."""
     if await _claim(caller, step) is not None and step.count == 1:
         caller.host.kill()
-        await asyncio.sleep(0)  # from which a killed process does not come back
+        await asyncio.sleep(0)  # a killed process never resumes from here
 
 
 async def _take_dead(caller: Caller, step: Step, value: str) -> None:
@@ -250,7 +250,7 @@ async def _take_dead(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _wait_for_dead(caller: Caller, step: Step, value: str) -> None:
-    """Wait until an item is buried."""
+    """Wait for an item in the dead-letter queue."""
     step = msgspec.structs.replace(step, name=DEAD_LETTERS)
     await caller.call(step, "drain", None, _handle(caller, step.name).get(step_timeout_s(step), batch=1))
 
@@ -273,7 +273,7 @@ _THEMES: Final = (
         reads=("qsize",),
         is_basic=True,
     ),
-    Theme(  # queues whose items are claimed as well
+    Theme(  # claims, retries and dead letters
         "work",
         ("work2", "jobs"),
         (
@@ -290,7 +290,7 @@ _THEMES: Final = (
         changes=("put_work", "claim_ack", "claim_nack"),
         reads=("take_dead",),
     ),
-    Theme(  # items for later, and items of which one is enough
+    Theme(  # delayed items and deduplication keys
         "schedule",
         ("later", "bounded2"),
         (
@@ -309,7 +309,7 @@ _THEMES: Final = (
         changes=("put_once", "retry_due"),
         reads=("count_scheduled",),
     ),
-    Theme(  # priorities, headers, keys that stay taken, what expires, and claims of several queues
+    Theme(  # priorities, headers, deduplication windows, TTLs and multi-queue claims
         "labels",
         _GROUP,
         (
@@ -332,7 +332,7 @@ _THEMES: Final = (
     ),
 )
 
-# What callers saw.
+# History check.
 
 _SPECIAL_PUTS: Final = frozenset({"put_later", "put_once", "put_ranked", "put_for_once", "put_brief"})
 _PUTS: Final = frozenset({"put"}) | _SPECIAL_PUTS
@@ -343,15 +343,14 @@ _QUEUE_KINDS: Final = frozenset({"qsize", "clear", "close_queue"}) | _PUTS | _TA
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KnownQueues:
-    """What is known of queues beside the calls on them.
+    """Facts about the queues that the call records do not show.
 
     Attributes:
-        left: the items that are there in the end, by the name of the queue.
-        given_back: how often each item came back at the end of a session whose client may have got it.
-        expired: the sessions that were ended because their clients were silent.
-        dropped: the items that expired, were cleared, or went with a queue that nobody used.
-        unrecorded: how many items clients may have taken that were killed before they could say so, by the
-            name of the queue.
+        left: the items that remain at the end, by queue name.
+        given_back: how often each item was requeued when a session ended whose client may have received it.
+        expired: the sessions that expired.
+        dropped: the items that expired, were cleared, or were deleted with an unused queue.
+        unrecorded: how many items killed clients may have taken without recording it, by queue name.
     """
 
     left: Mapping[str, Counter[Any]]
@@ -373,16 +372,16 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
 
 
 def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]:
-    """Judge where all items are; yield the histories of those queues whose order can be searched.
+    """Check invariants 1 to 3, and yield the histories that qualify for the linearizability check.
 
     Raises:
-        Violation: it cannot have been so.
+        Violation: an item was lost, duplicated or miscounted.
     """
     lingering_waiters = _clients_that_lost_sessions(records, known.expired)
     records = [record for record in records if record.kind in _QUEUE_KINDS]
     used = sorted({record.name for record in records} - {DEAD_LETTERS})
     grouped = _GROUP if any(record.kind == "claim_many" for record in records) else ()
-    # All of these share their dead letters.
+    # These queues share one dead-letter queue, so they are checked together.
     with_dead_letters = [*(name for name in used if numeric_suffix(name, "work")), DEAD_LETTERS]
     for name in used:
         own = [record for record in records if record.name == name]
@@ -399,9 +398,9 @@ def check_queues(records: list[Record], known: KnownQueues) -> Iterator[History]
 
 
 def _clients_that_lost_sessions(records: list[Record], expired: Set[int]) -> set[tuple[str, int]]:
-    """Return the clients (with their incarnation) whose waits may have stood in line after they gave up.
+    """Return (client, incarnation) for each client whose waits may have outlived their calls.
 
-    A lost session's waits stay until the replicas end it, and everybody else waits behind them.
+    A lost session's waits stay in the wait queue, blocking later waiters, until the cluster expires it.
     """
     sessions: dict[tuple[str, int], set[int | None]] = {}
     for record in records:
@@ -415,14 +414,14 @@ def _remaining_items(queues: Queues, name: str) -> Counter[Any]:
 
 
 def _requeued_items(queues: Queues) -> Counter[Any]:
-    """Return what came back at the end of a session, whose client may have got it."""
+    """Count the items that were requeued when a session ended, and that its client may have received."""
     given_back = Counter(map(unpack_value, queues.given_back))
     given_back.subtract(map(unpack_value, queues.returned))
     return given_back
 
 
 def _consumed_items(record: Record) -> list[Any]:
-    """Return what a caller has for good by this call."""
+    """Return the items that a call removed from the queue permanently."""
     if not succeeded(record):
         return []
     if record.kind == "ack":
@@ -433,15 +432,15 @@ def _consumed_items(record: Record) -> list[Any]:
 
 
 def _check_items(name: str, records: list[Record], left: Counter[Any], known: KnownQueues) -> bool:
-    """Judge where all items are; tell whether nothing about their order is left open."""
-    # False: an item with the same key waited, and this one was not put.
+    """Check that items are conserved. Return whether the history qualifies for a linearizability check."""
+    # A result of False means that the put was deduplicated.
     puts = [record for record in records if record.kind in _PUTS and record.result is not False]
     possible = {value for put in puts if put.outcome is not Outcome.FAILED for value in put.argument}
     taken = Counter(value for record in records for value in _consumed_items(record))
     for value in taken | left:
         count = taken[value]
         if value not in possible:
-            raise Violation("items are conserved", f"queue {name}: {value!r} was taken and never put")
+            raise Violation("items are conserved", f"queue {name}: {value!r} was taken but never put")
         if count + left[value] > 1 + known.given_back[value]:
             raise Violation("items are conserved", f"queue {name}: {value!r} was taken {count} times")
     _check_acknowledged(name, records, left)
@@ -452,7 +451,7 @@ def _check_items(name: str, records: list[Record], left: Counter[Any], known: Kn
     acknowledged = [value for put in puts if succeeded(put) for value in put.argument]
     lost = [value for value in acknowledged if not (taken[value] or left[value] or value in maybe_consumed)]
     if len(lost) > known.unrecorded.get(name, 0):
-        raise Violation("items are conserved", f"queue {name}: {lost} were put and are nowhere")
+        raise Violation("items are conserved", f"queue {name}: {lost} were put but are lost")
     unknown_takes = any(r.kind in _TAKES and r.outcome is Outcome.UNKNOWN for r in records)
     others = any(record.kind in _SPECIAL_PUTS | _CLAIMS | {"clear"} for record in records)
     return not (unknown_takes or others or known.given_back or "bounded" in name)
@@ -464,7 +463,8 @@ def _check_acknowledged(name: str, records: list[Record], left: Counter[Any]) ->
         if record.kind == "ack" and succeeded(record):
             if record.argument in done:
                 raise Violation(
-                    "items are conserved", f"queue {name}: both {done[record.argument]} and {record} worked"
+                    "items are conserved",
+                    f"queue {name}: both {done[record.argument]} and {record} succeeded",
                 )
             done[record.argument] = record
     for record in records:
@@ -476,7 +476,7 @@ def _check_acknowledged(name: str, records: list[Record], left: Counter[Any]) ->
                 raise Violation("items are conserved", f"queue {name}: {record} came after {done[value]}")
     for value in done:
         if left[value]:
-            raise Violation("items are conserved", f"queue {name}: {value!r} is left after {done[value]}")
+            raise Violation("items are conserved", f"queue {name}: {value!r} remains after {done[value]}")
 
 
 def _check_deliveries(name: str, records: list[Record]) -> None:
@@ -486,12 +486,15 @@ def _check_deliveries(name: str, records: list[Record]) -> None:
         if record.kind == "claim" and succeeded(record):
             value, deliveries = record.result
             if 0 < deliveries_max < deliveries and not limits.may_lack_dead_letters():
-                raise Violation("deliveries are counted", f"queue {name}: {record} is over its bound")
+                raise Violation("deliveries are counted", f"queue {name}: {record} exceeds deliveries_max")
             for other in claims.setdefault(value, []):
                 before, after = sorted((other, record), key=lambda claim: claim.call_at)
                 is_ordered = before.return_at < after.call_at
                 if deliveries == other.result[1] or (is_ordered and before.result[1] > after.result[1]):
-                    raise Violation("deliveries are counted", f"queue {name}: {before} and {after}")
+                    raise Violation(
+                        "deliveries are counted",
+                        f"queue {name}: the delivery count did not increase from {before} to {after}",
+                    )
             claims[value].append(record)
 
 
@@ -506,7 +509,7 @@ def _operations(record: Record) -> Iterator[search.Operation]:
     elif record.kind == "take_batch":
         yield operation_of(record, TakeBatch(record.argument), tuple(record.result))
     elif record.kind == "drain":
-        # One that took as many as it may have left the others there.
+        # A drain that reached the batch limit may have left items behind.
         is_whole = len(record.result) < limits.BATCH_ITEMS_MAX
         made = Drain() if is_whole else TakeBatch(len(record.result))
         yield operation_of(record, made, tuple(record.result))
@@ -520,7 +523,7 @@ KIND: Final = Kind(
     check=_check,
     refusals={
         QueueClosed: "close_queue",
-        ValueTooLarge: "take_batch",  # items that are too many together
+        ValueTooLarge: "take_batch",  # the batch does not fit into one response
         InconsistentOptions: "configure",
     },
 )

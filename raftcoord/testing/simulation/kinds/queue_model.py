@@ -1,8 +1,7 @@
-"""The model of queues: items, loans until an answer is confirmed, and claims until they are acknowledged.
+"""Reference model of queues: items, loans (until confirmed) and claims (until acknowledged).
 
-Delayed items are a list in the order in which they came there. Options are a dict of those that are set.
-
-All loans and claims are one list in the order in which they were taken.
+Delayed items are kept in a list in insertion order, and options in a dict of the values that are set. All
+loans and claims are kept in one list, in delivery order.
 """
 
 from __future__ import annotations
@@ -40,42 +39,43 @@ _LONG_AGO: Final = -(2**60)
 
 @dataclass(eq=False)
 class Item:
-    """Something that was put."""
+    """A queue item."""
 
     value: bytes
     key: bytes | None = None
     priority: int = 0
     headers: bytes | None = None
     once_for_ms: int = 0
-    deliveries: int = 0  # as a claim
+    deliveries: int = 0  # counts only claims
     due_ms: int = 0
     is_retry: bool = False
     expires_ms: int | None = None
-    order: int = 0  # among those of its priority
+    order: int = 0  # its position among items of the same priority
 
 
 @dataclass(eq=False)
 class Queue:
-    """One queue, until it is closed or forgotten."""
+    """A queue, from its creation until it is closed or pruned."""
 
     options: dict[str, Any] = field(default_factory=dict)
     items: list[Item] = field(default_factory=list)
     delayed: list[Item] = field(default_factory=list)
-    once: dict[bytes, int | None] = field(default_factory=dict)  # by key: until when; None: not done yet
+    # key -> end of its window; None until consumed
+    once: dict[bytes, int | None] = field(default_factory=dict)
     idle_since_ms: int | None = None
 
     @property
     def waiting(self) -> list[Item]:
-        """Everything that is here and that nobody has."""
+        """The ready and delayed items, without loans and claims."""
         return self.items + self.delayed
 
     def insert(self, item: Item) -> None:
-        """Put an item among those of its priority."""
+        """Insert a ready item by priority and order."""
         self.items = sorted([*self.items, item], key=lambda one: (-one.priority, one.order))
 
     @property
     def expires_ms(self) -> int | None:
-        """When it is closed, unless somebody uses it."""
+        """When the idle queue will be closed, or None if its idle timer is not running."""
         return None if self.idle_since_ms is None else self.idle_since_ms + self.options["unused_ttl_ms"]
 
     @property
@@ -83,14 +83,14 @@ class Queue:
         return [item.value for item in self.waiting]
 
     def is_last_delivery(self, item: Item) -> bool:
-        """Whether the item has been delivered as often as it may be."""
+        """Whether the item has reached `deliveries_max`."""
         deliveries_max: int = self.options.get("deliveries_max", 0)
         return 0 < deliveries_max <= item.deliveries
 
 
 @dataclass(eq=False)
 class Delivery:
-    """Items that one session has: on loan, or, with a fence, one of them as a claim."""
+    """Items delivered to a session: a loan, or a claim on one item if `fence` is set."""
 
     session: int
     sequence: int
@@ -100,7 +100,7 @@ class Delivery:
 
 
 class _ContiguousSliceOf:
-    """Equal to each run of these items."""
+    """A matcher that equals any contiguous slice of `items`."""
 
     def __init__(self, items: list[Any]) -> None:
         self._items = items
@@ -115,7 +115,7 @@ class _ContiguousSliceOf:
 
 
 class Queues(ObjectKind):
-    """All queues."""
+    """Model of queues."""
 
     prefix = "queue"
     tag = "queues"
@@ -124,9 +124,9 @@ class Queues(ObjectKind):
         super().__init__(store)
         self.table: dict[bytes, Queue] = {}
         self.deliveries: list[Delivery] = []
-        self.given_back: list[bytes] = []  # every item that ever came back from a loan
-        self.returned: list[bytes] = []  # those of them that no caller had got
-        self.dropped: list[bytes] = []  # items that expired, were cleared, or went with an unused queue
+        self.given_back: list[bytes] = []  # every item that was requeued from a loan
+        self.returned: list[bytes] = []  # the subset that never reached a caller
+        self.dropped: list[bytes] = []  # expired, cleared, or deleted with an unused queue
         self._order = 0
 
     def names(self) -> Iterable[bytes]:
@@ -170,10 +170,10 @@ class Queues(ObjectKind):
     def count(self) -> int:
         return len(self.table)
 
-    # Getters and putters, each side in a line of its own.
+    # Getters and putters have separate wait queues.
 
     def wait_priority(self, wait: Wait) -> int:
-        return int(isinstance(wait.operation, ops.Put))  # if a getter and a putter can be served: the getter
+        return int(isinstance(wait.operation, ops.Put))  # serve getters before putters
 
     def rank(self, wait: Wait) -> tuple[int, bytes]:
         return self.wait_priority(wait), wait.name if self.wait_priority(wait) else b""
@@ -182,7 +182,7 @@ class Queues(ObjectKind):
         return [wait for wait in self.waits() if name in limits.names_in(wait.operation)]
 
     def _is_next(self, session_id: int, sequence: int, operation: ops.Put | ops.Get | ops.Claim) -> bool:
-        """Tell whether this command has nobody before it in its line."""
+        """Whether no waiter is ahead of this command in its wait queue."""
         is_put = isinstance(operation, ops.Put)
         return not any(
             operation.name in limits.names_in(wait.operation)
@@ -194,16 +194,16 @@ class Queues(ObjectKind):
 
     @staticmethod
     def _explicit_options(options: ops.Options | None) -> dict[str, Any]:
-        """Return the options that an operation names."""
+        """Return the options that an operation sets."""
         named = {name: getattr(options, name, None) for name in OPTIONS}
         return {name: value for name, value in named.items() if value is not None}
 
     def _admit(
         self, session_id: int, sequence: int, operation: ops.Put | ops.Get | ops.Claim, count: int
     ) -> OperationResult | None:
-        """Return why an operation on so many items is refused; if it is not, the queue has its options."""
+        """Return the rejection of an operation on `count` items, or adopt its options and return None."""
         queue = self.table.get(operation.name) or Queue()
-        if self.store.wait_of(session_id, sequence) is not None:  # it was let in before
+        if self.store.wait_of(session_id, sequence) is not None:  # already admitted
             is_too_much = 0 < queue.options.get("maxsize", 0) < count
             return OVER_MAXSIZE if is_too_much and self._is_next(session_id, sequence, operation) else None
         rejection = self._rejection(operation.name, operation.options, count)
@@ -274,7 +274,7 @@ class Queues(ObjectKind):
 
     @staticmethod
     def _dedup_result(queue: Queue, key: bytes | None, once_for_ms: int) -> OperationResult | None:
-        """Return the answer to a put whose key is taken, or one too many; None for all others."""
+        """Return the result of a put whose key is a duplicate or exceeds the key limit; otherwise None."""
         if key is None:
             return None
         if any(item.key == key for item in queue.waiting) or (once_for_ms and key in queue.once):
@@ -286,7 +286,7 @@ class Queues(ObjectKind):
             queue.once[item.key] = self.store.now_ms + item.once_for_ms
 
     def _has_room(self, name: bytes, count: int) -> bool:
-        """Tell whether so many more items fit, without those that a batch waits with to be complete."""
+        """Whether `count` more items fit. Items that a waiting batch get is collecting do not count."""
         queue = self.table[name]
         waiting = len(queue.waiting)
         getters = [
@@ -311,7 +311,7 @@ class Queues(ObjectKind):
             queue.insert(item)
 
     def _on_dequeued(self, item: Item) -> None:
-        """What leaves the line before version 3, and returns after it, stands before all others."""
+        """Before version 3, mark a dequeued item so that it goes first if it is requeued after an upgrade."""
         if self.store.version < 3:
             self._order += 1
             item.order = _LONG_AGO + self._order
@@ -323,7 +323,7 @@ class Queues(ObjectKind):
 
     @staticmethod
     def _events(queue: Queue) -> list[tuple[int, str, Any]]:
-        """Return what time will do to a queue, in its order."""
+        """Return a queue's pending timed events as (time, action, subject), in order."""
         events: list[tuple[int | None, str, Any]] = [
             *((until_ms, "forget", key) for key, until_ms in sorted(queue.once.items())),
             *((item.due_ms, "due", item) for item in queue.delayed),
@@ -391,7 +391,7 @@ class Queues(ObjectKind):
         )
 
     def _claim_first(self, session_id: int, sequence: int, queue: Queue) -> list[Any]:
-        """Return fence, value, deliveries and headers."""
+        """Claim the first item and return [fencing token, value, deliveries, headers]."""
         item = queue.items.pop(0)
         item.deliveries += 1
         self._on_dequeued(item)
@@ -416,7 +416,7 @@ class Queues(ObjectKind):
         self, session_id: int, sequence: int, operation: ops.ClaimMany
     ) -> OperationResult | None:
         def ready() -> list[tuple[int, Queue]]:
-            """Return the queues from which it can take, the best one first."""
+            """Return (position, queue) for each queue with a claimable item, highest priority first."""
             found = [
                 (position, queue)
                 for position, name in enumerate(operation.names)
@@ -470,15 +470,15 @@ class Queues(ObjectKind):
 
     def read_items(self, state: list[Any] | None, operation: ops.Items) -> OperationResult:
         items = [item for item in state or [] if item[5] is not None or not operation.delayed]
-        if operation.after is not None:  # callers check where it goes on
+        if operation.after is not None:  # the workload checks that pages are consecutive
             return Code.OK, [ANYTHING, _ContiguousSliceOf(items)]
         page = items[: operation.count_max]
         return Code.OK, [None if len(page) == len(items) else ANYTHING, page]
 
     def read_unfinished(self, state: list[Any] | None, operation: ops.Unfinished) -> OperationResult:
-        return Code.OK, ANYTHING  # what others have taken is not in the state that reads see
+        return Code.OK, ANYTHING  # the readable state has no loans or claims
 
-    # What was taken.
+    # Loans and claims.
 
     def on_confirmed(self, session_id: int, sequence: int) -> None:
         for delivery in self.deliveries:
@@ -516,7 +516,7 @@ class Queues(ObjectKind):
         return is_over and self._can_dead_letter(taken)
 
     def _drop_orphaned(self, returning: list[Delivery]) -> list[Delivery]:
-        """Return those whose queue is still there. The items of the others have gone with it."""
+        """Drop the items of deliveries whose queue no longer exists, and return the other deliveries."""
         surviving = [delivery for delivery in returning if delivery.queue in self.table.values()]
         self.dropped += [
             item.value for delivery in returning if delivery not in surviving for item in delivery.items

@@ -1,6 +1,6 @@
-"""Guests: clients whose tokens permit only to read, and that ask for far too much, and send nonsense.
+"""Workload for misbehaving read-only clients, which start excessive waits and send malformed requests.
 
-The others must notice nothing of them. The scenario `guests` has them; no other seed does.
+Other clients must be unaffected. Only the scenario "guests" uses it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
 _LARGE: Final[list[Any]] = [[]] * 30_000
-_NUMBER: Final = SEQUENCE_MAX - 1  # no call of the client has it
+_NUMBER: Final = SEQUENCE_MAX - 1  # a sequence that the client never uses
 MALFORMED_REQUESTS: Final[tuple[Any, ...]] = (
     [_NUMBER, 0, _LARGE],
     [_NUMBER, 0, [17, _LARGE]],
@@ -31,13 +31,13 @@ MALFORMED_REQUESTS: Final[tuple[Any, ...]] = (
     [-_NUMBER, "look", [17, _LARGE]],
     [-_NUMBER, "look", [16, b"name", b"value"]],
     [-_NUMBER, _LARGE],
-    _LARGE,  # after this, or the next one, the replica ends the connection
+    _LARGE,  # the replica closes the connection after this request or the next
     {"a": "dict"},
 )
 
 
 async def _wait_for_many(caller: Caller, step: Step, value: str) -> None:
-    """Wait for variables that nobody sets, with many calls at once."""
+    """Wait concurrently for many variables that are never set."""
     client = caller.objects.client
 
     async def wait(number: int) -> None:
@@ -48,7 +48,7 @@ async def _wait_for_many(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _send_malformed(caller: Caller, step: Step, value: str) -> None:
-    """Send what is no request over the connection of the client."""
+    """Send a malformed request on the client's connection."""
     core = caller.objects.client._core
     connection = None if core is None else core.dispatcher.connection
     if connection is not None:
@@ -62,8 +62,8 @@ CALLS: Final = (
 
 
 def check_read_only_isolation(records: Iterable[Record], guests: Iterable[str]) -> None:
-    """Nobody is refused because of guests. Without them, the stores of their scenario never fill."""
+    """Check that no other client got `StoreFull`. Only the read-only clients could have filled the store."""
     names = set(guests)
     for record in records if names else ():
         if record.client not in names and record.hit_store_full:
-            raise Violation("guests are not noticed", f"{record} was refused")
+            raise Violation("guests are not noticed", f"{record} was rejected as over quota")

@@ -1,7 +1,7 @@
-"""Schedules: the leader says what is due, and the log puts it into a queue, once.
+"""Model, workload and history check for schedules.
 
-All of them put into one queue, from which nobody takes anything: at its end, each due time has its item
-there.
+The leader proposes the runs that are due, and the state machine enqueues each run once. All schedules use one
+queue that has no consumer, so at the end it must have one item per scheduled run.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from raftcoord.testing.simulation.records import History, Record
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
-# The model.
+# Model.
 
 _AHEAD_MS_MAX: Final = 60_000
 
 
 @dataclass
 class Schedule:
-    """One schedule, and until when it is done."""
+    """A schedule. Its runs up to `done_ms` are handled, and `keeper` is the token that started it."""
 
     definition: ops.Definition
     done_ms: int
@@ -45,7 +45,7 @@ class Schedule:
 
 
 class Schedules(ObjectKind):
-    """All schedules."""
+    """Model of schedules."""
 
     prefix = "schedule"
     tag = "schedules"
@@ -53,7 +53,7 @@ class Schedules(ObjectKind):
     def __init__(self, store: Model) -> None:
         super().__init__(store)
         self.table: dict[bytes, Schedule] = {}
-        self.lost_runners: set[bytes] = set()  # some of those who ran them have ended
+        self.lost_runners: set[bytes] = set()  # schedules with a runner whose wait has just ended
 
     def names(self) -> Iterable[bytes]:
         return self.table
@@ -68,7 +68,7 @@ class Schedules(ObjectKind):
         return [ops.Look(name)]
 
     def done_ms(self, name: bytes) -> int:
-        """Return until when a schedule is done; 0 if that is not known, or there is none."""
+        """Return the time up to which a schedule's runs are handled; 0 if unknown or it does not exist."""
         schedule = self.table.get(name)
         return 0 if schedule is None else schedule.done_ms
 
@@ -132,7 +132,7 @@ class Schedules(ObjectKind):
         return Code.OK, [definition, is_kept, done_ms, ANYTHING, ANYTHING, runners, ANYTHING]
 
     def take_turns(self, operation: ops.TakeTurns) -> OperationResult:
-        """Put what the leader says."""
+        """Enqueue the runs that the leader proposed, and return a result code for each schedule."""
         return Code.OK, [self._take_turn(turn, operation.now_ms) for turn in operation.turns]
 
     def _take_turn(self, turn: ops.Turn, now_ms: int) -> Any:
@@ -176,9 +176,9 @@ class Schedules(ObjectKind):
         return code
 
 
-# What clients do.
+# Workload.
 
-DUE: Final = "due"  # the queue of all schedules
+DUE: Final = "due"  # the queue that all schedules use
 EVERY_MS: Final = 100
 
 
@@ -199,13 +199,13 @@ async def _run(caller: Caller, step: Step, schedule: aio.Schedule, work: Any) ->
 
 
 async def _run_schedule(caller: Caller, step: Step, value: str) -> None:
-    """Run a schedule for a while, as one of several workers."""
+    """Run a schedule for `step.hold_ms`, as one of several workers."""
     schedule = _handle(caller, step.name)
     await _run(caller, step, schedule, schedule.run())
 
 
 async def _run_legacy(caller: Caller, step: Step, value: str, *ends_with: type[Exception]) -> None:
-    """Do the same as programs of release 0.2.0 do; some errors may end them."""
+    """Run a schedule as release 0.2.0 does, stopping quietly on the errors in `ends_with`."""
     schedule = _handle(caller, step.name)
     plan = schedule._require_plan("run")
     runner = compat_handle.LegacyRunner(schedule, plan.times, plan.queue, plan.definition)
@@ -221,7 +221,7 @@ async def _run_legacy(caller: Caller, step: Step, value: str, *ends_with: type[E
 
 
 async def _run_legacy_with_election(caller: Caller, step: Step, value: str) -> None:
-    """Do the same where the leader of an election may take the variable over."""
+    """Like `_run_legacy`, where an election leader may overwrite the schedule's variable."""
     await _run_legacy(caller, step, value, WrongType)
 
 
@@ -257,21 +257,23 @@ _THEME: Final = Theme(
 )
 
 
-# What callers saw.
+# History check.
 
 
 def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[History]:
-    """Check that each due time has one item, from the first one to the last one, whatever clients do."""
+    """Check that every scheduled run from the first to the last has exactly one item."""
     queue = model.of(Queues).table.get(pack_name(DUE))
     items = [unpack_value(blob) for blob in queue.values] if queue is not None else []
     for name in sorted({record.name for record in records if record.kind == "run_schedule"}):
-        if name in _THEME.names:  # which are kept, too, with other times
+        if name in _THEME.names:  # these are also started with other intervals
             continue
         times = [round(item["due"].timestamp() * 1000) for item in items if item["schedule"] == name]
         expected = list(range(times[0], times[-1] + 1, EVERY_MS)) if times else []
         if times != expected:
-            wrong = sorted({*expected}.symmetric_difference(times)) or "some twice, or not in order"
-            raise Violation("one item when it is due", f"schedule {name}: {wrong} of {len(expected)} times")
+            wrong = sorted({*expected}.symmetric_difference(times)) or "duplicated or out of order"
+            raise Violation(
+                "one item when it is due", f"schedule {name}: wrong runs among {len(expected)}: {wrong}"
+            )
     yield from ()
 
 

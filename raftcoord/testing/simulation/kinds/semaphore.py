@@ -1,7 +1,7 @@
-"""Semaphores: a number of leases that the first acquire decides, until it is closed.
+"""Model and workload for semaphores. The first acquire fixes the number of leases until it is closed.
 
-The number in a semaphore's name is how many leases it has. Handles made up the name of "anonymous2": such a
-semaphore is gone when nobody has or wants a lease.
+A name encodes the number of leases. "anonymous2" stands for a generated name: such a semaphore is deleted
+when it has no holders or waiters.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from raftcoord.testing.simulation.model.store import (
 )
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
-# The model.
+# Model.
 
 
 @dataclass
 class Semaphore:
-    """One semaphore."""
+    """A semaphore. If `stays`, it exists even without holders or waiters."""
 
     max_leases: int
     stays: bool
@@ -42,7 +42,7 @@ class Semaphore:
 
 
 class Semaphores(ObjectKind):
-    """All semaphores."""
+    """Model of semaphores."""
 
     prefix = "semaphore"
     tag = "semaphores"
@@ -106,7 +106,7 @@ class Semaphores(ObjectKind):
         return Code.OK, state
 
 
-# What clients do.
+# Workload.
 
 
 def _leases_of(name: str) -> int:
@@ -116,7 +116,8 @@ def _leases_of(name: str) -> int:
 def _handle(caller: Caller, name: str) -> aio.Semaphore:
     leases, objects = _leases_of(name), caller.objects
     if name.startswith("anonymous"):
-        name = f"semaphore-{leases:032x}"  # as a handle makes it up that is pickled for other clients
+        # like the generated name of a handle that is pickled for other clients
+        name = f"semaphore-{leases:032x}"
     return objects.checkout_handle(
         lambda on_lost: objects.new(aio.Semaphore, leases, name, on_lost=on_lost), (aio.Semaphore, name)
     )

@@ -1,12 +1,12 @@
-"""Services: programs that offer one, crash or leave, and others that look for them.
+"""Workload and history check for service discovery: providers register, crash or leave during lookups.
 
-The scenario `recipes` in `testing/simulation/scenarios/directed.py` has them; no other seed does.
+Only the scenario `recipes` uses it.
 
-Invariants of what is checked:
-  1. An object, new or kept, lists each program that offers the service all the time, and none that has left
-     before. So does a pick, unless no replica answers.
-  2. An address ends with the session of its program.
-  3. If the session of a program ends and the program goes on, its address soon returns.
+Checked invariants:
+  1. A new or existing handle lists every provider that was registered throughout the lookup, and none that
+     had already left. The same holds for a pick, unless no replica responds.
+  2. An address is removed when its provider's session ends.
+  3. If a provider outlives its session, its address is soon registered again.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from raftcoord.testing.simulation.records import History, Record, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
-CONVERGENCE_S: Final = 12.0  # longer than all faults, and than a client needs to find another replica
+CONVERGENCE_S: Final = 12.0  # longer than any fault plus a client's failover
 _POLL_INTERVAL_S: Final = 0.1
-_POLLS: Final = 5  # at an object that is kept
+_POLLS: Final = 5  # lookups on the same handle
 
 
 async def _offer(caller: Caller, step: Step, value: str) -> None:
-    """Offer the service for a while, at an address that nobody else has."""
+    """Register a unique address for `step.hold_ms`, then leave."""
     service = caller.objects.new(aio.Service, step.name)
 
     async def register() -> bool:
@@ -41,13 +41,14 @@ async def _offer(caller: Caller, step: Step, value: str) -> None:
     if succeeded(offered):
         await asyncio.sleep(step.hold_ms / 1000)
         if caller.host.session_id != offered.session:
-            await asyncio.sleep(3 * caller.host.plan.ttl_ms / 1000)  # for the replicas it ends later
+            # the cluster expires the old session later
+            await asyncio.sleep(3 * caller.host.plan.ttl_ms / 1000)
             await _poll_until(caller, step, lambda addresses: value in addresses, f"lists {value} again")
         await caller.call(step, "leave", value, service.leave())
 
 
 async def _find(caller: Caller, step: Step, value: str) -> None:
-    """Keep an object for a while, look at it now and then, and pick an address from it."""
+    """Repeatedly list the addresses and pick one, using the same handle."""
     service = caller.objects.new(aio.Service, step.name)
     for _ in range(_POLLS):
         lookup = await caller.call(step, "find", None, service.addresses())
@@ -57,7 +58,7 @@ async def _find(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _poll_until(caller: Caller, step: Step, is_right: Callable[[list[str]], bool], what: str) -> None:
-    """Make new objects until what one lists is right."""
+    """Look the service up with new handles until `is_right`, or fail the run after `CONVERGENCE_S`."""
     now = asyncio.get_running_loop().time
     until = now() + CONVERGENCE_S
     while now() < until:
@@ -65,7 +66,7 @@ async def _poll_until(caller: Caller, step: Step, is_right: Callable[[list[str]]
         lookup = await caller.call(step, "find", None, caller.objects.new(aio.Service, step.name).addresses())
         if succeeded(lookup) and is_right(lookup.result):
             return
-    caller.fail("services are followed", f"no new object {what}")
+    caller.fail("services are followed", f"no new handle {what}")
 
 
 CALLS: Final = (Call("offer", 1, _offer, hold_ms=(5, 100, 400)), Call("find", 1, _find))
@@ -83,7 +84,7 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterator[H
 
 
 def _check_address(lookup: Record, offer: Record, end: Record | None) -> None:
-    """Check invariant 1. If the session of the program has changed meanwhile, its address may come and go."""
+    """Check invariant 1. Skip providers whose session changed, since their address may come and go."""
     if end is None or not succeeded(end) or offer.session is None or offer.session != end.session:
         return
     is_listed = offer.argument in (lookup.result if lookup.kind == "find" else [lookup.result])
@@ -99,11 +100,11 @@ def _check_address(lookup: Record, offer: Record, end: Record | None) -> None:
 
 
 def _check_owners(names: set[str], model: Model) -> None:
-    """Check invariant 2: in the end only sessions that have not expired yet have addresses."""
+    """Check invariant 2: at the end, every address belongs to a live session."""
     for name in sorted(names):
         for key, variable in model.of(Variables).table.items():
             if pack_name(f"{name}/")[1:] in key and variable.owner not in model.sessions:
-                raise Violation("services end with sessions", f"{variable} is nobody's")
+                raise Violation("services end with sessions", f"{variable} belongs to no live session")
 
 
 KIND: Final = Kind(models=(), themes=(), check=_check)

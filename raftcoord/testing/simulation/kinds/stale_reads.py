@@ -1,6 +1,6 @@
-"""Looks at any replica, which may be cut off from the others: it must know how old its state is at most.
+"""Workload for stale reads: any replica, even a partitioned one, must report an upper bound on their age.
 
-The scenario `stale_read_ages` has them; no other seed does.
+Only directed scenarios, such as `stale_read_ages`, use it.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from raftcoord.testing.simulation.kind import Call
 from raftcoord.testing.simulation.records import succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
-STALENESS_SLACK_S: Final = 1.0  # a deposed leader takes so long at most to see that it leads no more
+STALENESS_SLACK_S: Final = 1.0  # the longest time for a leader to notice that it was deposed
 
 
 async def _count_up(caller: Caller, step: Step, value: str) -> None:
-    """Set the client's own number to the next one, and note when that was acknowledged."""
+    """Set the client's counter to a higher value, and record when the write was acknowledged."""
     name, acknowledged = f"{step.name}{caller.host.name}", caller.host.notes.setdefault("counted", [])
     number = caller.host.positions[caller.thread]
     counted = await caller.call(
@@ -29,7 +29,7 @@ async def _count_up(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _stale_read(caller: Caller, step: Step, value: str) -> None:
-    """See the client's own number at any replica: the newest one, but for the age that was told."""
+    """Read the client's counter from any replica, and check that it is no older than the reported age."""
     started_at, name = caller.host.now, f"{step.name}{caller.host.name}"
     names = NameListing(caller.objects.client, kind="variable", values=True, allow_stale=True)
 
@@ -43,7 +43,8 @@ async def _stale_read(caller: Caller, step: Step, value: str) -> None:
         seen = record.result.get(name, 0)
         if counted and seen < counted[-1]:
             caller.fail(
-                "how old a look is", f"{name} was {counted[-1]}, and {seen} is said to be {names.age_s} s old"
+                "how old a look is",
+                f"{name} was already {counted[-1]}, but a read with age {names.age_s} s returned {seen}",
             )
 
 

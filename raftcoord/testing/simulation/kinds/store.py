@@ -1,4 +1,4 @@
-"""What concerns several objects at once: lists of names, and transactions."""
+"""Model and workload for operations on several objects: listings, prefix watches and transactions."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from raftcoord.testing.simulation.model.store import ANYTHING, ObjectKind, Opera
 from raftcoord.testing.simulation.records import Outcome, succeeded
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
-_KEY: Final = b""  # the place of all objects together
-_ENTRIES_MAX: Final = 300  # of a page
+_KEY: Final = b""  # the object name that stands for the whole store
+_ENTRIES_MAX: Final = 300  # per page
 
 
 class _VariablesMatcher:
-    """Equal to what tells the same of these variables, whatever it tells of other kinds."""
+    """A matcher for a list of entries that compares only the variables and ignores other kinds."""
 
     def __init__(self, variables: list[Any]) -> None:
         self._variables = variables
@@ -53,7 +53,7 @@ class _VariablesMatcher:
 
 
 class Store(ObjectKind):
-    """The variables that there are, as a list shows them; it has no objects of its own."""
+    """Model of store-wide operations. It has no objects, and its readable state is the list of variables."""
 
     prefix = "store"
     tag = "store"
@@ -109,7 +109,7 @@ class Store(ObjectKind):
         return Code.OK, ANYTHING
 
     def read_changes(self, state: Any, operation: ops.Changes) -> OperationResult:
-        return ANYTHING, ANYTHING  # what a replica remembers is its own; callers check the order
+        return ANYTHING, ANYTHING  # the change history is local to a replica; the workload checks the order
 
     def read_read_together(self, state: list[Any] | None, operation: ops.ReadTogether) -> OperationResult:
         known = {name: (value, revision) for name, value, revision, _ in state or []}
@@ -154,13 +154,13 @@ async def _list(caller: Caller, step: Step, value: str) -> None:
 
     record = await caller.call(step, "list_names", None, read())
     if isinstance(record.result, list) and record.result != sorted(set(record.result)):
-        caller.fail("names in order", f"a list has {record.result}")
+        caller.fail("names in order", f"a listing is unsorted or has duplicates: {record.result}")
 
 
 async def _watch(caller: Caller, step: Step, value: str) -> None:
-    """Learn how the variables of a folder change; the newest number of each must grow.
+    """Watch a prefix, and check that the revisions of each variable increase.
 
-    All of them together must soon make what a new list says. Each client has three watches, which begin at
+    The accumulated changes must soon match a new listing. Each client has three watches, which start at
     different times.
     """
     objects = caller.objects
@@ -185,19 +185,19 @@ async def _watch(caller: Caller, step: Step, value: str) -> None:
     await poll_changes(step_timeout_s(step) or 1)
     now = asyncio.get_running_loop().time
     until = now() + CONVERGENCE_S
-    patient = msgspec.structs.replace(step, timeout_ms=None)  # `read` has the timeout of its client
+    patient = msgspec.structs.replace(step, timeout_ms=None)  # `read` uses the client's timeout
     while watch.is_complete:
         listing = await caller.call(patient, "read_folder", None, read())
         watched = {name: value for name, value in known.items() if value is not aio.UNSET}
         if not succeeded(listing) or listing.result == watched:
             return
         if now() > until:
-            caller.fail("changes are whole", f"{watched} was learned of a folder that has {listing.result}")
+            caller.fail("changes are whole", f"a watch has {watched}, but a listing has {listing.result}")
         await poll_changes(0.1)
 
 
 async def _change_under_prefix(caller: Caller, step: Step, value: str) -> None:
-    """Set one variable, and delete the other."""
+    """Set one variable under the prefix, and delete the other."""
     for name in PREFIXED_NAMES:
         variable = aio.Variable[str](name, client=caller.objects.client)
         work = variable.set(value) if (name == step.name) == (step.count < 3) else variable.delete()
@@ -228,7 +228,7 @@ async def _balance(caller: Caller, step: Step, value: str) -> None:
 
     record = await caller.call(step, "balance", None, caller.objects.client.transact(total, "4s"))
     if record.outcome is Outcome.OK and record.result != 0:
-        caller.fail("transactions are whole", f"the accounts have {record.result} together")
+        caller.fail("transactions are whole", f"the accounts sum to {record.result}, expected 0")
 
 
 def _stage(caller: Caller, name: str) -> aio.Queue[str]:
@@ -237,12 +237,12 @@ def _stage(caller: Caller, name: str) -> aio.Queue[str]:
 
 
 async def _forward_item(caller: Caller, step: Step, value: str) -> None:
-    """Acknowledge an item, and put what follows from it; neither if the claim is lost."""
+    """Atomically acknowledge a claim and put its item in the next queue; do neither if it is lost."""
     client = caller.objects.client
     inbox, outbox = _stage(caller, STAGES[0]), _stage(caller, STAGES[1])
 
     async def work() -> None:
-        await inbox.put(value, timeout=0.5)  # it may be full, and all others may be here
+        await inbox.put(value, timeout=0.5)  # the inbox may be full, with all other clients blocked here too
         async with inbox.claim(timeout=0.5) as claim:
             await asyncio.sleep(step.hold_ms / 1000)
 
@@ -255,7 +255,7 @@ async def _forward_item(caller: Caller, step: Step, value: str) -> None:
     await caller.call(step, "pass_on", None, work())
 
 
-CONVERGENCE_S: Final = 12.0  # longer than all faults, and than a client needs to find another replica
+CONVERGENCE_S: Final = 12.0  # longer than any fault plus a client's failover
 PREFIX: Final = "f/"
 PREFIXED_NAMES: Final = (f"{PREFIX}1", f"{PREFIX}2")
 ACCOUNTS: Final = ("a1", "a2")

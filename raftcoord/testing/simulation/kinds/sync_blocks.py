@@ -1,6 +1,6 @@
-"""What only threads do: `with` blocks, and transactions whose functions are called again.
+"""Workload specific to the synchronous API: `with` blocks, and transactions that are retried on a thread.
 
-What they do is recorded as the calls of the asyncio objects are, and judged with them.
+The calls are recorded like asyncio calls, and checked in the same history.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def _finish_record(caller: Caller, record: Record, result: Any = None, outcome: 
 def _hold(
     caller: Caller, step: Step, kind: str, release: str, argument: Any, make_context: Callable[[], Any]
 ) -> None:
-    """Hold something in a `with` block."""
+    """Hold a grant in a `with` block, and record the acquire and the release."""
     acquire_record = caller.host.new_record(caller.thread, kind, step.name, argument)
     release_record: Record | None = None
     try:
@@ -40,7 +40,7 @@ def _hold(
         _finish_record(caller, release_record)
     except CallTimeout:
         _finish_record(caller, acquire_record, outcome=Outcome.FAILED)
-    except RaftcoordError:  # it was lost, or nobody knows
+    except RaftcoordError:  # the grant was lost, or the outcome is unknown
         _finish_record(caller, release_record or acquire_record, outcome=Outcome.UNKNOWN)
 
 
@@ -67,7 +67,7 @@ def _semaphore(client: Any, step: Step) -> Any:
 
 
 async def _transfer(caller: Caller, step: Step, value: str) -> None:
-    """Move one from one account to another, in a transaction of a thread."""
+    """Move one unit between the accounts in a synchronous transaction."""
     client = caller.objects.program.client
     accounts = [raftcoord.Variable[int](name, client) for name in ACCOUNTS]
 

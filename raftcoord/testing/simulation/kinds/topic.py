@@ -1,17 +1,16 @@
-"""Topics: messages under consecutive offsets, of which the older ones go.
+"""Model, workload and history check for topics: messages at consecutive offsets, with limited retention.
 
-An offset belongs to one topic: offsets of a topic that was made after another one of its name was deleted are
-larger than all of the deleted one. A topic named "last4" keeps four messages, "aged400" keeps them for 400
-milliseconds.
+Offsets are never reused: a topic that is deleted and recreated continues above its old offsets. Names encode
+retention: "last4" retains four messages, and "aged400" retains messages for 400 ms.
 
-Invariants of what callers saw, held against all messages that the log ever had:
-  1. What was published is in the log once, next to each other, under the offsets that were told; what failed
-     is not in it.
-  2. A message that a caller read is the log's of that offset.
-  3. A reader goes on where it stood, also after it was started again: the next message is that of the next
-     offset, but for those that it was told to have missed, which the topic has not retained.
-  4. A reader is told of a deletion only if the topic at whose offset it stood was deleted.
-  5. What is kept for a time is not missed before that time is over, where no replica's clock is fast.
+Checked invariants, against all messages that were ever in the log:
+  1. A successful publish is in the log once, contiguously, at the returned offsets. A failed publish is not
+     in the log.
+  2. A message that a subscriber receives is the log's message at that offset.
+  3. A subscriber resumes at its offset, even after a restart. It skips only messages that the topic no longer
+     retains, and is told how many it missed.
+  4. A subscriber is told of a deletion only if the topic that contained its offset was deleted.
+  5. With fair clocks, no message is missed before its retention time has passed.
 """
 
 from __future__ import annotations
@@ -38,17 +37,18 @@ from raftcoord.testing.simulation.records import History, Outcome, Record, succe
 from raftcoord.testing.simulation.scenarios.scenario import Step
 from raftcoord.testing.world.violation import Violation
 
-# The model.
+# Model.
 
 
 @dataclass
 class Topic:
-    """One topic, from its first message to its deletion."""
+    """A topic, from its first message until its deletion."""
 
-    newest: ops.Publish  # which says what is retained
+    newest: ops.Publish  # the latest publish, which sets the retention
     start: Number = field(default_factory=Number)
-    messages: list[tuple[bytes, int]] = field(default_factory=list)  # all there ever were, with their time
-    trimmed: int = 0  # so many of them are not kept any more
+    # every (value, time in ms) ever published
+    messages: list[tuple[bytes, int]] = field(default_factory=list)
+    trimmed: int = 0  # the number of messages no longer retained
 
     @property
     def kept(self) -> list[tuple[bytes, int]]:
@@ -68,13 +68,13 @@ class Topic:
             self.trimmed += 1
 
 
-# Start, number of messages gone, number of messages ever, and these messages. The list is shared with the
-# topic, and only grows: its length makes it a value.
+# (start offset, trimmed count, total count, messages). The list is shared with the topic but is append-only,
+# so the total count makes the state immutable.
 State: TypeAlias = "tuple[Number, int, int, list[tuple[bytes, int]]]"
 
 
 class Topics(ObjectKind):
-    """All topics."""
+    """Model of topics."""
 
     prefix = "topic"
     tag = "topics"
@@ -82,7 +82,7 @@ class Topics(ObjectKind):
     def __init__(self, store: Model) -> None:
         super().__init__(store)
         self.table: dict[bytes, Topic] = {}
-        self.history: dict[bytes, list[Topic]] = {}  # the deleted ones as well
+        self.history: dict[bytes, list[Topic]] = {}  # includes deleted topics
 
     def names(self) -> Iterable[bytes]:
         return self.table
@@ -145,10 +145,10 @@ class Topics(ObjectKind):
         return Code.OK, [Offset(start, trimmed), Offset(start, count), size_bytes]
 
 
-# What clients do.
+# Workload.
 
 CATCH_UP_MAX: Final = 100  # messages
-PREFETCH: Final = 3  # of a subscription: less than some topics keep, and more than one
+PREFETCH: Final = 3  # more than one, and less than some topics retain
 
 
 def _publisher(caller: Caller, name: str) -> aio.Pub:
@@ -184,7 +184,7 @@ async def _status(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _publish_in_step(caller: Caller, step: Step, value: str) -> None:
-    """Publish to two topics at once, and under the same offset: first the one behind catches up."""
+    """Publish to two topics concurrently at the same offset, after the shorter topic has caught up."""
     names = _IN_STEP.names
     ends: list[int] = []
     for name in names:
@@ -213,9 +213,9 @@ async def _delete(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _read(caller: Caller, step: Step, value: str) -> None:
-    """Read the next messages, as many as the step says, each in a call of its own.
+    """Read `step.count` messages, one per call.
 
-    Where the reader stands is kept by the host, as an application would keep it on its disk.
+    The host stores the subscriber's offset across restarts, as an application would on disk.
     """
     objects, offsets = caller.objects, caller.host.notes
     reader = ("reader", caller.thread, step.name)
@@ -233,7 +233,7 @@ async def _read(caller: Caller, step: Step, value: str) -> None:
                 caller.fail("topics", f"{record} moved the subscription from {before}")
             return
         if isinstance(record.result, TopicDeleted):
-            record.argument = subscription.offset  # which it may have learned during the call
+            record.argument = subscription.offset  # it may have learned its offset during the call
             objects.drop(reader)
             offsets.pop(reader, None)
             return
@@ -241,13 +241,13 @@ async def _read(caller: Caller, step: Step, value: str) -> None:
 
 
 async def _read_in_step(caller: Caller, step: Step, value: str) -> None:
-    """Read from both topics at once, at the same follower."""
+    """Read both topics concurrently from the same follower."""
     steps = (msgspec.structs.replace(step, name=name) for name in _IN_STEP.names)
     await asyncio.gather(*(_read(caller, one, value) for one in steps))
 
 
 def _subscription(caller: Caller, name: str, start_offset: int | None) -> aio.Sub:
-    """Return a new subscription from an offset on, or with what is kept; many of them read from followers."""
+    """Subscribe at `start_offset`, or at the oldest message if None. Many subscribers use followers."""
     return aio.Sub(
         name,
         "start" if start_offset is None else start_offset,
@@ -258,12 +258,12 @@ def _subscription(caller: Caller, name: str, start_offset: int | None) -> aio.Su
 
 
 def _position(subscription: aio.Sub) -> tuple[int | None, int]:
-    """Return where a subscription stands, None before it knows, and how many messages it missed."""
+    """Return a subscription's offset (None until known) and its number of missed messages."""
     return subscription._offset, subscription.missed
 
 
 async def _next(subscription: aio.Sub, step: Step) -> tuple[int, int, Any]:
-    """Return offset, number of messages missed before it, and value of the next message."""
+    """Receive a message and return (offset, number missed before it, value)."""
     missed = subscription.missed
     value = await subscription.get(step_timeout_s(step))
     return subscription.offset - 1, subscription.missed - missed, value
@@ -292,18 +292,18 @@ _IN_STEP: Final = Theme(
     overlaps=True,
 )
 
-# What callers saw.
+# History check.
 
-_Messages: TypeAlias = "dict[int, tuple[Any, bool]]"  # by offset: value, and whether it is kept
+_Messages: TypeAlias = "dict[int, tuple[Any, bool]]"  # offset -> (value, is retained)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KnownTopic:
-    """What is known of a topic beside the calls on it.
+    """Facts about a topic that the call records do not show.
 
     Attributes:
-        messages: all that it ever had, by offset: the value, and whether it is kept.
-        start: its first offset since it was deleted last; None if it was deleted, or never was.
+        messages: every message that it ever had, as offset -> (value, is retained).
+        start: its first offset since the last deletion; None if it does not exist.
     """
 
     messages: _Messages
@@ -323,17 +323,17 @@ def _check(records: list[Record], model: Model, fair_clocks: bool) -> Iterable[H
             start=None if topic is None else topic.start.value,
         )
     check_topics(records, known, fair_clocks)
-    return ()  # the log has the order
+    return ()  # the log already defines the order
 
 
 def check_topics(records: list[Record], known: Mapping[str, KnownTopic], fair_clocks: bool) -> None:
-    """Hold what was published and read against what the topics had.
+    """Check all publishes and reads against the topics' actual messages.
 
     Args:
-        fair_clocks: whether the age of messages can be judged.
+        fair_clocks: whether retention times can be checked.
 
     Raises:
-        Violation: it cannot have been so.
+        Violation: the history violates one of this module's invariants.
     """
     published_at: dict[Any, float] = {}
     readers: dict[tuple[str, int, str], list[Record]] = {}
@@ -366,29 +366,29 @@ def _check_publish(record: Record, log: _Messages) -> None:
         range(offsets[0], offsets[0] + len(offsets))
     )
     if values and (not is_contiguous or record.outcome is Outcome.FAILED):
-        raise Violation("topics", f"{record}: the log has {values} under {offsets}")
+        raise Violation("topics", f"{record}: the log has {values} at {offsets}")
     if record.outcome is Outcome.OK and list(record.result) != offsets:
-        raise Violation("topics", f"{record}: the log has it under {offsets}")
+        raise Violation("topics", f"{record}: the log has the messages at {offsets}")
 
 
 def _check_reader(reads: list[Record], log: _Messages, start: int | None) -> None:
-    """Check the reads of one reader; `start` is the first offset of the topic that was never deleted."""
-    next_offset: int | None = None  # the offset at which the reader stands; None when it begins
+    """Check one subscriber's reads. `start` is the first offset of the current topic, if it exists."""
+    next_offset: int | None = None  # None until the subscriber's first read
     for read in reads:
         if read.outcome is not Outcome.OK:
             continue
-        if not succeeded(read):  # deleted: it begins anew
+        if not succeeded(read):  # the topic was deleted, so the subscriber starts over
             if start is not None and read.argument >= start:
-                raise Violation("topics", f"{read} was told of a deletion that never was")
+                raise Violation("topics", f"{read} reports a deletion that never happened")
             next_offset = None
             continue
         offset, missed, value = read.result
         if offset not in log or log[offset][0] != value:
-            raise Violation("topics", f"{read}: the log has {log.get(offset)} there")
+            raise Violation("topics", f"{read}: the log has {log.get(offset)} at that offset")
         if next_offset is not None and offset - missed != next_offset:
-            raise Violation("topics", f"{read} should have begun at {next_offset}")
+            raise Violation("topics", f"{read} should have resumed at {next_offset}")
         if any(log.get(offset - back, (None, False))[1] for back in range(1, missed + 1)):
-            raise Violation("topics", f"{read} was told to have missed what is kept")
+            raise Violation("topics", f"{read} missed messages that are still retained")
         next_offset = offset + 1
 
 
@@ -398,7 +398,7 @@ def _check_age(reads: list[Record], log: _Messages, published_at: dict[Any, floa
         for one in range(offset - missed, offset):
             value, _ = log[one]
             if read.return_at < published_at[value] + age_s:
-                raise Violation("topics", f"{read} missed {value!r}, which was not {age_s:g} s old")
+                raise Violation("topics", f"{read} missed {value!r} before it was {age_s:g} s old")
 
 
 KIND: Final = Kind(

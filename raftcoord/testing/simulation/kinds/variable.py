@@ -1,4 +1,4 @@
-"""Variables: a value with a revision, perhaps for a while only, or for as long as a session lives."""
+"""Model, workload and history check for variables, including TTLs and ephemeral variables."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from raftcoord.testing.simulation.model.store import (
 from raftcoord.testing.simulation.records import History, Outcome, Record, group_by_name, operation_of
 from raftcoord.testing.simulation.scenarios.scenario import Step
 
-# The model.
+# Model.
 
 
-_TIMES_MS: Final = 1_700_000_000_000, 4_000_000_000_000  # what may be the last time of a schedule
+_TIMES_MS: Final = 1_700_000_000_000, 4_000_000_000_000  # the plausible range for a schedule's last run
 
 
 @dataclass
@@ -46,7 +46,7 @@ class Variable:
 
 
 class Variables(ObjectKind):
-    """All variables that are set."""
+    """Model of variables."""
 
     prefix = "variable"
     tag = "variables"
@@ -83,7 +83,7 @@ class Variables(ObjectKind):
         self.unset(name)
 
     def unset(self, name: bytes) -> None:
-        """Unset a variable. If there is a schedule of this name, it soon has that one's time."""
+        """Delete a variable. If a schedule has the same name, store that schedule's `done_ms` instead."""
         del self.table[name]
         schedules: Any = self.store.kinds["schedule"]
         done_ms = schedules.done_ms(name)
@@ -115,7 +115,7 @@ class Variables(ObjectKind):
         return Code.OK, revision
 
     def matches(self, name: bytes, condition: ops.Condition) -> bool:
-        """Tell whether a variable is as expected."""
+        """Whether a variable matches a condition: a revision, a packed value, or None for unset."""
         current = self.table.get(name)
         if current is None or condition is None:
             return current is None and condition is None
@@ -190,7 +190,7 @@ class Variables(ObjectKind):
         return Code.OK, [wait_ms, self._assign(operation.name, pack_value(until), deadline_ms)]
 
     def take_over_limit(self, name: bytes) -> int:
-        """Unset what a rate limit has stored before version 3; return until when turns are taken."""
+        """Delete the state that a rate limit stored here before version 3, and return its `empty_us` or 0."""
         current = self.table.get(name)
         try:
             until = None if current is None else unpack_value(current.value)
@@ -204,11 +204,11 @@ class Variables(ObjectKind):
         return until
 
     def is_in_use(self, name: bytes) -> bool:
-        """Whether a variable is set, or somebody waits for it."""
+        """Whether a variable is set or has waiters."""
         return name in self.table or bool(self.wait_queue(name))
 
     def schedule_done_ms(self, name: bytes) -> int:
-        """Return what a schedule has stored here before version 3; 0 if that is no such time."""
+        """Return the `done_ms` that a schedule stored in this variable, or 0 if it holds no such time."""
         current = self.table.get(name)
         try:
             time_ms = None if current is None or current.owner else unpack_value(current.value)
@@ -219,14 +219,14 @@ class Variables(ObjectKind):
         return time_ms if _TIMES_MS[0] < time_ms < _TIMES_MS[1] else 0
 
     def note_schedule(self, name: bytes, done_ms: int) -> None:
-        """Tell programs of release 0.2.0 until when a schedule is done."""
+        """Store a schedule's `done_ms` in its variable, where clients of release 0.2.0 read it."""
         if not self.is_in_use(name) and limits.is_full(self):
             return
         if name not in self.table or self.schedule_done_ms(name) not in (0, done_ms):
             self._assign(name, pack_value(done_ms), None)
 
     def forget_schedule(self, name: bytes, done_ms: int) -> None:
-        """A schedule was removed."""
+        """Delete the variable of a removed schedule, if it still holds the schedule's `done_ms`."""
         if done_ms and self.schedule_done_ms(name) == done_ms:
             self.unset(name)
 
@@ -239,11 +239,11 @@ class Variables(ObjectKind):
         return Code.OK, current is not None
 
 
-# What clients do.
+# Workload.
 
 
 def _handle(caller: Caller, name: str) -> aio.Variable:
-    """Return the handle of this process; every second one says of which type the values are."""
+    """Return the process's cached handle. Odd-numbered clients use typed handles."""
     objects = caller.objects
     kind = {"v": str, "n": int}.get(name[0]) if objects.number % 2 else None
     typed = {} if kind is None else {"type": kind}
@@ -251,7 +251,7 @@ def _handle(caller: Caller, name: str) -> aio.Variable:
 
 
 def _last_read(caller: Caller) -> dict[str, aio.Versioned]:
-    """Return what the process read last, by name."""
+    """Return the last value that the process read from each variable."""
     return caller.objects.get_or_create("variables seen", dict)
 
 
@@ -390,7 +390,7 @@ _THEMES: Final = (
         is_basic=True,
     ),
     Theme("update", COUNTERS, (Call("update", 4, _update, waits=True),), changes=("update",), reads=("get",)),
-    Theme(  # variables that are unset by themselves
+    Theme(  # variables with a TTL, and ephemeral variables
         "mortal",
         EXPIRING_VARIABLES,
         (
@@ -415,7 +415,7 @@ _THEMES: Final = (
         changes=("touch", "set_touched"),
         reads=("ttl",),
     ),
-    Theme(  # counts that begin anew by themselves, or when somebody takes them
+    Theme(  # counters that reset when they expire or are taken
         "limit",
         ("l1", "l2"),
         (
@@ -429,14 +429,14 @@ _THEMES: Final = (
     ),
 )
 
-# What callers saw: the history of every variable is linearizable.
+# History check: each variable is linearizable.
 
 _CHANGES: Final[dict[str, Callable[[Any], Any]]] = {
     "set": models.Set,
     "compare_and_set": lambda argument: models.CompareAndSet(*argument),
     "compare_revision_and_set": lambda argument: models.CompareRevisionAndSet(*argument),
     "add": models.Add,
-    "update": models.Add,  # by what its function adds
+    "update": models.Add,  # the update function adds the argument
     "set_for_a_while": lambda argument: models.Set(argument[0]),
     "set_ephemeral": models.Set,
     "add_for_a_while": lambda argument: models.Add(argument[0]),
@@ -461,7 +461,8 @@ def _operations(record: Record, fair_clocks: bool) -> Iterator[search.Operation]
     if record.kind in _CHANGES:
         yield operation_of(record, _CHANGES[record.kind](record.argument), record.result)
         if record.kind in (*_TTL_CALLS, "set_ephemeral"):
-            # It is unset later, or something else is set before that. The cluster's time is not fast.
+            # Model the expiry as a delete that may take effect any time after the TTL, or never if the
+            # variable is overwritten first. With fair clocks, it cannot happen early.
             ttl_s = record.argument[1] if record.kind in _TTL_CALLS and fair_clocks else 0
             unset_at = record.call_at + ttl_s
             yield search.Operation(

@@ -1,4 +1,4 @@
-"""What the leader's operations on the whole cluster mean: the part of the model that is about no object."""
+"""Reference model of the leader's cluster-wide operations, which concern no object."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcoord.testing.simulation.model.store import OperationResult
 
 
 class ClusterModel:
-    """The facts that hold for the cluster."""
+    """The cluster version, and counts of corruption checks and marks."""
 
     operations = frozenset({BeginCluster, RaiseVersion, BeginComparison, EndComparison, NoteBackup, Mark})
 
@@ -26,11 +26,11 @@ class ClusterModel:
         return f"<ClusterModel version={self.version} comparisons={self.comparisons}>"
 
     def event_counts(self) -> dict[str, int]:
-        """Return how often the log changed something for the whole cluster."""
+        """Return the number of marks and of completed corruption checks, for the run's summary."""
         return {"marked": self.marks, "agreed": self.agreements}
 
     def apply(self, operation: LeaderOperation[Any]) -> OperationResult:
-        """Return what an operation answers."""
+        """Apply an operation and return its expected result."""
         if isinstance(operation, RaiseVersion):
             self.version = max(self.version, operation.version)
             return Code.OK, self.version

@@ -1,7 +1,7 @@
-"""Bounds of the store that seeds make so small that they are reached, and when the store may refuse for one.
+"""Reference model of the store's limits, which some seeds lower until they are reached.
 
-The model does not say in which order the store looks at its bounds. It says whether one of them is reached.
-Only then may a command be refused, and no command that is not refused passes one.
+The model does not prescribe the order in which the store checks its limits, only whether a limit is reached.
+The store may reject a command only in that case, and no accepted command may exceed a limit.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftcoord.protocol.sessions import CloseSession
 if TYPE_CHECKING:
     from raftcoord.testing.simulation.model.store import Model, ObjectKind, OperationResult
 
-# As in production; see `testing/simulation/scenarios/knobs.py`.
+# Production values, which `scenarios/knobs.py` overrides.
 SESSIONS_MAX = 100_000
 OBJECTS_PER_KIND_MAX = 10_000_000
 OPEN_SEQUENCES_MAX = 100_000
@@ -40,22 +40,22 @@ READERS_FULL: Final = (
     Code.LIMIT,
     "too many calls wait, or are unconfirmed, of this token, which permits only to read",
 )
-NOT_STORED: Final = (SESSION_FULL, READERS_FULL)  # a repetition is a new command
+NOT_STORED: Final = (SESSION_FULL, READERS_FULL)  # a retry counts as a new command
 
 
 def may_lack_dead_letters() -> bool:
-    """Whether a queue of dead letters may be refused: its items are then delivered once more."""
+    """Whether creating a dead-letter queue may fail, in which case its items are redelivered."""
     return OBJECTS_PER_KIND_MAX < _REACHED_IN_A_RUN
 
 
 def names_in(operation: Operation[Any]) -> list[bytes]:
-    """Return the names of the objects that an operation is about."""
+    """Return the names of the objects that an operation targets."""
     names: list[bytes] = getattr(operation, "names", None) or [getattr(operation, "name", b"")]
     return names
 
 
 def is_session_full(model: Model, session_id: int, operation: Operation[Any]) -> bool:
-    """Whether a session has so many answers and waits that this operation is put off."""
+    """Whether a session has too many stored results and waits to accept this operation."""
     count = len(model.sessions[session_id].results) + _count_waits(model, session_id)
     if isinstance(operation, CloseSession):
         return False
@@ -65,14 +65,17 @@ def is_session_full(model: Model, session_id: int, operation: Operation[Any]) ->
 def rejection(
     model: Model, session_id: int, operation: Operation[Any], limit: OperationResult | None
 ) -> OperationResult | None:
-    """Return what a new operation is refused with; `limit` is what the store named a bound for."""
+    """Return the expected rejection of a new operation, or None if it must be accepted.
+
+    `limit` is the limit error that the real store returned, if any. It is accepted only if justified.
+    """
     if model.fullness.rejects(operation.stores):
         return Code.STORE_FULL, None
     return limit if limit is not None and may_reject(model, session_id, operation) else None
 
 
 def may_reject(model: Model, session_id: int, operation: Operation[Any]) -> bool:
-    """Whether a bound is reached for which this operation may be refused."""
+    """Whether a limit that applies to this operation is reached."""
     if isinstance(operation, Commit):
         alone = any(may_reject(model, session_id, change) for change in operation.changes)
         return alone or _exceed_limit_together(model, session_id, operation.changes)
@@ -97,12 +100,12 @@ def may_reject(model: Model, session_id: int, operation: Operation[Any]) -> bool
 
 
 def may_hold(model: Model, session_id: int, count: int) -> bool:
-    """Whether a session may have so many more grants, now or after a wait."""
+    """Whether a session may hold `count` more grants. Each of its waits counts as a grant."""
     return _count_held(model, session_id) + _count_waits(model, session_id) + count <= HOLDS_PER_SESSION_MAX
 
 
 def _exceed_limit_together(model: Model, session_id: int, changes: Iterable[Operation[Any]]) -> bool:
-    """Whether the changes of a transaction pass a bound together that none of them passes alone."""
+    """Whether the changes of a transaction exceed a limit in combination."""
     new: Counter[str] = Counter()
     grants = 0
     for change in changes:
@@ -116,22 +119,22 @@ def _exceed_limit_together(model: Model, session_id: int, changes: Iterable[Oper
 
 
 def exceeded_limit(model: Model) -> str | None:
-    """Return which bound the store is over, if there is one."""
+    """Describe a limit that the store exceeds, or return None."""
     if min(OBJECTS_PER_KIND_MAX, WAITERS_PER_OBJECT_MAX, HOLDS_PER_SESSION_MAX) > _REACHED_IN_A_RUN:
         return None
     for kind in model.kinds.values():
         if len(_names_of(kind)) > OBJECTS_PER_KIND_MAX:
             return f"{len(_names_of(kind))} {kind.tag}"
         if any(length > WAITERS_PER_OBJECT_MAX for length in _wait_queue_lengths(kind).values()):
-            return f"lines of {kind.tag}: {_wait_queue_lengths(kind)}"
+            return f"wait queues of {kind.tag}: {_wait_queue_lengths(kind)}"
     for session_id in model.sessions:
         if _count_held(model, session_id) > HOLDS_PER_SESSION_MAX:
-            return f"what session {session_id} holds: {_count_held(model, session_id)}"
+            return f"grants of session {session_id}: {_count_held(model, session_id)}"
     return None
 
 
 def stored_form(result: OperationResult | None) -> OperationResult | None:
-    """Return what the log answers to a read that had to wait: nothing large, as sessions store it."""
+    """Return the result of a logged read. Sessions store results, so a large one becomes READ_AGAIN."""
     if result is None or result[0] != Code.OK or _bytes_of(result[1]) <= LARGE_ANSWER_BYTES:
         return result
     return Code.READ_AGAIN, None
@@ -144,7 +147,7 @@ def _bytes_of(value: Any) -> int:
 
 
 def is_full(kind: ObjectKind) -> bool:
-    """Whether there can be no further object of this kind."""
+    """Whether this kind has reached its limit of objects."""
     return len(_names_of(kind)) >= OBJECTS_PER_KIND_MAX
 
 
@@ -153,7 +156,7 @@ def _names_of(kind: ObjectKind) -> set[bytes]:
 
 
 def _wait_queue_lengths(kind: ObjectKind) -> Counter[tuple[bytes, int]]:
-    """Return how many wait in each line; a queue has two of them."""
+    """Return the length of each wait queue. A queue object has two: getters and putters."""
     return Counter(
         (name, kind.wait_priority(wait)) for wait in kind.waits() for name in names_in(wait.operation)
     )

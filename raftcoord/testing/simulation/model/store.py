@@ -1,14 +1,14 @@
-"""What the store means, written to be obviously right and for nothing else.
+"""Reference model of the store, written to be obviously correct rather than fast.
 
-Here is what all kinds of objects share: sessions, the line of waits, dedupe, confirmation, ends, and time.
-Each kind has its own part in `kinds/`, which can be read alone.
+This module has what all kinds of objects share: sessions, waits, request deduplication, confirmation, session
+cleanup and time. Each kind has a self-contained model in `kinds/`.
 
-All waits are one list in the order of the log. After every command the model tries each of them again, until
-none can be served any more. Numbers (revisions, fences) are boxes that get their value from the machine's
-answer; all that is asked of it is to be larger than every number before.
+All waits are kept in one list, in log order. After every command, the model retries them until none can be
+served. Revisions and fencing tokens are placeholders (`Number`) that take their value from the real machine's
+result. They only have to be larger than every earlier number.
 
 Invariants:
-  1. What reads may see of an object is a value: what happens later does not change it.
+  1. The readable state of an object is an immutable value, which later commands do not change.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _SESSIONS: ObjectKey = ("session", b"")
 
 
 class Number:
-    """A revision or a fence; None until the machine has named it."""
+    """A placeholder for a revision or fencing token. `value` is None until the machine reveals it."""
 
     def __init__(self) -> None:
         self.value: int | None = None
@@ -46,13 +46,13 @@ class Number:
 
     @property
     def assigned(self) -> int:
-        """Its value, which the machine has named by now."""
+        """The value, which must be known by now."""
         assert self.value is not None
         return self.value
 
 
 class _Anything:
-    """Equal to all that the model does not know, such as sizes."""
+    """A wildcard that equals everything, for values that the model does not track, such as sizes."""
 
     def __eq__(self, other: object) -> bool:
         return True
@@ -65,14 +65,14 @@ ANYTHING: Final[Any] = _Anything()
 
 @dataclass(frozen=True)
 class Offset:
-    """So many places after a number."""
+    """The value of `start` plus `places`."""
 
     start: Number
     places: int
 
 
 def compare(expected: Any, actual: Any, on_new: Callable[[Any], None]) -> bool:
-    """Tell whether the machine's answer is the model's; numbers that it names are told to `on_new`."""
+    """Whether `actual` matches `expected`. Binds unknown numbers, and passes each value to `on_new`."""
     if isinstance(expected, Number):
         if expected.value is None:
             on_new(actual)
@@ -90,7 +90,7 @@ def compare(expected: Any, actual: Any, on_new: Callable[[Any], None]) -> bool:
 
 
 def matches_read(expected: Any, actual: Any, *, learns: bool = True) -> bool:
-    """Tell whether a read saw this state; only then, and if it `learns`, it names the numbers of this one."""
+    """Whether a read result matches `expected`. Binds unknown numbers only on a match with `learns`."""
     unknown = [number for number in _numbers(expected) if number.value is None]
     is_seen = compare(expected, actual, lambda number: None)
     if not (is_seen and learns):
@@ -100,12 +100,12 @@ def matches_read(expected: Any, actual: Any, *, learns: bool = True) -> bool:
 
 
 def has_unknown_numbers(expected: Any) -> bool:
-    """Whether an answer has a number that no answer of the real machine has told yet."""
+    """Whether a result contains a number that the machine has not revealed yet."""
     return any(number.value is None for number in _numbers(expected))
 
 
 def _numbers(result: Any) -> Iterator[Number]:
-    """Yield all numbers in an answer."""
+    """Yield every `Number` in a result."""
     if isinstance(result, Number):
         yield result
     elif isinstance(result, Offset):
@@ -116,7 +116,7 @@ def _numbers(result: Any) -> Iterator[Number]:
 
 
 def _contains_number(result: Any, number: Number) -> bool:
-    """Whether an answer has this number."""
+    """Whether a result contains this `Number`."""
     return result is number or (
         isinstance(result, list | tuple) and any(_contains_number(part, number) for part in result)
     )
@@ -124,7 +124,7 @@ def _contains_number(result: Any, number: Number) -> bool:
 
 @dataclass(eq=False)
 class Wait:
-    """A wait that is registered."""
+    """A command that is waiting to be served."""
 
     session: int
     sequence: int
@@ -132,38 +132,38 @@ class Wait:
 
     @property
     def kind(self) -> str:
-        """The kind of object that it waits for."""
+        """The kind of the awaited object."""
         return kind_of(self.operation)
 
     @property
     def object_key(self) -> ObjectKey:
-        """The object that it waits for; waits for one place are served in order."""
-        if isinstance(self.operation, ClaimMany):  # it may pass others in one line while it waits in the next
+        """The awaited object. Waits with the same key are served in order."""
+        if isinstance(self.operation, ClaimMany):  # it is in several wait queues, so it has no single order
             return self.kind, b"%d %d" % (self.session, self.sequence)
         return object_key_of(self.operation)
 
     @property
     def name(self) -> bytes:
-        """The name of that object."""
+        """The name of the awaited object."""
         return self.object_key[1]
 
 
 @dataclass(eq=False)
 class Hold:
-    """Something that a session was granted."""
+    """A grant that a session holds."""
 
     session: int
     fence: Number
 
     @property
     def objects(self) -> int:
-        """How many objects that are."""
+        """The number of objects that the grant covers."""
         return 1
 
 
 @dataclass
 class Session:
-    """One session."""
+    """A session's deduplication state: the confirmed floor and the stored results."""
 
     name: str = ""
     floor: int = 0
@@ -172,28 +172,27 @@ class Session:
 
 
 def kind_of(operation: Operation[Any]) -> str:
-    """Return the kind of object that an operation is for."""
+    """Return the kind of object that an operation targets."""
     return name_of(type(operation)).partition("_")[0]
 
 
 def object_key_of(operation: Operation[Any]) -> ObjectKey:
-    """Return the object that an operation is for; the name is empty if there may be several."""
+    """Return the key of an operation's object. The name is empty if it may target several objects."""
     return kind_of(operation), getattr(operation, "name", b"")
 
 
 class ObjectKind:
-    """One kind of object.
+    """Base class for the model of one kind of object.
 
-    A `do_…` is an operation that changes something, a `read_…` one that may be answered without the log; both
-    are named like the operation. They return None if it has to wait; then it is tried again later.
-    `do_…` takes session, sequence and operation. `read_…` takes the state of the object, now or earlier, and
-    the operation.
+    A subclass has one method per operation, named after it. `do_…(session_id, sequence, operation)` applies a
+    write. `read_…(state, operation)` evaluates a read on a current or earlier state of the object. Both
+    return None if the operation has to wait, and it is then retried later.
 
     Attributes:
-        prefix: the first word in the names of its operations.
-        tag: as in counts.
-        may_remain: whether there may be such objects when all sessions have ended.
-        has_objects: whether there can be such objects; else it has only operations.
+        prefix: the first word of its operation names.
+        tag: its key in `Model.counts`.
+        may_remain: whether its objects may exist after all sessions have ended.
+        has_objects: False for a kind that has only operations.
     """
 
     prefix: ClassVar[str]
@@ -205,72 +204,72 @@ class ObjectKind:
         self.store = store
 
     def names(self) -> Iterable[bytes]:
-        """Return the names of the objects that there are; those that are only waited for may be left out."""
+        """Return the names of the existing objects. Objects that only have waiters may be omitted."""
         raise NotImplementedError
 
     def state(self, name: bytes) -> Any:
-        """Return all that reads may see of an object; None when there is none."""
+        """Return an object's readable state, or None if it does not exist."""
         raise NotImplementedError
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
-        """Return reads that replicas must answer as the model does when a run is over."""
+        """Return the reads that verify an object's state at the end of a run."""
         raise NotImplementedError
 
     def wait_priority(self, wait: Wait) -> int:
-        """Return a number: if two waits can be served, that with the lower one is, or else the older one."""
+        """Return a wait's priority. Lower values are served first, and equal values in log order."""
         return 0
 
     def rank(self, wait: Wait) -> tuple[int, bytes]:
-        """Return the turn of a wait, and what comes before its age among those with the same turn."""
+        """Return the sort key for serving waits: the priority, then a tiebreaker that precedes log order."""
         return self.wait_priority(wait), b""
 
     def on_wait_abandoned(self, wait: Wait) -> None:
-        """A wait has ended unserved: it was cancelled, or its session ended."""
+        """Handle a wait that was cancelled, or whose session ended."""
 
     def end(self, ended: list[int], fences: set[Number]) -> None:
-        """Take back what these sessions have on loan, and what was granted under these fences."""
+        """Take back the loans of the `ended` sessions, and release the grants with these `fences`."""
 
     def held(self) -> Iterable[Hold]:
-        """Return all that sessions hold."""
+        """Return the grants of all sessions."""
         return ()
 
     def held_by(self, session_id: int) -> Iterable[bytes]:
-        """Return the names of the objects of which this session holds what an idle client does not."""
+        """Return the names of the objects on which a session holds something that an idle client must not."""
         return ()
 
     def on_confirmed(self, session_id: int, sequence: int) -> None:
-        """The client has this answer for good."""
+        """Handle the client's confirmation that it received a result."""
 
     def undo(self, session_id: int, target: int) -> OperationResult | None:
-        """Undo what was taken under this sequence, if something was."""
+        """Undo the delivery made under sequence `target`, or return None if this kind made none."""
         return None
 
     def prune(self) -> None:
-        """Forget objects of which nothing is left."""
+        """Remove objects that have no state left."""
 
     def deadlines(self) -> Iterable[tuple[int, int, bytes]]:
-        """Return deadline, number and name of all that changes by time."""
+        """Return (deadline in ms, tiebreaker, name) for each pending timed change."""
         return ()
 
     def expire(self, name: bytes) -> None:
-        """The deadline of this object has come."""
+        """Apply the timed change that is due for an object."""
         raise NotImplementedError
 
     def waits(self) -> list[Wait]:
-        """Return the waits for all objects of this kind, in order."""
+        """Return the waits on all objects of this kind, in log order."""
         return [wait for wait in self.store.waits if wait.kind == self.prefix]
 
     def waits_before(self, session_id: int, sequence: int) -> list[Wait]:
-        """Return the waits that are older than this command, which may be a wait itself."""
+        """Return the waits ahead of a command; all waits if the command itself is not waiting."""
         own = session_id, sequence
         return list(takewhile(lambda wait: (wait.session, wait.sequence) != own, self.waits()))
 
     def wait_queue(self, name: bytes) -> list[Wait]:
-        """Return the waits for one object, in order."""
+        """Return the waits on one object, in log order."""
         return [wait for wait in self.waits() if wait.name == name]
 
     def count(self) -> int:
-        """Return how many objects there are."""
+        """Return the number of objects, including objects that only have waiters."""
         return len({*self.names(), *(wait.name for wait in self.waits())})
 
 
@@ -278,39 +277,38 @@ _K = TypeVar("_K", bound=ObjectKind)
 
 
 class Model:
-    """The whole store.
+    """The reference model of the whole store.
 
     Args:
-        kinds: of objects.
+        kinds: the model class of each kind of object.
     """
 
     def __init__(self, kinds: Iterable[type[ObjectKind]]) -> None:
         self.kinds = {kind.prefix: kind(self) for kind in kinds}
         self.sessions: dict[int, Session] = {}
-        self.ending: dict[int, Session] = {}  # sessions that have ended, and of which waits are left
-        self.expired: set[int] = set()  # sessions that ended because nothing was heard of them
+        self.ending: dict[int, Session] = {}  # ended sessions that still have waits
+        self.expired: set[int] = set()  # sessions that ended by expiry
         self.waits: list[Wait] = []
         self.effects: list[tuple[Wait, OperationResult]] = []
-        self.served: dict[tuple[int, int], int] = {}  # in which order the machine served waits in this batch
-        self.is_read_only: Callable[[int], bool] = lambda session: False  # its token permits only to read
-        self.sent_to_read: set[tuple[int, int]] = set()  # sessions and sequences without room for the answer
+        # the order in which the machine served this batch's waits
+        self.served: dict[tuple[int, int], int] = {}
+        self.is_read_only: Callable[[int], bool] = lambda session: False  # has a read-only token
+        self.sent_to_read: set[tuple[int, int]] = set()  # (session, sequence) that got READ_AGAIN
         self.fullness = QuotaState.HAS_ROOM
-        self.voided_fences: list[
-            Number
-        ] = []  # fences that ended by a close, of which their holders are not told
+        self.voided_fences: list[Number] = []  # revoked without notifying their holders
         self.now_ms = 0
-        self.version = 1  # of the cluster
-        self.owner_of: Callable[[int], str] = lambda session_id: ""  # the token of a session
+        self.version = 1  # the cluster version
+        self.owner_of: Callable[[int], str] = lambda session_id: ""  # a session's token
         self.permits: Callable[[str, Operation[Any]], bool] = lambda owner, operation: True
-        self.release_budget = self.wait_budget = 0  # of sessions that end in this batch
+        self.release_budget = self.wait_budget = 0  # cleanup work left in this batch
 
     def of(self, kind: type[_K]) -> _K:
-        """Return all objects of a kind."""
+        """Return the model of one kind."""
         found = self.kinds[kind.prefix]
         assert isinstance(found, kind)
         return found
 
-    # One command.
+    # Commands.
 
     def apply(
         self,
@@ -320,7 +318,10 @@ class Model:
         operation: Operation[Any],
         limit: OperationResult | None = None,
     ) -> OperationResult:
-        """Apply a command, unless `limit`, the store's refusal for a bound, is right; `effects` has waits."""
+        """Apply a command and return its expected result. `effects` then lists the waits that it completed.
+
+        `limit` is the limit error that the real store returned, if any. It is accepted only if justified.
+        """
         self.effects = []
         session = self.sessions.get(session_id)
         if session is None:
@@ -353,7 +354,7 @@ class Model:
         return result
 
     def attempt(self, session_id: int, sequence: int, operation: Operation[Any]) -> OperationResult | None:
-        """Do what an operation asks for; None if it has to wait."""
+        """Try an operation and return its result, or None if it has to wait."""
         if operation.is_read:
             result = limits.stored_form(self.read(operation))
             is_sent = result is not None and (session_id, sequence) in self.sent_to_read
@@ -369,25 +370,25 @@ class Model:
     # Reads.
 
     def object_keys(self) -> list[ObjectKey]:
-        """Return all objects that there are."""
+        """Return the keys of all existing objects."""
         return [_SESSIONS, *((prefix, name) for prefix, kind in self.kinds.items() for name in kind.names())]
 
     def state(self, key: ObjectKey) -> Any:
-        """Return all that reads may see of an object; None when there is none."""
+        """Return an object's readable state, or None if it does not exist."""
         if key == _SESSIONS:
             return {number: session.name for number, session in self._all_sessions.items()}
         return self.kinds[key[0]].state(key[1])
 
     def final_reads(self, key: ObjectKey) -> Iterable[Operation[Any]]:
-        """Return what is read of an object when a run is over: see `ObjectKind`."""
+        """Return the reads that verify an object's state at the end of a run."""
         return () if key == _SESSIONS else self.kinds[key[0]].final_reads(key[1])
 
     def read(self, operation: Operation[Any]) -> OperationResult | None:
-        """Return what a read answers now; None when only a wait in the log can."""
+        """Return the current result of a read, or None if it has to wait in the log."""
         return self.read_in(self.state(object_key_of(operation)), operation)
 
     def read_in(self, state: Any, operation: Operation[Any]) -> OperationResult | None:
-        """Return what a read answers when its object is in this state."""
+        """Return the result of a read on the given state of its object, or None if it has to wait."""
         result: OperationResult | None = self._method("read", operation)(state, operation)
         return result
 
@@ -410,7 +411,7 @@ class Model:
         self._prune()
 
     def counts(self) -> dict[str, int]:
-        """Return how many of everything there are."""
+        """Return the number of objects of each kind, and of sessions, waiters and stored results."""
         counts = {kind.tag: kind.count() for kind in self.kinds.values() if kind.has_objects}
         counts["sessions"] = len(self._all_sessions)
         counts["waiters"] = len(self.waits)
@@ -422,22 +423,22 @@ class Model:
         return self.sessions | self.ending
 
     def transient_counts(self) -> list[str]:
-        """Return which of the counts are 0 when all sessions have ended."""
+        """Return the keys of `counts` that must be 0 once all sessions have ended."""
         return ["sessions", "waiters", "answers", *(k.tag for k in self.kinds.values() if not k.may_remain)]
 
     def fences(self) -> set[int]:
-        """Return the fences of all that sessions hold, or held until a close of which they are not told."""
+        """Return the fencing tokens that are held, or were voided without notifying their holders."""
         held = [hold.fence for kind in self.kinds.values() for hold in kind.held()]
         return {fence.value for fence in (*held, *self.voided_fences) if fence.value is not None}
 
     def held_by(self, session_id: int) -> list[bytes]:
-        """Return the names of all objects of which this session holds what an idle client does not."""
+        """Return the names of the objects on which a session holds something that an idle client must not."""
         return [name for kind in self.kinds.values() for name in kind.held_by(session_id)]
 
-    # Time, and the end of sessions.
+    # Time and session cleanup.
 
     def advance(self, now_ms: int) -> None:
-        """A batch with this stamp begins; `effects` then holds the waits that were completed by time."""
+        """Start a batch at `now_ms`: apply due expiries and cleanup. `effects` lists the completed waits."""
         self.effects = []
         self.now_ms = max(self.now_ms, now_ms)
         most = EXPIRIES_PER_BATCH_MAX
@@ -464,18 +465,18 @@ class Model:
         self.release_budget = self.wait_budget = budget
 
     def next_deadline_ms(self) -> int | None:
-        """Return when something changes by time."""
+        """Return the time of the next timed change, or None."""
         return min((due[0] for kind in self.kinds.values() for due in kind.deadlines()), default=None)
 
     def end(self, session_ids: list[int]) -> None:
-        """End these sessions."""
+        """End sessions, and start cleaning up their waits and grants."""
         self.effects = []
         ended = [session_id for session_id in dict.fromkeys(session_ids) if session_id in self.sessions]
         self.ending |= {session_id: self.sessions.pop(session_id) for session_id in ended}
         self._clean_up_sessions(ended)
 
     def _clean_up_sessions(self, ended: list[int]) -> None:
-        """Let these sessions give up waits while there is room, and release what those without waits hold."""
+        """Within the batch's budget, drop the sessions' waits, then the grants of sessions without waits."""
         for session_id in ended:
             waits = sorted(
                 (wait for wait in self.waits if wait.session == session_id), key=lambda w: w.sequence
@@ -496,7 +497,7 @@ class Model:
         return (hold for kind in self.kinds.values() for hold in kind.held())
 
     def _release(self, ended: list[int], holds: list[Hold], budget: int) -> int:
-        """Release the newest of these holds while there is room for objects; return the room that is left."""
+        """Release `holds`, newest first, within a budget of objects. Return the remaining budget."""
         fences = set()
         for hold in sorted(holds, key=lambda hold: self._age(hold.fence), reverse=True):
             if budget > 0:
@@ -508,7 +509,9 @@ class Model:
         return budget
 
     def _age(self, fence: Number) -> tuple[int, int]:
-        """Return what is larger for newer fences; those without a value are of this batch, the newest."""
+        """Return a sort key that is larger for newer tokens. Unknown tokens are from this batch, so
+        newest.
+        """
         if fence.value is not None:
             return 0, fence.value
         keys = (
@@ -516,14 +519,14 @@ class Model:
         )
         return 1, self.served.get(next(keys), -1)
 
-    # Waiting.
+    # Waits.
 
     def wait_of(self, session_id: int, sequence: int) -> Wait | None:
-        """Return the wait under this sequence."""
+        """Return the wait with this session and sequence, or None."""
         return next((w for w in self.waits if (w.session, w.sequence) == (session_id, sequence)), None)
 
     def finish(self, wait: Wait, result: OperationResult) -> None:
-        """A wait has its final answer."""
+        """Complete a wait with its final result."""
         self.waits.remove(wait)
         session = self._all_sessions[wait.session]
         session.results[wait.sequence] = result
@@ -535,7 +538,7 @@ class Model:
         self.kinds[wait.kind].on_wait_abandoned(wait)
 
     def serve_all(self) -> None:
-        """Serve all waits that can be served now."""
+        """Serve waits until no more can be served."""
         while any(map(self._serve, sorted(self.waits, key=lambda wait: self.kinds[wait.kind].rank(wait)))):
             pass
         self._prune()
@@ -550,7 +553,7 @@ class Model:
         for kind in self.kinds.values():
             kind.prune()
 
-    # Operations of sessions.
+    # Session operations.
 
     def do_confirm(self, session_id: int, sequence: int, operation: Confirm) -> OperationResult:
         return Code.OK, None

@@ -1,4 +1,4 @@
-"""What the operations on tokens mean: who may have a session, and whose sessions end."""
+"""Reference model of token operations: which principals may open a session, and which sessions end."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _DONE: Final[OperationResult] = (Code.OK, None)
 
 
 def _permissions_of(rights: Permissions) -> set[str]:
-    """Return each grant as a text of its own."""
+    """Return the permissions as strings, such as "read jobs/"."""
     admin = {"admin"} if rights.admin else set[str]()
     return (
         {f"read {permission}" for permission in rights.reads}
@@ -39,7 +39,7 @@ def _permissions_of(rights: Permissions) -> set[str]:
 
 
 def _covers(held: str, needed: MissingPermission) -> bool:
-    """Whether one grant is enough for something that an operation needs; only changes ask."""
+    """Whether permission `held` covers `needed`. Only used for writes."""
     verb, _, permission = held.partition(" ")
     covers = (
         permission == "*"
@@ -50,10 +50,10 @@ def _covers(held: str, needed: MissingPermission) -> bool:
 
 
 class TokenModel:
-    """Tokens as sets of grants, and the owner of each session.
+    """The permissions of each token, and the owner of each session.
 
     Attributes:
-        lost: the owners whose sessions ended with the last operation.
+        lost: the owners whose sessions the last operation ended.
     """
 
     operations = frozenset(
@@ -71,7 +71,7 @@ class TokenModel:
         return f"<TokenModel {sorted(self.permissions)} {self.access.name}>"
 
     def admits(self, owner: str) -> bool:
-        """Whether the log opens a session for this owner."""
+        """Whether this owner may open a session."""
         if owner == ANONYMOUS:
             if self.access is Access.CLOSED_BEYOND_LOOPBACK:
                 return not self.permissions
@@ -79,13 +79,13 @@ class TokenModel:
         return owner == SECRET_PRINCIPAL or owner in self.permissions
 
     def is_read_only(self, owner: str) -> bool:
-        """Whether a token permits nothing but to read."""
+        """Whether a token exists and has only read permissions."""
         return owner in self.permissions and all(
             permission.startswith("read ") for permission in self.permissions[owner]
         )
 
     def permits(self, owner: str, operation: Operation[Any]) -> bool:
-        """Whether this owner may have an operation done."""
+        """Whether this owner is authorized for an operation."""
         if owner in (ANONYMOUS, SECRET_PRINCIPAL):
             return self.admits(owner)
         held = self.permissions.get(owner, set())
@@ -95,18 +95,18 @@ class TokenModel:
         )
 
     def check_owner(self, session: int, owner: str) -> None:
-        """The client of a session has proved this token, and no other."""
+        """Check that a session belongs to the token that its client authenticated with."""
         if self.owners[session] != owner:
-            text = f"session {session} belongs to {self.owners[session]!r}, and not to {owner!r}"
+            text = f"session {session} belongs to {self.owners[session]!r}, expected {owner!r}"
             raise Violation("a session ends with its token", text)
 
     def owner_of_new_session(
         self, operation: OpenSession | OpenTokenSession, existing_session: int | None
     ) -> str | None:
-        """Return the owner of a session that is opened; None if it must not be opened.
+        """Return the owner of a session that is being opened, or None if the request must be denied.
 
         Args:
-            known: the session that was opened with the same nonce before.
+            existing_session: the session that was already opened with the same nonce, if any.
         """
         owner = operation.token if isinstance(operation, OpenTokenSession) else ANONYMOUS
         may_have_it = (
@@ -115,7 +115,7 @@ class TokenModel:
         return owner if may_have_it else None
 
     def apply(self, operation: LeaderOperation[Any]) -> OperationResult:
-        """Return what an operation answers."""
+        """Apply an operation, update `lost`, and return the expected result."""
         anonymous_was_admitted, self.lost = self.admits(ANONYMOUS), set()
         result = self._apply(operation)
         if anonymous_was_admitted and not self.admits(ANONYMOUS):
@@ -126,7 +126,7 @@ class TokenModel:
         if isinstance(operation, SetAccess):
             self.access = Access(operation.access)
             return _DONE
-        if isinstance(operation, ObserveAccess):  # for longer than a run lasts
+        if isinstance(operation, ObserveAccess):  # the observation period outlasts any run
             self.access = Access.OBSERVED
             return _DONE
         name = operation.name

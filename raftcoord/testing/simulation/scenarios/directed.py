@@ -1,6 +1,6 @@
-"""Small scenarios that lead into one corner again and again, where random faults hardly ever come.
+"""Directed scenarios: each repeatedly provokes one corner case that random faults rarely reach.
 
-Each has little work and one kind of accident, with times that suit it. A seed varies them a little.
+Each has a small workload and one pattern of faults with tuned timing, which the seed varies slightly.
 """
 
 from __future__ import annotations
@@ -69,13 +69,13 @@ from raftcoord.testing.simulation.workload import holding_client
 from raftcoord.testing.world.disk import REJOIN_FAILPOINTS
 from raftcoord.testing.world.scheduler import seeded_rng
 
-SHARE: Final = 0.2  # of all seeds
-SALT: Final = 7641  # with this one, no seed in tests/simulation/seeds.txt has such a scenario
-WINDOW: Final = 1000  # appends that a leader may send without an answer
+SHARE: Final = 0.2  # share of all seeds
+SALT: Final = 7641  # chosen so that no seed in tests/simulation/seeds.txt is directed
+WINDOW: Final = 1000  # appends that a leader may have in flight
 
 
 def split_votes(seed: int) -> Scenario:
-    """Candidates that campaign at the same time, and a voter whose answers come in the next term."""
+    """Candidates campaign simultaneously, and one voter's replies arrive a term late."""
     rng = seeded_rng(seed, "collisions")
     faults: list[Fault] = []
     for at_ms in range(400, 2500, 650):
@@ -92,7 +92,7 @@ def split_votes(seed: int) -> Scenario:
 
 
 def lost_append_replies(seed: int) -> Scenario:
-    """Followers that hold, and know to be committed, much more than their leader has heard of."""
+    """Append replies are lost, so followers have stored and committed far more than the leader knows."""
     rng = seeded_rng(seed, "lost answers")
     stalls = [
         Fault(
@@ -120,9 +120,9 @@ def lost_append_replies(seed: int) -> Scenario:
 
 
 def long_tails(seed: int) -> Scenario:
-    """Leaders that are cut off with a client, and write more that is replaced than the next one commits.
+    """A leader is isolated with one client, and appends an uncommitted tail longer than the new leader's.
 
-    Either they get a snapshot instead, or what they had sent arrives late.
+    Either a snapshot replaces the tail, or the old leader's messages arrive late.
     """
     rng = seeded_rng(seed, "long tails")
     gets_snapshot = seed % 2 == 1
@@ -153,11 +153,11 @@ def long_tails(seed: int) -> Scenario:
 
 
 def partial_membership_changes(seed: int) -> Scenario:
-    """Leaders that crash when only some replicas have heard that another one has got its vote."""
+    """A leader crashes when only some replicas have the entry that promotes a new voter."""
     rng = seeded_rng(seed, "half joined")
     faults: list[Fault] = []
     for at_ms in (rng.randrange(350, 450), rng.randrange(1300, 1500)):
-        nth = rng.choice((5, 6, 7, 8))  # the newcomer gets its vote with the third change
+        nth = rng.choice((5, 6, 7, 8))  # the third change promotes the new member
         add = Fault(at_ms=at_ms, kind="members", target="leader", options={"action": "add"})
         crash = {"action": "crash_half_way", "nth": nth}
         faults += [add, Fault(at_ms=at_ms, kind="members", target="leader", last_ms=600, options=crash)]
@@ -171,17 +171,17 @@ def partial_membership_changes(seed: int) -> Scenario:
 
 
 def corruptions(seed: int) -> Scenario:
-    """Disks that flip bits or forget their last syncs, each time the one that alone has the newest entries.
+    """A bit flip or a lost tail hits the only running replica that has the newest entries.
 
-    One follower hears nothing for a while, the leader crashes, and the other follower's disk is damaged. So a
-    majority is left that holds all that was acknowledged only if the damaged replica keeps its promise.
+    One follower is partitioned, the leader crashes, and the other follower's disk is corrupted. Acknowledged
+    writes survive only if the corrupt replica respects its vote floor.
     """
     kinds = ("end", "end", "batch", "batch", "journal", "small", "starts")
     return _corruption_scenario(seed, seeded_rng(seed, "damages"), kinds)
 
 
 def bad_sectors(seed: int) -> Scenario:
-    """As `damages`, with disks that cannot read a sector, and say so."""
+    """Like `corruptions`, but with sectors whose reads fail."""
     kinds = ("batch", "batch", "journal", "snapshot")
     return _corruption_scenario(seed, seeded_rng(seed, "bad sectors"), kinds, is_read_error=True)
 
@@ -211,12 +211,12 @@ def _corruption_scenario(
 
 
 def corrupt_headers(seed: int) -> Scenario:
-    """As `damages`, and the page is damaged that says what a file of the journal is."""
+    """Like `corruptions`, but in the header of a journal segment."""
     return _corruption_scenario(seed, seeded_rng(seed, "damaged headers"), ("header",))
 
 
 def corrupt_followers(seed: int) -> Scenario:
-    """Disks of followers are damaged, while the leader goes on: it must give them what they lack."""
+    """Followers' disks are corrupted while the leader stays up and must resend the lost entries."""
     rng = seeded_rng(seed, "damaged followers")
     kinds = ("end", "batch", "journal", "header")
     return Scenario(
@@ -234,9 +234,9 @@ def corrupt_followers(seed: int) -> Scenario:
 
 
 def corrupt_twice(seed: int) -> Scenario:
-    """As `damages`, and the disk is damaged once more before its replica has caught up.
+    """Like `corruptions`, but the disk is corrupted again before the replica has caught up.
 
-    Its leader is down, so nobody can help it. It must still keep what it promised with the first log.
+    The leader is down and cannot help. The replica must still respect the vote floor of its first log.
     """
     rng = seeded_rng(seed, "damaged twice")
     faults: list[Fault] = []
@@ -259,9 +259,9 @@ def corrupt_twice(seed: int) -> Scenario:
 
 
 def lost_votes(seed: int) -> Scenario:
-    """A replica votes, its candidate crashes with the first message as leader, and the vote is damaged.
+    """A replica votes, the winner crashes at its first append, and the stored vote is corrupted.
 
-    The old leader comes back, knows nothing of that term, and asks for the same vote.
+    The old leader returns, unaware of that term, and requests a vote in the same term.
     """
     rng = seeded_rng(seed, "lost votes")
     faults: list[Fault] = []
@@ -289,7 +289,7 @@ def lost_votes(seed: int) -> Scenario:
 
 
 def failed_syncs(seed: int) -> Scenario:
-    """Disks fail to sync a batch, which their replicas can still read until the power fails."""
+    """An fsync fails, and the batch stays readable from the page cache until a power loss."""
     rng = seeded_rng(seed, "failed syncs")
     faults: list[Fault] = []
     for at_ms in range(400, 3400, 600):
@@ -300,7 +300,7 @@ def failed_syncs(seed: int) -> Scenario:
         }
         target = rng.choice(("leader", "follower"))
         faults.append(Fault(at_ms=at_ms, kind="fail_disk", target=target, last_ms=100, options=options))
-    # The next batch must not bring the same page to the disk.
+    # Large values keep the next batch from syncing the same page.
     steps = tuple(Step(kind="set", name=f"v{number % 3}", think_ms=20, size=6000) for number in range(60))
     return Scenario(
         seed=seed,
@@ -312,9 +312,9 @@ def failed_syncs(seed: int) -> Scenario:
 
 
 def power_cuts(seed: int) -> Scenario:
-    """All replicas lose their power, each in the middle of a write; then one of the disks is damaged.
+    """All replicas lose power in the middle of a write, and then one disk is corrupted.
 
-    Nobody may wait for what never arrived anywhere, and nobody may take damage for that.
+    No replica may wait for entries that were never durable, or mistake corruption for a torn write.
     """
     rng = seeded_rng(seed, "power cuts")
     replicas = rng.choice((1, 3))
@@ -337,7 +337,7 @@ def power_cuts(seed: int) -> Scenario:
 
 
 def membership_churn(seed: int) -> Scenario:
-    """Members change while the old ones are cut off, lose their power or stand still."""
+    """The membership changes while existing members are partitioned, crash or pause."""
     rng = seeded_rng(seed, "moving house")
     faults: list[Fault] = []
     for at_ms in range(400, 3400, 750):
@@ -375,7 +375,7 @@ def membership_churn(seed: int) -> Scenario:
 
 
 def paused_during_power_loss(seed: int) -> Scenario:
-    """A replica stands still while all others lose their power, and goes on when these have moved on."""
+    """One replica is paused while the others lose power, and resumes after they have moved on."""
     rng = seeded_rng(seed, "late sleepers")
     faults: list[Fault] = []
     for at_ms in range(400, 3000, 900):
@@ -398,9 +398,9 @@ def paused_during_power_loss(seed: int) -> Scenario:
 
 
 def hidden_rollbacks(seed: int) -> Scenario:
-    """An older folder comes back, and reaches only one replica, which has missed what it has done since.
+    """A rolled-back replica reaches only one peer, which missed its later boot.
 
-    Two of five are down, so that one has to be told by another one.
+    Two of the five replicas are down, so that peer must learn the boot id from the remaining replica.
     """
     target = f"r{seeded_rng(seed, 'hidden lives').randint(1, 4)}"
     return Scenario(
@@ -413,7 +413,7 @@ def hidden_rollbacks(seed: int) -> Scenario:
 
 
 def removed_tokens(seed: int) -> Scenario:
-    """Tokens get another secret, and are removed while the older one still counts; leaders change."""
+    """Tokens are rotated, then removed while the old secret is still valid, amid leader changes."""
     rng = seeded_rng(seed, "removed tokens")
     faults = [Fault(at_ms=1, kind="token", options={"action": "begin"})]
     for at_ms in range(400, 2400, 330):
@@ -452,9 +452,9 @@ REPEATED_FAULTS: Final[tuple[tuple[str, str, int, dict[str, Any]], ...]] = (
 
 
 def repeated_faults(seed: int) -> Scenario:
-    """The same rare event happens to the same processes four times, with work between and afterwards.
+    """The same rare fault hits the same processes four times, with work in between and afterwards.
 
-    State that a process forgets to reset shows the second time.
+    State that a process fails to reset shows up on the second occurrence.
     """
     rng = seeded_rng(seed, "once more")
     return _repeat_fault(seed, rng, rng.choice(REPEATED_FAULTS))
@@ -470,7 +470,7 @@ def _repeat_fault(
     faults = [
         Fault(at_ms=at_ms, kind=kind, target=target, last_ms=last_ms, options=options) for at_ms in times
     ]
-    snapshot_requests = [  # while the disk is full, and when it is not any more, an operator wants a snapshot
+    snapshot_requests = [  # an operator requests a snapshot while the disk is full, and again afterwards
         Fault(at_ms=at_ms + after_ms, kind="snapshot", target="r1")
         for at_ms in times
         for after_ms in (last_ms // 2, every_ms - 20)
@@ -488,7 +488,7 @@ def _repeat_fault(
             trailing_log_bytes=rng.choice((0, 2000)),
         ),
         clients=(
-            # Whoever is cut off has something to lose, and goes on with it for a while.
+            # This client holds a lease to lose, and keeps using it for a while when partitioned.
             holding_client(times[-1] + every_ms, ttl_ms=800, hold_ms=1300),
             replace(writer(80, 40), ttl_ms=800),
         ),
@@ -498,12 +498,12 @@ def _repeat_fault(
 
 
 def full_disks(seed: int) -> Scenario:
-    """The disk of one replica is full again and again, while it needs room for snapshots and its journal."""
+    """One replica's disk repeatedly fills up while it needs space for snapshots and its journal."""
     return _repeat_fault(seed, seeded_rng(seed, "full disks"), REPEATED_FAULTS[2])
 
 
 def probes(seed: int) -> Scenario:
-    """Replicas are probed over HTTP while a disk is full: to start them anew would not help."""
+    """Replicas get HTTP health probes while a disk is full, which a restart would not fix."""
     base = full_disks(seed)
     names = [f"{path} r{number}" for number in (1, 2, 3) for path in ("healthz", "readyz", "metrics")]
     steps = tuple(Step(kind="probe", name=name, think_ms=30) for name in names * 5)
@@ -512,7 +512,7 @@ def probes(seed: int) -> Scenario:
 
 
 def isolations_on_internal_entries(rng: random.Random, heal_ms: int, last_ms: int) -> list[Fault]:
-    """Cut leaders off, one after the other, each with something on the way that it logs for itself."""
+    """Return faults that isolate successive leaders, each with an entry of its own in flight."""
     return [
         Fault(at_ms=at_ms, kind="cut_at_own", target="leader", last_ms=last_ms, options={"nth": nth})
         for at_ms in range(rng.randrange(300, 500), heal_ms, last_ms + 150)
@@ -521,10 +521,10 @@ def isolations_on_internal_entries(rng: random.Random, heal_ms: int, last_ms: in
 
 
 def lost_internal_entries(seed: int) -> Scenario:
-    """Leaders are cut off with something on the way that they log for themselves, and lead again later.
+    """Leaders are isolated with an entry of their own in flight, and are re-elected later.
 
-    What they logged is replaced. Each must begin anew with it: to say how full the store is, to end sessions,
-    to compare the replicas.
+    The entry is overwritten, so they must propose it again: a quota change, a session expiry or a corruption
+    check.
     """
     rng = seeded_rng(seed, "lost orders")
     fills = tuple(
@@ -548,7 +548,7 @@ def lost_internal_entries(seed: int) -> Scenario:
 
 
 def silent_links(seed: int) -> Scenario:
-    """Connections between replicas carry nothing any more, again and again, and no system tells them."""
+    """Peer connections are repeatedly blackholed, without any error from the OS."""
     rng = seeded_rng(seed, "silent links")
     return Scenario(
         seed=seed,
@@ -563,7 +563,7 @@ def silent_links(seed: int) -> Scenario:
 
 
 def silent_leaders(seed: int) -> Scenario:
-    """Leaders stand still for nearly as long as a session lives: clients must soon look for the next one."""
+    """Leaders pause for almost a session TTL, so clients must find the next leader quickly."""
     hold_ms = seeded_rng(seed, "silent leaders").choice((300, 2500))
     holder = (Step(kind="lock", name="l1", timeout_ms=9000, hold_ms=hold_ms, think_ms=100),) * 4
     return Scenario(
@@ -578,7 +578,7 @@ def silent_leaders(seed: int) -> Scenario:
 
 
 def late_backups(seed: int) -> Scenario:
-    """An operator wants a backup while an older snapshot is being written, and clients write on."""
+    """A backup is requested while an older snapshot is being written and clients keep writing."""
     rng = seeded_rng(seed, "late backups")
     backups = tuple(Fault(at_ms=at_ms, kind="backup") for at_ms in range(rng.randrange(300, 500), 3000, 230))
     return Scenario(
@@ -596,7 +596,7 @@ def late_backups(seed: int) -> Scenario:
 
 
 def interrupted_corruption_checks(seed: int) -> Scenario:
-    """Replicas compare their states, which takes long, and have to write snapshots meanwhile."""
+    """Replicas have to write snapshots during a slow corruption check."""
     rng = seeded_rng(seed, "cut comparisons")
     tuning = {"snapshot_slice_bytes": 1, "snapshot_slice_parts": 1, "snapshot_write_bytes": 1}
     steps = tuple(Step(kind="set", name=f"v{rng.randint(1, 12)}", think_ms=15) for _ in range(70))
@@ -609,10 +609,10 @@ def interrupted_corruption_checks(seed: int) -> Scenario:
 
 
 def interrupted_healings(seed: int) -> Scenario:
-    """A replica with an older or an empty folder gets its place back, and somebody crashes on the way.
+    """A crash interrupts the healing of a rolled-back or wiped replica.
 
-    It crashes itself while it moves its folder, or before its first snapshot is whole; or the leader does,
-    before or after the log has decided.
+    Either that replica crashes, while archiving its data directory or installing its first snapshot, or the
+    leader crashes, before or after the membership change commits.
     """
     rng = seeded_rng(seed, "cut healings")
     faults: list[Fault] = []
@@ -639,7 +639,7 @@ _HEALING_STEPS: Final = (*REJOIN_FAILPOINTS, "identity_rename", "install_write",
 
 
 def two_healings(seed: int) -> Scenario:
-    """Two of five replicas lose their folders at the same time, and get their places back."""
+    """Two of five replicas lose their data directories at the same time, and both heal."""
     rng = seeded_rng(seed, "two healings")
     lose = {"action": "lose_folder", "two": True}
     faults = [
@@ -656,7 +656,7 @@ def two_healings(seed: int) -> Scenario:
 
 
 def corrupt_snapshot_sources(seed: int) -> Scenario:
-    """The snapshot of a leader is damaged on its disk, and then a new member needs it."""
+    """The leader's snapshot is corrupted on disk just before a new member needs it."""
     rng = seeded_rng(seed, "damaged sources")
     rot = {"what": "snapshot", "live": True, "stays": True}
     faults = [
@@ -668,7 +668,7 @@ def corrupt_snapshot_sources(seed: int) -> Scenario:
 
 
 def interrupted_snapshot_transfers(seed: int) -> Scenario:
-    """A follower needs a snapshot, and what it has of that is cut off again and again; it runs on."""
+    """A running follower needs a snapshot, and the transfer is interrupted repeatedly."""
     rng = seeded_rng(seed, "cut transfers")
     target = random_replica(rng)
     faults: list[Fault] = []
@@ -683,7 +683,7 @@ def interrupted_snapshot_transfers(seed: int) -> Scenario:
 
 
 def missed_changes(seed: int) -> Scenario:
-    """Members change while a replica hears nothing: its first snapshot tells it, and it must not forget."""
+    """A partitioned replica learns of a membership change from a snapshot, and must not forget it."""
     rng = seeded_rng(seed, "missed changes")
     target, options = random_replica(rng), {"action": rng.choice(("add", "replace"))}
     faults = [
@@ -698,7 +698,7 @@ def missed_changes(seed: int) -> Scenario:
 def _with_snapshots(
     seed: int, faults: list[Fault], *, replicas: int, snapshot_log_entries: int = 5
 ) -> Scenario:
-    """Return a scenario in which whoever comes anew needs a snapshot."""
+    """Return a scenario that keeps no trailing log, so that new members need a snapshot."""
     return Scenario(
         seed=seed,
         settings=replace(
@@ -783,8 +783,8 @@ DIRECTED: Final[dict[str, Callable[[int], Scenario]]] = {
 
 
 def directed(seed: int) -> Scenario | None:
-    """Return one of these if the seed is to have one."""
+    """Return the seed's directed scenario, or None if it has none."""
     if seeded_rng(seed, "directed", SALT).random() >= SHARE:
         return None
-    # So that a new one changes only the seeds that get it.
+    # Rendezvous hashing: adding a scenario changes only the seeds that select it.
     return DIRECTED[min(DIRECTED, key=lambda name: seeded_rng(seed, "directed", name).random())](seed)

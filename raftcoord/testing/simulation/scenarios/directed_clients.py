@@ -1,7 +1,4 @@
-"""Small scenarios about clients: what they call, and how their connections, sessions and readers fare.
-
-As in `directed.py`, which lists them, each leads into one corner again and again.
-"""
+"""Directed scenarios for clients: calls, connections and sessions. `directed.py` registers them."""
 
 from __future__ import annotations
 
@@ -24,27 +21,27 @@ from raftcoord.testing.simulation.scenarios.small_limits import small_bounds, sm
 from raftcoord.testing.simulation.workload import mixed_thread, with_unbounded_waits
 from raftcoord.testing.world.scheduler import seeded_rng
 
-THEME_SHARE: Final = 0.2  # of the seeds that have no other small scenario
-THEME_SALT: Final = 171194  # with this one, no seed in tests/simulation/seeds.txt has one
+THEME_SHARE: Final = 0.2  # share of the seeds without another directed scenario
+THEME_SALT: Final = 171194  # chosen so that no seed in tests/simulation/seeds.txt is selected
 QUICK: Final = Settings(latency_ms=1, election_timeout_ms=150, heartbeat_ms=30)
 FAULT_KINDS: Final = ("", "kill_client", "pause_client", "cut_client", "crash", "transfer")
 
 
 def writer(calls: int, think_ms: int, *, threads: int = 1) -> ClientPlan:
-    """Return a client that sets variables at a steady pace, with so many calls at the same time."""
+    """Return a client whose `threads` each set variables at a steady pace."""
     steps = tuple(Step(kind="set", name=f"v{1 + number % 3}", think_ms=think_ms) for number in range(calls))
     return ClientPlan(ttl_ms=3000, threads=(steps,) * threads)
 
 
 def random_replica(rng: random.Random) -> str:
-    """Return one of three replicas."""
+    """Return the name of one of three replicas."""
     return rng.choice(("r1", "r2", "r3"))
 
 
 def one_theme(seed: int) -> Scenario:
-    """Clients do all that there is to do with one kind of object, with small bounds and one kind of accident.
+    """Clients make all calls of one theme, with small limits and one kind of fault.
 
-    Elsewhere a seed hardly ever has a call, the bound that it meets, and the accident that matters to it.
+    A mixed scenario rarely combines a call with the limit and the fault that matter to it.
     """
     rng = seeded_rng(seed, "one theme")
     theme, heal_ms, pace_ms = rng.choice(THEMES), 2500, rng.choice((10, 40, 150))
@@ -63,7 +60,7 @@ def one_theme(seed: int) -> Scenario:
     if rng.random() < 0.5:
         tuning |= small_store(seed, clients, 0.5)
         if "bytes_of_a_get" in tuning:
-            tuning["bytes_of_a_get"] = rng.choice((10, 20, 40))  # for one, two or four items
+            tuning["bytes_of_a_get"] = rng.choice((10, 20, 40))  # fits one, two or four items
     kind = "break_call" if rng.random() < 0.3 else rng.choice(FAULT_KINDS)
     faults = [
         Fault(
@@ -93,12 +90,12 @@ def one_theme(seed: int) -> Scenario:
 
 
 def with_one_theme(seed: int) -> Scenario | None:
-    """Return the scenario of `one_theme` if the seed is to have it: there are many themes."""
+    """Return `one_theme(seed)` or None. It has its own share of seeds because there are many themes."""
     return one_theme(seed) if seeded_rng(seed, "one theme", THEME_SALT).random() < THEME_SHARE else None
 
 
 def large_session_cleanups(seed: int) -> Scenario:
-    """Sessions that wait for much and hold much end one soon after the other, and a batch ends little."""
+    """Sessions with many waits and grants end in quick succession, with a small cleanup budget."""
     rng = seeded_rng(seed, "crowded endings")
     kinds = (("lock", "l1"), ("lock", "l2"), ("semaphore", "s3"), ("semaphore", "s3"))
     crowd = ClientPlan(
@@ -123,7 +120,7 @@ def large_session_cleanups(seed: int) -> Scenario:
 
 
 def broken_calls(seed: int) -> Scenario:
-    """Connections of clients break at any message of their short calls; these must leave nothing behind."""
+    """Connections break at arbitrary messages of short calls, which must leak nothing."""
     rng = seeded_rng(seed, "broken calls")
     kinds = (("take", "q1"), ("lock", "l1"), ("semaphore", "s3"), ("claim_ack", "q1"), ("set", "v1"))
 
@@ -140,7 +137,7 @@ def broken_calls(seed: int) -> Scenario:
     )
     return Scenario(
         seed=seed,
-        settings=Settings(latency_ms=8),  # so some callers give up while their client connects anew
+        settings=Settings(latency_ms=8),  # so that some calls time out during a reconnect
         clients=tuple(ClientPlan(ttl_ms=3000, threads=(steps,)) for steps in (*callers, puts)),
         faults=breaks,
         heal_ms=4000,
@@ -148,7 +145,7 @@ def broken_calls(seed: int) -> Scenario:
 
 
 def simultaneous_session_expiries(seed: int) -> Scenario:
-    """Clients that hold or want the same locks die with the leader: the next one ends them in one batch."""
+    """Clients that contend for locks die with the leader, so the next leader expires them in one batch."""
     rng = seeded_rng(seed, "common endings")
     kinds = (("lock", "l1", 1), ("lock", "l1", 1), ("lock", "l2", 1), ("multilock", "l1+l2", 2))
 
@@ -173,9 +170,9 @@ def simultaneous_session_expiries(seed: int) -> Scenario:
 
 
 def late_grants(seed: int) -> Scenario:
-    """Callers give up at about the time at which they get what they waited for, and connections break.
+    """Calls time out at about the moment they are granted, while connections break.
 
-    Whether they have got it, they learn only from the answer to their cancellation.
+    Only the response to the cancellation tells a client whether it got the grant.
     """
     rng = seeded_rng(seed, "late grants")
     kinds = (("lock", "l1"), ("lock", "l1"), ("semaphore", "s1"))
@@ -211,7 +208,7 @@ def late_grants(seed: int) -> Scenario:
 
 
 def idle_times(seed: int) -> Scenario:
-    """Nobody does anything for long, while variables are to end: the log must say how late it is."""
+    """The cluster idles while variables have TTLs, so the leader must append the time to the log."""
     rng = seeded_rng(seed, "idle times")
     steps = tuple(
         Step(
@@ -228,7 +225,7 @@ def idle_times(seed: int) -> Scenario:
 
 
 def unread_responses(seed: int) -> Scenario:
-    """Clients stand still while large answers are on their way, and read them later, or die."""
+    """Clients stall with large responses in flight, and then either read them or die."""
     rng = seeded_rng(seed, "unread answers")
     sets, gets = Step(kind="set", name="v1", size=20_000), Step(kind="get", name="v1", think_ms=15)
     kinds = ("pause_client", "pause_client", "kill_client", "cut_client")
@@ -250,10 +247,10 @@ def unread_responses(seed: int) -> Scenario:
 
 
 def quiet_callers(seed: int) -> Scenario:
-    """Connections break at any message of a call, also while it waits; its client then does nothing else.
+    """A connection breaks at an arbitrary message of a call, and the client then stays idle.
 
-    So nothing else confirms what came, or asks again for what did not. The replica may learn of the break
-    only when the client is back.
+    No later request confirms a received result or recovers a lost one. The replica may notice the break only
+    after the client has reconnected.
     """
     rng = seeded_rng(seed, "quiet callers")
     kinds = (("lock", "l1"), ("take", "q1"), ("semaphore", "s3"))
@@ -287,9 +284,9 @@ def quiet_callers(seed: int) -> Scenario:
 
 
 def ended_sessions(seed: int) -> Scenario:
-    """Clients lose one session after the other, with something on the way that was for the old one.
+    """Clients repeatedly lose their sessions while messages for the old session are in flight.
 
-    In the next one they wait for an item, and then do nothing else that would confirm it.
+    In the next session they wait for an item, and then send nothing else that would confirm it.
     """
     rng = seeded_rng(seed, "ended sessions")
     takes = (Step(kind="take", name="q1", think_ms=10, hold_ms=200, is_patient=True),) * 12
@@ -309,9 +306,9 @@ def ended_sessions(seed: int) -> Scenario:
 
 
 def recipes(seed: int) -> Scenario:
-    """Workers that run a schedule, lead, offer a service, and keep to a limit, while they and replicas fail.
+    """Workers use a schedule, an election, a service and a rate limit while they and the replicas fail.
 
-    In every other run the clocks of workers jump.
+    For even seeds, the workers' clocks also jump.
     """
     rng = seeded_rng(seed, "recipes")
     has_jumps = seed % 2 == 0
@@ -323,10 +320,10 @@ def recipes(seed: int) -> Scenario:
     turns = (Step(kind="take_turn", name="turns", count=rng.choice((1, 2)), timeout_ms=1000),) * 20
     others = (Step(kind="lead", name="e", timeout_ms=500, hold_ms=rng.choice((5, 100)), think_ms=20),) * 8
     offers = (Step(kind="offer", name="web", hold_ms=rng.choice((5, 100, 400)), think_ms=20),) * 5
-    # Whoever looks after all others have left sees no more changes, and must not go on to wait for them.
+    # The last lookup runs after all providers have left, and must not keep waiting for changes.
     finds = (*(Step(kind="find", name="web", think_ms=50),) * 3, Step(kind="find", name="web", think_ms=5000))
     worker = ClientPlan(ttl_ms=800, threads=(runs, turns, others, offers, finds))
-    # The session of this one ends while it offers the service.
+    # This client's session expires while its address is registered.
     paused = ClientPlan(ttl_ms=800, threads=((Step(kind="offer", name="web", hold_ms=1500),),))
     kinds = ("crash", "kill_client", "pause_client", "transfer", *(("jump_clock",) if has_jumps else ()))
     faults = [Fault(at_ms=290, kind="pause_client", target="c4", last_ms=1200)]
@@ -344,9 +341,9 @@ def recipes(seed: int) -> Scenario:
 
 
 def elections(seed: int) -> Scenario:
-    """Programs stand for elections, also those of release 0.2.0, while the store is full now and then.
+    """Current and 0.2.0 clients campaign in elections while the store is intermittently over quota.
 
-    Of one election, the variable has another use. Another one has the name of a schedule.
+    One election shares its name with an unrelated variable, and another with a schedule.
     """
     rng = seeded_rng(seed, "elections")
 
@@ -394,9 +391,9 @@ def elections(seed: int) -> Scenario:
 
 
 def late_read_index_replies(seed: int) -> Scenario:
-    """A follower hears so late from its leader that it gives up its question, and asks another one.
+    """A follower's ReadIndex request times out, and the follower sends another.
 
-    The answer to the first one still comes, and says how far the log was then. Later, followers stand still.
+    The first reply still arrives, with an outdated index. Later, followers are paused.
     """
     rng = seeded_rng(seed, "late answers")
     stalls = [
@@ -434,7 +431,7 @@ def late_read_index_replies(seed: int) -> Scenario:
 
 
 def outages(seed: int) -> Scenario:
-    """Clients lose one session after the other while they wait for locks, leases and items, or hold some."""
+    """Clients repeatedly lose their sessions while they hold or wait for locks, leases and items."""
     rng = seeded_rng(seed, "outages")
     waits = (
         ("nested", "l1+l2+l3"),
@@ -480,7 +477,7 @@ def outages(seed: int) -> Scenario:
 
 
 def cancelled_tasks(seed: int) -> Scenario:
-    """Programs cancel all tasks of their loops again and again, those of their clients too, and go on."""
+    """Applications repeatedly cancel all tasks on their loop, including the client's, and continue."""
     rng = seeded_rng(seed, "cancelled tasks")
     kinds = (("take", "q1"), ("lock", "l1"), ("set", "v1"), ("get", "v1"))
 
@@ -510,7 +507,7 @@ def cancelled_tasks(seed: int) -> Scenario:
 
 
 def dns_failures(seed: int) -> Scenario:
-    """Name servers are silent, or know no host, while clients search for the next leader."""
+    """DNS lookups hang or fail while clients search for the next leader."""
     rng = seeded_rng(seed, "lost names")
     faults: list[Fault] = []
     for at_ms in range(300, 3500, 800):
@@ -539,7 +536,7 @@ def dns_failures(seed: int) -> Scenario:
 
 
 def clamped_session_ttls(seed: int) -> Scenario:
-    """Clients wish for other times to live than the replicas grant, hold locks, and are cut off."""
+    """Clients whose requested session TTL was clamped by the replicas hold locks and are partitioned."""
     rng = seeded_rng(seed, "granted lives")
     is_shorter = rng.random() < 0.7
     tuning = {"replica_ttl_ms_max": 700} if is_shorter else {"replica_ttl_ms_min": 1500}
@@ -561,7 +558,7 @@ def clamped_session_ttls(seed: int) -> Scenario:
 
 
 def read_only_clients(seed: int) -> Scenario:
-    """Clients that may only read wait for far too much, and send nonsense, while leaders change."""
+    """Read-only clients start excessive waits and send malformed requests during leader changes."""
     rng = seeded_rng(seed, "guests")
     waits = tuple(
         Step(

@@ -1,7 +1,4 @@
-"""Small scenarios about readers: followers that answer, folders that are watched, and looks at any replica.
-
-As in `directed.py`, which lists them, each leads into one corner again and again.
-"""
+"""Directed scenarios for follower reads, prefix watches and stale reads. `directed.py` registers them."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ _CHANGES: Final = ("add", "remove", "transfer", "partition")
 
 
 def many_names(seed: int) -> Scenario:
-    """So many variables come and go that their names take several parts of the table, which lists show."""
+    """Clients list variables while so many are created and deleted that the name index has several blocks."""
     rng = seeded_rng(seed, "many names")
 
     def steps() -> tuple[Step, ...]:
@@ -47,9 +44,9 @@ def many_names(seed: int) -> Scenario:
 
 
 def missed_prefix_changes(seed: int) -> Scenario:
-    """A folder changes while its watchers are cut off, and all replicas are started anew before they return.
+    """Variables change while their prefix watchers are partitioned, and all replicas restart meanwhile.
 
-    From their snapshots they do not know what changed, and must say so.
+    Snapshots have no change history, so the replicas must report that they cannot tell what changed.
     """
     rng = seeded_rng(seed, "missed folders")
     changes = tuple(
@@ -80,9 +77,9 @@ def missed_prefix_changes(seed: int) -> Scenario:
 
 
 def followers_read(seed: int) -> Scenario:
-    """Followers that answer reads while they stand still or hear late, or with a leader that was deposed.
+    """Followers serve reads while they pause or lag, or while their leader has been deposed.
 
-    Or learners do, while the voters change and hand the leadership on.
+    In a third variant, learners serve reads during membership changes and leadership transfers.
     """
     rng = seeded_rng(seed, "followers read")
     if is_late := seed % 3 == 1:
@@ -110,7 +107,7 @@ def followers_read(seed: int) -> Scenario:
 
 
 def _change(rng: random.Random, at_ms: int, what: str) -> Fault:
-    """Return a change of the members, or of their leader."""
+    """Return a membership change, a leadership transfer or a partition of the leader."""
     if what == "transfer":
         return Fault(at_ms=at_ms, kind="transfer", target="leader")
     if what == "partition":
@@ -121,7 +118,7 @@ def _change(rng: random.Random, at_ms: int, what: str) -> Fault:
 
 
 def _brief_stall(rng: random.Random, at_ms: int) -> Fault:
-    """Return a moment in which a replica stands still, or hears nothing of its leader."""
+    """Return a short fault that pauses a replica or stalls its link from the leader."""
     last_ms, name = rng.choice((10, 30, 60)), random_replica(rng)
     if rng.random() < 0.5:
         return Fault(at_ms=at_ms, kind="pause", target=name, last_ms=last_ms)
@@ -129,9 +126,9 @@ def _brief_stall(rng: random.Random, at_ms: int) -> Fault:
 
 
 def short_timeout_watches(seed: int) -> Scenario:
-    """A folder changes a few times while it is listed page by page, and readers give up early and come again.
+    """Variables change during a paginated prefix listing, while watchers time out and retry.
 
-    No later change makes up for one that they have missed.
+    There are few changes, so no later change can mask a missed one.
     """
     rng = seeded_rng(seed, "hasty watches")
     names = [f"f/{number}" for number in range(3, 7)]
@@ -143,7 +140,7 @@ def short_timeout_watches(seed: int) -> Scenario:
         Step(
             kind="watch_folder",
             name="f/1",
-            think_ms=rng.choice((0, 100)),  # while nobody asks, a list may come to its end
+            think_ms=rng.choice((0, 100)),  # the listing may finish while no call is waiting
             timeout_ms=timeout_ms,
             count=count,
         )
@@ -159,7 +156,7 @@ def short_timeout_watches(seed: int) -> Scenario:
 
 
 def stale_read_ages(seed: int) -> Scenario:
-    """People look at replicas that are cut off, have just started, or are far behind: how old is that?"""
+    """Stale reads on partitioned, restarted or lagging replicas must report their age correctly."""
     rng = seeded_rng(seed, "old looks")
     counts = (Step(kind="count_up", name="own/", think_ms=60, timeout_ms=500),) * 90
     stale_reads = (Step(kind="look", name="own/", think_ms=150),) * 30
@@ -179,7 +176,7 @@ def stale_read_ages(seed: int) -> Scenario:
 
 
 def multi_change_transactions(seed: int) -> Scenario:
-    """Transactions change objects several times, and read what others change; others look through queues."""
+    """Transactions change objects repeatedly and read contended variables, while clients list queues."""
     rng = seeded_rng(seed, "changes together")
     kinds = {"list_items": 2, "change_together": 4, "fill_together": 4, "wait_for_pulse": 1}
 
@@ -188,7 +185,7 @@ def multi_change_transactions(seed: int) -> Scenario:
             Step(
                 kind=kind,
                 name="own" if kind == "list_items" else "many",
-                timeout_ms=0,  # a queue may be full, or empty
+                timeout_ms=0,  # a queue may be full or empty
                 think_ms=rng.choice((0, 10, 40)),
                 count=rng.randint(1, 3),
                 hold_ms=rng.choice((0, 50)),
@@ -214,7 +211,7 @@ def multi_change_transactions(seed: int) -> Scenario:
 
 
 def stale_reads_during_outage(seed: int) -> Scenario:
-    """People look at the store while for a moment no replica runs."""
+    """Clients make stale reads while all replicas are briefly down."""
     rng = seeded_rng(seed, "looks at nobody")
     stale_reads = (Step(kind="look", name="own/", think_ms=20),) * 60
     faults = [
@@ -226,7 +223,7 @@ def stale_reads_during_outage(seed: int) -> Scenario:
 
 
 def old_messages(seed: int) -> Scenario:
-    """Messages get too old one after the other, and nobody publishes any more."""
+    """Topic messages expire one by one after publishing has stopped."""
     rng = seeded_rng(seed, "old messages")
     messages = tuple(
         Step(kind="publish", name=name, think_ms=rng.choice((50, 250, 600)))

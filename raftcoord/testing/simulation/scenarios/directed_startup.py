@@ -1,4 +1,4 @@
-"""Small scenarios about what has just begun: clusters, the lead, connections. `directed.py` lists them."""
+"""Directed scenarios for bootstrap, new leaders and new connections. `directed.py` registers them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftcoord.testing.world.scheduler import seeded_rng
 
 
 def faults_during_bootstrap(seed: int) -> Scenario:
-    """Founders end, and lose their connections, while they meet for the first time."""
+    """Initial members crash and lose their connections during bootstrap."""
     rng = seeded_rng(seed, "restless beginnings")
     faults = [
         Fault(
@@ -31,7 +31,7 @@ def faults_during_bootstrap(seed: int) -> Scenario:
 
 
 def leadership_round_trips(seed: int) -> Scenario:
-    """A new member joins while the lead goes to another replica, and soon back to the first one."""
+    """A new member joins while leadership moves to another replica and soon moves back."""
     rng = seeded_rng(seed, "handed back")
     faults: list[Fault] = []
     for at_ms in range(400, 2500, 700):
@@ -48,7 +48,7 @@ def leadership_round_trips(seed: int) -> Scenario:
 
 
 def interrupted_session_cleanups(seed: int) -> Scenario:
-    """Replicas start from snapshots that were written while sessions with many waits came to their end."""
+    """Replicas restart from snapshots taken during the cleanup of sessions with many waits."""
     rng, base = seeded_rng(seed, "interrupted endings"), large_session_cleanups(seed)
     crashes = [
         Fault(at_ms=at_ms + rng.choice((2, 10, 40)), kind="crash_many", target="all", last_ms=50)
@@ -62,7 +62,7 @@ def interrupted_session_cleanups(seed: int) -> Scenario:
 
 
 def malformed_floods(seed: int) -> Scenario:
-    """Strangers flood both ports of replicas with odd frames while these lose each other, and meet again."""
+    """Unauthenticated clients flood both ports with malformed frames while replicas reconnect to peers."""
     rng = seeded_rng(seed, "odd strangers")
     faults = []
     for at_ms in range(200, 2600, 400):
@@ -81,7 +81,7 @@ def malformed_floods(seed: int) -> Scenario:
 
 
 def idle_connection_floods(seed: int) -> Scenario:
-    """Strangers connect to replicas and say nothing, until there is no connection left for clients."""
+    """Idle unauthenticated connections use up a replica's connection limit."""
     rng = seeded_rng(seed, "silent strangers")
     faults = []
     for at_ms in range(100, 2500, 400):

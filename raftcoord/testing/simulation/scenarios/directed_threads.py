@@ -1,4 +1,4 @@
-"""Small scenarios about programs with threads. `directed.py` lists them."""
+"""Directed scenarios for threaded clients and the CLI. `directed.py` registers them."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _CLI_COMMANDS: Final = (
 
 
 def interrupted_threads(seed: int) -> Scenario:
-    """Threads are interrupted while they wait for locks, leases and items, and go on."""
+    """Threads are interrupted while they wait for locks, leases and items, and then continue."""
     rng = seeded_rng(seed, "interrupted threads")
     waits = (("lock", "l1"), ("read_lock", "l2"), ("write_lock", "l2"), ("semaphore", "s2"), ("take", "q1"))
 
@@ -65,7 +65,7 @@ def interrupted_threads(seed: int) -> Scenario:
 
 
 def _replica_faults(rng: random.Random) -> tuple[Fault, ...]:
-    """Replicas end, stand still, are cut off, or hand the lead over."""
+    """Return a few crashes, pauses, partitions and leadership transfers."""
     return tuple(
         Fault(
             at_ms=at_ms,
@@ -78,7 +78,7 @@ def _replica_faults(rng: random.Random) -> tuple[Fault, ...]:
 
 
 def commands(seed: int) -> Scenario:
-    """People run commands while replicas end, stand still or are cut off."""
+    """Operators run CLI commands while replicas crash, pause or are partitioned."""
     rng = seeded_rng(seed, "commands")
     changes = (
         *(("set", "v1"), ("get", "v1"), ("delete", "v1"), ("add", "n1"), ("put", "q1"), ("take", "q1")),
@@ -107,7 +107,7 @@ def commands(seed: int) -> Scenario:
 
 
 def dask_programs(seed: int) -> Scenario:
-    """Programs use the objects of Dask, with threads or on event loops, next to those of raftcoord."""
+    """Synchronous and asyncio clients use the Dask-compatible objects alongside the native objects."""
     rng = seeded_rng(seed, "dask programs")
     kinds = (("set", "v1"), ("get", "v1"), ("put", "q1"), ("take", "q1"), ("lock", "l1"), ("semaphore", "s2"))
     of_dask = (*kinds, *kinds, ("publish", "t1"), ("read", "t1"), ("leave", "all"))
@@ -138,7 +138,7 @@ def dask_programs(seed: int) -> Scenario:
 
 
 def program_blocks(seed: int) -> Scenario:
-    """Threads hold locks and leases in `with` blocks, and make transactions, while sessions are lost."""
+    """Threads hold locks and leases in `with` blocks and run transactions while sessions expire."""
     rng = seeded_rng(seed, "program blocks")
     kinds = (
         *(("with_lock", "l1"), ("lock", "l1"), ("with_reader", "l2"), ("write_lock", "l2")),
@@ -167,7 +167,7 @@ def program_blocks(seed: int) -> Scenario:
 
 
 def isolated_leaders(seed: int) -> Scenario:
-    """Leaders are cut off from everybody for long, while operators wait for their answers."""
+    """A leader is isolated from all peers and clients for a long time while CLI commands wait for it."""
     rng = seeded_rng(seed, "cut leaders")
     typed = (Step(kind="command", name="end-session 99999", think_ms=rng.choice((1, 5))),) * 40
     options = {"shape": "isolate", "clients": "all"}

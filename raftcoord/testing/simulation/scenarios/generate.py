@@ -1,7 +1,7 @@
-"""How a seed becomes a scenario.
+"""Scenario generation from a seed.
 
-Each seed leaves many kinds of calls and faults out ("swarm testing", Groce et al., ISSTA 2012): a run in
-which everything happens a little rarely gets as deep into one corner as a run in which little else happens.
+Each seed disables many kinds of calls and faults ("swarm testing", Groce et al., ISSTA 2012). A run with a
+few features explores their corner cases more deeply than a run with a little of everything.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, Set
 from raftcoord.testing.simulation.workload import busy_readers, mixed_clients
 from raftcoord.testing.world.scheduler import seeded_rng
 
-DEPOSED_SHARE: Final = 0.25  # of all seeds with several replicas
+DEPOSED_SHARE: Final = 0.25  # share of the seeds with several replicas
 SLOW_ELECTIONS_SHARE: Final = 0.1
 LAGGARDS_SHARE: Final = 0.15
 SYNCHRONOUS_SHARE: Final = 0.25
 RECOVERED_SHARE: Final = 0.15
-ZONES_SHARE: Final = 0.4  # of those in which anything may happen
+ZONES_SHARE: Final = 0.4  # share of the mixed scenarios
 SLOW_NETWORK_MS: Final = 25
 COMMANDS_PER_ROUND: Final = frozenset({"batch_bytes", "batch_commands", "batches_in_flight"})
 TUNING: Final[dict[str, tuple[int, ...]]] = {
@@ -52,24 +52,24 @@ TUNING: Final[dict[str, tuple[int, ...]]] = {
 
 
 def generate(seed: int) -> Scenario:
-    """Return the scenario of a seed."""
+    """Return the scenario for a seed."""
     base = _with_synchronous_clients(directed(seed) or with_one_theme(seed) or generate_mixed(seed))
     return _with_recovery(base) if seeded_rng(seed, "recovery share").random() < RECOVERED_SHARE else base
 
 
 def _with_recovery(base: Scenario) -> Scenario:
-    """Have a cluster be lost and recovered in the end."""
+    """Append a disaster recovery simulation to a scenario."""
     settings = msgspec.structs.replace(base.settings, has_recovery=True)
     return msgspec.structs.replace(base, settings=settings)
 
 
 def generate_recovery(seed: int) -> Scenario:
-    """Return a scenario in which nothing happens before that."""
+    """Return a scenario that consists only of the disaster recovery simulation."""
     return _with_recovery(Scenario(seed=seed, settings=Settings(), clients=(), faults=(), heal_ms=0))
 
 
 def _with_synchronous_clients(base: Scenario) -> Scenario:
-    """Have some clients use the synchronous objects."""
+    """Switch some clients to the synchronous API in a share of the scenarios."""
     rng = seeded_rng(base.seed, "synchronous clients")
     if rng.random() >= SYNCHRONOUS_SHARE:
         return base
@@ -78,18 +78,18 @@ def _with_synchronous_clients(base: Scenario) -> Scenario:
 
 
 def generate_mixed(seed: int) -> Scenario:
-    """Return a scenario in which anything may happen."""
+    """Return a scenario with a random mix of calls and faults."""
     changing = with_second_cluster(with_member_changes(_with_steady_members(seed)))
     return with_tokens(with_lost_directories(with_rollbacks(changing)))
 
 
 def generate_tokens(seed: int) -> Scenario:
-    """Return the scenario of a seed, with clients whose tokens are taken away if possible."""
+    """Return a mixed scenario that has token faults, unless its other faults rule them out."""
     return with_tokens(_with_steady_members(seed), always=True)
 
 
 def generate_changes(seed: int) -> Scenario:
-    """Return the scenario of a seed, with members that change, or folders that come back, in any case."""
+    """Return a mixed scenario that is forced to have membership or data directory faults."""
     base = _with_steady_members(seed)
     if seed % 13 == 12 and base.settings.replicas > 1:
         return with_lost_directories(base, always=True)
@@ -119,10 +119,10 @@ def _with_steady_members(seed: int) -> Scenario:
     if profile < DEPOSED_SHARE:
         clients = busy_readers(rng, heal_ms)
         faults = _depositions(rng, settings, heal_ms)
-        if rng.random() < 0.4:  # some are slow to see that they are deposed
+        if rng.random() < 0.4:  # slow clocks delay noticing the loss of leadership
             rates = tuple(round(rng.uniform(0.5, 1.5), 3) for _ in range(settings.replicas))
             settings = msgspec.structs.replace(settings, replica_rates=rates, fair_clocks=False)
-        if rng.random() < 0.7:  # a leader that hears of nothing writes a long tail that is replaced later
+        if rng.random() < 0.7:  # let an isolated leader append a long uncommitted tail
             tuning = settings.tuning | {"batches_in_flight": 8, "batch_commands": 1}
             settings = msgspec.structs.replace(settings, tuning=tuning)
     elif profile < DEPOSED_SHARE + SLOW_ELECTIONS_SHARE:
@@ -155,7 +155,7 @@ def _with_steady_members(seed: int) -> Scenario:
     )
     if settings.latency_ms < SLOW_NETWORK_MS:
         return scenario
-    # One command in each round trip would be too few to answer all clients in time.
+    # With one command per round trip, a slow network could not serve all clients in time.
     tuning = {
         name: value for name, value in scenario.settings.tuning.items() if name not in COMMANDS_PER_ROUND
     }
@@ -189,10 +189,10 @@ def _settings(rng: random.Random) -> Settings:
 
 
 def _depositions(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fault, ...]:
-    """Leaders that are replaced again and again without knowing it, and keep some of their clients.
+    """Return faults that repeatedly depose a leader without its knowledge, while it keeps some clients.
 
-    A stale answer needs all of it at once: a leader that still believes, a client that still asks it, and
-    another one that has found the next leader and changed something there.
+    A stale read needs three things at once: a deposed leader that still considers itself the leader, a client
+    that still asks it, and another client that has written through the new leader.
     """
     faults: list[Fault] = []
     at_ms = rng.randrange(200, 600)
@@ -211,7 +211,7 @@ def _depositions(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[
 
 
 def _slow_elections(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fault, ...]:
-    """Elections in which votes collide, and some take about as long as candidates wait for them."""
+    """Return faults that cause split votes, and delay some votes by about an election timeout."""
     faults: list[Fault] = []
     at_ms = rng.randrange(200, 600)
     while at_ms < heal_ms:
@@ -252,7 +252,7 @@ def _slow_elections(rng: random.Random, settings: Settings, heal_ms: int) -> tup
 
 
 def _laggards(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fault, ...]:
-    """Replicas that fall behind what the others still have in their logs, and die while they catch up."""
+    """Return faults that make replicas fall behind the compacted log, and crash them as they catch up."""
     faults: list[Fault] = []
     at_ms = rng.randrange(200, 600)
     while at_ms < heal_ms:
@@ -284,7 +284,7 @@ def _laggards(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fau
     return sort_faults(in_time)
 
 
-# Faults.
+# Random faults.
 
 
 def _faults(rng: random.Random, settings: Settings, clients: int, heal_ms: int) -> tuple[Fault, ...]:
@@ -358,11 +358,11 @@ Maker = Callable[[random.Random, Settings, int], tuple[str, dict[str, Any]]]
 
 
 def _last_ms(rng: random.Random, kind: str, settings: Settings) -> int:
-    """Choose a duration; what it does depends on whether an election fits into it."""
+    """Choose a fault's duration, usually relative to the election timeout, which decides its effect."""
     if kind == "jump_clock":
         return rng.choice((50, 500, 2000))
     if kind in ("cut_client", "fade_client"):
-        return rng.choice((100, 700, 2000, 4000))  # a session may end in it
+        return rng.choice((100, 700, 2000, 4000))  # long enough to expire a session
     return round(rng.choice((0.2, 0.8, 1.5, 2.5, 4, 8)) * settings.election_timeout_ms)
 
 

@@ -1,11 +1,11 @@
-"""Constants of production code that a scenario may change: how much is done at a time, and how much at once.
+"""Tuning knobs: production constants, such as batch sizes and limits, that a scenario may override.
 
-With the values of production most of what comes in several parts comes in one here, as runs are short, and no
-bound is ever reached. So some seeds have small ones.
+Runs are short, so with production values almost nothing is split into chunks and no limit is reached. Some
+seeds therefore use small values.
 
 Invariants:
-  1. A promise holds whatever these constants are, as long as they are at least 1.
-  2. After a run they are what they were.
+  1. Every invariant holds for any value of these constants that is at least 1.
+  2. The original values are restored after a run.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from raftcoord.testing.simulation.model import store as model
 
 
 class Bound(NamedTuple):
-    """A constant, with the small values that seeds draw for it, and other modules that have a copy."""
+    """A tunable constant, the small values that seeds draw from, and the modules that have a copy of it."""
 
     module: ModuleType
     constant: str
@@ -80,7 +80,7 @@ BOUNDS: Final[dict[str, Bound]] = {
     "append_entries": Bound(replication, "APPEND_ENTRIES", (1, 3)),
     "read_rounds": Bound(read_index, "ROUNDS_MAX", (1, 2)),
     "addresses_told": Bound(address_book, "TOLD_MAX", (2,)),
-    "apply_slice": Bound(applier, "SLICE_S", (-1,)),  # one entry in each
+    "apply_slice": Bound(applier, "SLICE_S", (-1,)),  # one entry per slice
     "expiries_per_batch": Bound(machine, "EXPIRIES_PER_BATCH_MAX", (1, 2), (model,)),
     "released_per_batch": Bound(session_cleanup, "RELEASED_PER_BATCH_MAX", (1, 2), (model,)),
     "large_answer_bytes": Bound(context, "LARGE_ANSWER_BYTES", (1, 100), (limits,)),
@@ -103,9 +103,9 @@ BOUNDS: Final[dict[str, Bound]] = {
     "client_keep_alives": Bound(keepalive, "_KEEP_ALIVES_OPEN_MAX", (1, 2)),
 }
 
-# What the store may hold, and what else is refused: `testing/simulation/model/limits.py` judges when.
+# Limits that make the store reject calls. `model/limits.py` checks when a rejection is allowed.
 STORE_BOUNDS: Final[dict[str, Bound]] = {
-    "sessions": Bound(machine, "SESSIONS_MAX", (1, 2), (limits,)),  # and one for each client
+    "sessions": Bound(machine, "SESSIONS_MAX", (1, 2), (limits,)),  # plus one per client
     "objects_of_a_kind": Bound(object_kind, "OBJECTS_PER_KIND_MAX", (1, 2), (limits,)),
     "sequences_of_a_session": Bound(session, "OPEN_SEQUENCES_MAX", (4, 8), (limits,)),
     "waiters_of_an_object": Bound(wait_queue, "WAITERS_PER_OBJECT_MAX", (1, 2), (context, limits)),
@@ -115,20 +115,20 @@ STORE_BOUNDS: Final[dict[str, Bound]] = {
     "items_of_a_drain": Bound(queue, "BATCH_ITEMS_MAX", (1, 3), (limits,)),
     "places_in_several_lines": Bound(groups, "PLACES_MAX", (6, 18), (limits,)),
     "keys_taken_once": Bound(queue, "ONCE_KEYS_MAX", (1, 2), (limits,)),
-    "bytes_of_a_get": Bound(queue, "GET_BYTES_MAX", (1, 30), (limits,)),  # and the largest item
-    # Over these, a connection is cut off.
+    "bytes_of_a_get": Bound(queue, "GET_BYTES_MAX", (1, 30), (limits,)),  # plus the largest item
+    # Exceeding these limits closes the connection.
     "bytes_unread_by_clients": Bound(connection, "WRITE_BUFFER_BYTES_MAX", (1, 5000)),
     "bytes_unread_by_peers": Bound(peer_link, "WRITE_BUFFER_BYTES_MAX", (1, 5000)),
 }
 
-# Only small scenarios have these: elsewhere a run has too few names to reach them.
+# Only for directed scenarios: other runs have too few names to reach these limits.
 RARE_BOUNDS: Final[dict[str, Bound]] = {
     "list_entries": Bound(store, "_ENTRIES_MAX", (1, 2), (store_model,)),
 }
 
-# What clients may use of a replica, by its configuration: the setting, and small values. To the bytes a seed
-# adds its largest command, and to the connections one for each client: else some could never be served.
-# Times to live are bounded by those that its clients ask for.
+# Replica configuration limits, as (setting, small values). A seed adds its largest command to the byte limit
+# and one connection per client, so that every call can be served. The TTL limits are derived from the TTLs
+# that the clients request.
 REPLICA_LIMITS: Final[dict[str, tuple[str, tuple[int, ...]]]] = {
     "replica_requests_in_flight": ("in_flight_max", (1, 3)),
     "replica_pending_bytes": ("pending_bytes_max", (1, 300)),
@@ -159,7 +159,7 @@ TUNABLE: Final[dict[str, tuple[ModuleType, str]]] = {
 
 @contextmanager
 def tuned(values: Mapping[str, int]) -> Iterator[None]:
-    """Give production code these constants. Raises KeyError for a name that is not in `TUNABLE`."""
+    """Override constants for the duration of the block. Raises KeyError for an unknown knob."""
     copies = {name: bound.copies for name, bound in _ALL_BOUNDS.items()}
     with ExitStack() as stack:
         for name, value in values.items():
@@ -172,6 +172,6 @@ def tuned(values: Mapping[str, int]) -> Iterator[None]:
 
 
 def replica_limits(values: Mapping[str, int]) -> Limits:
-    """Return the limits that a replica's configuration has with these constants."""
+    """Return the replica `Limits` that these knobs select."""
     chosen = {REPLICA_LIMITS[name][0]: value for name, value in values.items() if name in REPLICA_LIMITS}
     return Limits(**chosen)

@@ -1,6 +1,6 @@
-"""Which seeds have members that change, or folders that come back, and what happens to them.
+"""Adds membership changes and data directory faults to a share of the scenarios.
 
-The randomness is its own, as in `rare_cases.py`.
+Each addition has its own random stream, as in `rare_cases.py`. `always=True` ignores the share.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from raftcoord.testing.simulation.faults.split_brain import REACHED_MS
 from raftcoord.testing.simulation.scenarios.scenario import Fault, Scenario, sort_faults
 from raftcoord.testing.world.scheduler import seeded_rng
 
-SHARE: Final = 0.12  # of all seeds
+SHARE: Final = 0.12  # share of all seeds
 SPARES: Final = 4
-ROLLBACKS_SHARE: Final = 0.08  # of those without
-SECOND_CLUSTER_SHARE: Final = 0.02  # of all seeds; nothing else goes wrong in them
-TWINS_SHARE: Final = 0.01  # likewise; nothing else goes wrong in them
-LOST_DIRECTORIES_SHARE: Final = 0.05  # of those without any of these
-OLDER_COPIES_SHARE: Final = 0.4  # of those with lost folders
+ROLLBACKS_SHARE: Final = 0.08  # share of the seeds without membership changes
+SECOND_CLUSTER_SHARE: Final = 0.02  # share of all seeds; replaces all other faults
+TWINS_SHARE: Final = 0.01  # also replaces all other faults
+LOST_DIRECTORIES_SHARE: Final = 0.05  # share of the seeds with none of the above
+OLDER_COPIES_SHARE: Final = 0.4  # share of the seeds with lost directories
 _ACTIONS: Final = {"add": 4, "remove": 3, "replace": 3, "lose_disk": 3, "move_all": 1, "crash_half_way": 4}
 
 
 def with_member_changes(base: Scenario, *, always: bool = False) -> Scenario:
-    """Return a scenario with what happens to its members, if the seed is one of those."""
+    """Add membership changes and spare hosts, if the seed selects them."""
     if any(fault.kind == "install" for fault in base.faults):
-        return base  # who joins would need the release that the others have by then
+        return base  # a new member would need the release that its peers run by then
     rng = seeded_rng(base.seed, "members")
     if rng.random() >= SHARE and not always:
         return base
@@ -45,9 +45,7 @@ def _fault(rng: random.Random, base: Scenario) -> Fault:
     if action == "add" and rng.random() < 0.25:
         options["learner"] = True
     if action == "crash_half_way":
-        options["nth"] = rng.choice(
-            (1, 1, 2, 3, 4, 5, 7, 8)
-        )  # a newcomer gets its vote with the third change
+        options["nth"] = rng.choice((1, 1, 2, 3, 4, 5, 7, 8))  # the third change promotes a new member
     return Fault(
         at_ms=rng.randrange(300, base.heal_ms),
         kind="members",
@@ -58,9 +56,9 @@ def _fault(rng: random.Random, base: Scenario) -> Fault:
 
 
 def with_second_cluster(base: Scenario, *, always: bool = False) -> Scenario:
-    """Return a scenario in which a replica that began alone loses its folder, if the seed is one of those.
+    """Make a replica that bootstrapped alone lose its data directory, if the seed selects that.
 
-    Nothing else goes wrong in it: whoever is to object must be able to.
+    All other faults are dropped, because the other members must be able to object.
     """
     rng = seeded_rng(base.seed, "second clusters")
     if rng.random() >= SECOND_CLUSTER_SHARE and not always:
@@ -79,7 +77,7 @@ def with_second_cluster(base: Scenario, *, always: bool = False) -> Scenario:
 
 
 def with_rollbacks(base: Scenario, *, always: bool = False) -> Scenario:
-    """Return a scenario with folders that are older, or used twice, if the seed is one of those."""
+    """Add data directory rollbacks or a twin replica, if the seed selects them."""
     rng = seeded_rng(base.seed, "folders")
     share, replicas = rng.random(), base.settings.replicas
     if base.settings.spares or replicas == 1:
@@ -102,7 +100,7 @@ def with_rollbacks(base: Scenario, *, always: bool = False) -> Scenario:
 
 
 def with_lost_directories(base: Scenario, *, always: bool = False) -> Scenario:
-    """Return a scenario in which replicas lose their folders, and heal, if the seed is one of those."""
+    """Add data directory losses from which replicas heal automatically, if the seed selects them."""
     rng, settings = seeded_rng(base.seed, "lost folders"), base.settings
     is_other = settings.spares or settings.replicas < 3 or settings.of_first_release
     others = {"install", "older_folder", "twin"}.intersection(fault.kind for fault in base.faults)

@@ -1,6 +1,6 @@
-"""What some seeds have besides: rare constellations, each with randomness of its own.
+"""Rare cases that are added to a share of the mixed scenarios.
 
-So what else becomes of a seed does not depend on them, and a new one changes only the seeds that have it.
+Each case has its own random stream, so adding a case changes only the seeds that select it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CORRUPTION_CHECK_SHARE: Final = 0.4
 RELEASES_SHARE: Final = 0.1
 FIRST_RELEASE_SHARE: Final = 0.08
 SMALL_STORE_SHARE: Final = 0.12
-SINGLE_LINKS_SHARE: Final = 0.1  # of those with five replicas
+SINGLE_LINKS_SHARE: Final = 0.1  # share of the seeds with five replicas
 FULL_DISKS_SHARE: Final = 0.1
 LEADERSHIP_ROUND_TRIPS_SHARE: Final = 0.05
 LONG_SNAPSHOTS_SHARE: Final = 0.05
@@ -40,14 +40,14 @@ IDLE_SHARE: Final = 0.03
 BACKUPS_SHARE: Final = 0.15
 TTL_BOUNDS_SHARE: Final = 0.25
 FOLLOWER_READS_SHARE: Final = 0.3
-LOST_INTERNAL_ENTRIES_SHARE: Final = 0.06  # of those with several replicas
+LOST_INTERNAL_ENTRIES_SHARE: Final = 0.06  # share of the seeds with several replicas
 REPEATED_FAULTS_SHARE: Final = 0.06
 REPEATED_FAULTS_HEAL_MS: Final = 8000
 CLIENTS_MAX: Final = 5
 
 
 def with_rare_cases(base: Scenario) -> Scenario:
-    """Return the scenario of a seed with what it has besides."""
+    """Return `base` with the rare cases that its seed selects."""
     seed = base.seed
     if (idle := seeded_rng(seed, "idle")).random() < IDLE_SHARE:
         return _idle(base, idle)
@@ -92,7 +92,7 @@ def with_rare_cases(base: Scenario) -> Scenario:
         faults += _single_links(links, heal_ms)
     if (full_disks := seeded_rng(seed, "full disks")).random() < FULL_DISKS_SHARE:
         faults += _full_disks(full_disks, settings.replicas, heal_ms)
-        # So small that replicas need new files of the journal meanwhile.
+        # Small segments force replicas to create journal files while the disk is full.
         settings = msgspec.structs.replace(settings, segment_bytes=SEGMENT_BYTES_MIN)
     if (reading := seeded_rng(seed, "follower reads")).random() < FOLLOWER_READS_SHARE:
         clients = tuple(
@@ -109,7 +109,7 @@ def with_rare_cases(base: Scenario) -> Scenario:
 
 
 def _with_repeated_faults(base: Scenario) -> tuple[tuple[ClientPlan, ...], list[Fault], int]:
-    """Return the clients, the relapses of some seeds, and when all is healed."""
+    """Return the clients, extra faults and `heal_ms`, extended if the seed selects repeated faults."""
     relapses, heal_ms = seeded_rng(base.seed, "relapses"), base.heal_ms
     if relapses.random() >= REPEATED_FAULTS_SHARE or len(base.clients) >= CLIENTS_MAX - 1:
         return base.clients, [], heal_ms
@@ -122,7 +122,7 @@ def _with_repeated_faults(base: Scenario) -> tuple[tuple[ClientPlan, ...], list[
 def _tuning(
     seed: int, base: tuple[ClientPlan, ...], clients: tuple[ClientPlan, ...], heal_ms: int
 ) -> tuple[dict[str, Any], list[Fault]]:
-    """Return bounds that differ from those of a plain scenario, and the backups that are taken."""
+    """Return the seed's additional knobs, and its backup events."""
     tuning = small_bounds(seed) if seeded_rng(seed, "bounds").random() < SMALL_BOUNDS_SHARE else {}
     if seeded_rng(seed, "store").random() < SMALL_STORE_SHARE:
         tuning |= small_store(seed, clients)
@@ -136,9 +136,9 @@ def _tuning(
 
 
 def _repeated_faults(rng: random.Random, client: str, ttl_ms: int, heal_ms: int) -> list[Fault]:
-    """What is rare happens to the same process again and again, with work between and afterwards.
+    """Return one rare fault that repeatedly hits the same process, with work in between and afterwards.
 
-    State that a process forgets to reset shows the second time.
+    State that a process fails to reset shows up on the second occurrence.
     """
     kind, target, last_ms = rng.choice(
         (
@@ -160,7 +160,7 @@ def _repeated_faults(rng: random.Random, client: str, ttl_ms: int, heal_ms: int)
 
 
 def _torn_writes(rng: random.Random, heal_ms: int) -> tuple[Fault, ...]:
-    """Hosts that lose their power again and again between a write to the journal and its sync."""
+    """Return repeated power losses between a journal write and its sync."""
     return tuple(
         Fault(
             at_ms=rng.randrange(50, heal_ms),
@@ -180,7 +180,7 @@ def _torn_writes(rng: random.Random, heal_ms: int) -> tuple[Fault, ...]:
 
 
 def _corruptions(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault, ...]:
-    """Disks on which bits flip, one after the other, most of them right after a crash of several replicas."""
+    """Return a series of bit flips, most of them right after one or more replicas crash."""
     faults: list[Fault] = []
     for _ in range(rng.choice((2, 4, 6))):
         at_ms, what = rng.randrange(300, heal_ms), rng.choice(("journal", "journal", "snapshot"))
@@ -202,7 +202,7 @@ def _corruptions(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault
 
 
 def _client_partitions(rng: random.Random, clients: int, heal_ms: int) -> tuple[Fault, ...]:
-    """Clients that hear nothing for so long that they connect anew, and keep their sessions."""
+    """Return client partitions that are long enough to force a reconnect, but keep the session."""
     return tuple(
         Fault(
             at_ms=rng.randrange(100, heal_ms),
@@ -215,7 +215,7 @@ def _client_partitions(rng: random.Random, clients: int, heal_ms: int) -> tuple[
 
 
 def _stalls(rng: random.Random, clients: tuple[ClientPlan, ...], heal_ms: int) -> tuple[Fault, ...]:
-    """Clients that stand still until about the end of their sessions, and go on as if nothing had been."""
+    """Return client pauses that last about one session TTL."""
     numbers = [rng.randint(1, len(clients)) for _ in range(rng.choice((2, 4)))]
     return tuple(
         Fault(
@@ -229,7 +229,7 @@ def _stalls(rng: random.Random, clients: tuple[ClientPlan, ...], heal_ms: int) -
 
 
 def _other_releases(seed: int, replicas: int, heal_ms: int) -> tuple[int, tuple[Fault, ...]]:
-    """Choose how many replicas begin with release 0.1.0, and which releases are installed later."""
+    """Return the number of replicas that start on release 0.1.0, and the upgrade faults."""
     releases, first = seeded_rng(seed, "releases"), seeded_rng(seed, "first release")
     if first.random() < FIRST_RELEASE_SHARE:
         count = first.choice((1, replicas, replicas, replicas))
@@ -242,7 +242,7 @@ def _other_releases(seed: int, replicas: int, heal_ms: int) -> tuple[int, tuple[
 
 
 def _releases(rng: random.Random, replicas: int, heal_ms: int, older: str, newer: str) -> tuple[Fault, ...]:
-    """A newer release comes to one replica after the other; some go back, also when it is too late."""
+    """Return a rolling upgrade with some downgrades, including after the upgrade is finalized."""
 
     def at(kind: str, at_ms: int, **more: Any) -> Fault:
         return Fault(at_ms=at_ms, kind=kind, **more)
@@ -268,7 +268,7 @@ def _releases(rng: random.Random, replicas: int, heal_ms: int, older: str, newer
 
 
 def _crashes_around(rng: random.Random, upgrades: list[int], heal_ms: int) -> tuple[Fault, ...]:
-    """Replicas that end just when the version may have risen, and their journals change the format."""
+    """Return crashes just after the upgrade attempts, when journals may be changing format."""
     return tuple(
         Fault(
             at_ms=min(at_ms + rng.choice((0, 1, 5, 20, 100)), heal_ms - 1),
@@ -288,7 +288,7 @@ def _crashes_around(rng: random.Random, upgrades: list[int], heal_ms: int) -> tu
 
 
 def _single_links(rng: random.Random, heal_ms: int) -> tuple[Fault, ...]:
-    """Of five replicas two are down, and a third one restarts that reaches only one of the others."""
+    """Take two of five replicas down, and restart a third that reaches only one of the other two."""
     bridge, *others = (f"r{number}" for number in rng.sample(range(1, 6), 5))
     at_ms, last_ms = rng.randrange(300, heal_ms - 1000), rng.choice((1500, 3000))
     restarted, *down = others[:3]
@@ -302,7 +302,7 @@ def _single_links(rng: random.Random, heal_ms: int) -> tuple[Fault, ...]:
 
 
 def _full_disks(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault, ...]:
-    """Disks that others fill: those of a majority, or of all, at about the same time."""
+    """Fill the disks of a quorum, or of all replicas, at about the same time."""
     faults = []
     for _ in range(rng.choice((1, 2))):
         at_ms = rng.randrange(100, heal_ms)
@@ -313,7 +313,7 @@ def _full_disks(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault,
                 kind="fill_disk",
                 target=f"r{number}",
                 last_ms=rng.choice((300, 2000, 4000)),
-                # Below 0: whatever a replica gives up, others take.
+                # Negative: other processes immediately use any space that the replica frees.
                 options={"left_bytes": rng.choice((0, 5000, -10_000_000, -10_000_000))},
             )
             for number in rng.sample(range(1, replicas + 1), count)
@@ -322,12 +322,12 @@ def _full_disks(rng: random.Random, replicas: int, heal_ms: int) -> tuple[Fault,
 
 
 def _store_bytes_max(rng: random.Random) -> int:
-    """Choose a limit that clients reach, or none."""
+    """Choose a quota that the workload will reach, or 0 for no quota."""
     return rng.choice((4000, 8000, 20_000)) if rng.random() < SMALL_STORE_SHARE else 0
 
 
 def _leadership_round_trips(rng: random.Random, settings: Settings, heal_ms: int) -> tuple[Fault, ...]:
-    """Leaders that hand over and soon lead again, while a far replica still answers what they sent before."""
+    """Transfer leadership back and forth while a slow replica still replies to earlier terms."""
     faults: list[Fault] = []
     for _ in range(rng.choice((1, 2, 3)) if settings.replicas > 1 else 0):
         at_ms, last_ms = rng.randrange(300, heal_ms), rng.choice((800, 1500))
@@ -343,7 +343,7 @@ def _leadership_round_trips(rng: random.Random, settings: Settings, heal_ms: int
 
 
 def _long_snapshots(rng: random.Random, settings: Settings, clients: tuple[ClientPlan, ...]) -> Settings:
-    """Return settings with which much changes, and the journal rolls over, while a snapshot is written."""
+    """Return settings that make snapshots so slow that the state changes and the journal rolls over."""
     is_large = any(step.size for plan in clients for thread in plan.threads for step in thread)
     return msgspec.structs.replace(
         settings,
@@ -356,7 +356,7 @@ def _long_snapshots(rng: random.Random, settings: Settings, clients: tuple[Clien
 
 
 def _idle(base: Scenario, rng: random.Random) -> Scenario:
-    """Return a run in which hardly anything happens but that variables reach the end of their time."""
+    """Return a mostly idle scenario in which little happens except that variables expire."""
     heal_ms = rng.choice((6000, 9000, 12_000))
     faults = [
         Fault(at_ms=rng.randrange(500, heal_ms), kind=kind, target="leader", last_ms=rng.choice((100, 1000)))

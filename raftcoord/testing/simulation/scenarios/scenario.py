@@ -1,6 +1,6 @@
-"""What happens in a run, as plain data: settings, the work of the clients, and the faults.
+"""The scenario format: cluster settings, client workloads and faults, as plain data.
 
-A scenario and its seed decide a run completely. It can be stored as JSON, cut down and played again.
+A scenario, including its seed, fully determines a run. It can be saved as JSON, minimized and replayed.
 """
 
 from __future__ import annotations
@@ -14,15 +14,20 @@ OPS_PORT: Final = 7402
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The cluster and its hosts. Rates are of a host's clock, 1 being the world's.
+    """The configuration of the cluster and its hosts.
 
-    `store_bytes_max` is 0 for a store without a limit. `fair_clocks` says that no replica's clock is faster
-    than a client's: then a client knows that a lock is lost no later than the replicas hand it on.
-    `snapshot_write_ms` is what each write to a snapshot takes; the replica works on meanwhile. `tuning` gives
-    constants of production code other values: `knobs.py`. `spares` are machines without a replica, which may
-    join. `has_http` is whether replicas answer over HTTP, at `OPS_PORT`. `of_first_release` is how many
-    replicas begin with release 0.1.0. `has_recovery` is whether a cluster of its own is lost afterwards, and
-    recovered: `testing/simulation/faults/disaster_recovery.py`. If it `has_zones`, `latency_ms` is the distance between them: `world.py`.
+    Attributes:
+        spares: the number of empty hosts that may join the cluster.
+        of_first_release: the number of replicas that start on release 0.1.0.
+        has_zones: whether hosts are in zones. If so, `latency_ms` is the latency between zones.
+        store_bytes_max: the quota; 0 for none.
+        snapshot_write_ms: the duration of each snapshot write. The replica keeps running meanwhile.
+        replica_rates: the clock rate of each replica, where 1 is global simulated time.
+        fair_clocks: whether no replica's clock is faster than a client's. If so, a client knows that a lock
+            is lost no later than the replicas reassign it.
+        has_http: whether replicas serve HTTP on `OPS_PORT`.
+        has_recovery: whether to run `faults/disaster_recovery.py` on a separate cluster afterwards.
+        tuning: overrides for production constants; see `knobs.py`.
     """
 
     replicas: int = 3
@@ -51,18 +56,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One call of a client.
+    """One call of a client thread.
 
     Attributes:
         kind: a key of `kinds.CALLS`.
-        think_ms: pause before it.
-        timeout_ms: of the call; None waits for ever.
-        cancel_ms: the caller gives up after so long.
-        cancel_at_answer: the caller is cancelled after its answer arrived and before it could look at it.
-        is_patient: the caller waits until it is answered, or until long after all faults.
-        count: items of a batch, the number that is added, how many locks, levels or messages.
-        size: characters of a value, at least.
-        hold_ms: how long a lock is held, an item is worked on, or a variable lives.
+        think_ms: the pause before the call.
+        timeout_ms: the call's timeout; None waits indefinitely.
+        cancel_ms: cancel the call after this time.
+        cancel_at_answer: cancel the caller after the response arrives, but before the caller sees it.
+        is_patient: wait for the response until long after all faults have healed.
+        count: depending on the kind, a batch size, an increment, or a number of locks, levels or messages.
+        size: the minimum length of the value, in characters.
+        hold_ms: how long a lock is held, an item is processed, or a variable lives.
     """
 
     kind: str
@@ -78,10 +83,13 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ClientPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A client: `threads` of calls that run side by side over its one session, perhaps with a token.
+    """The workload of one client.
 
-    The token of a guest permits only to read.
-    Calls of a synchronous one are made on real threads: `programs.py`.
+    Attributes:
+        threads: sequences of steps that run concurrently in one session.
+        has_token: whether the client authenticates with a token.
+        is_guest: whether that token is read-only.
+        is_synchronous: whether calls use the synchronous API, on real threads (see `programs.py`).
     """
 
     ttl_ms: int = 2000
@@ -95,13 +103,13 @@ class ClientPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Something that goes wrong.
+    """A fault to inject at `at_ms`.
 
     Attributes:
         kind: a key of `nemesis.FAULTS`.
-        target: a host ("r1", "c2"), "leader", "follower", or what the kind says.
-        last_ms: how long until it is over, where that makes sense.
-        options: what else the kind takes.
+        target: a host ("r1", "c2"), "leader", "follower", or a value specific to the kind.
+        last_ms: the fault's duration, if it has one.
+        options: further parameters, specific to the kind.
     """
 
     at_ms: int
@@ -112,12 +120,14 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def sort_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
-    """Return faults as a scenario has them: by the time at which they begin."""
+    """Return faults sorted by start time."""
     return tuple(sorted(faults, key=lambda fault: fault.at_ms))
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One run. All faults end at `heal_ms`; then everything must come to its end within bounds."""
+    """The description of one run. All faults end at `heal_ms`, and the run must then finish in bounded
+    time.
+    """
 
     seed: int
     settings: Settings
@@ -126,7 +136,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     heal_ms: int = 5000
 
     def summary(self) -> str:
-        """Say in one line what is in it."""
+        """Return a one-line summary."""
         calls = sum(len(thread) for plan in self.clients for thread in plan.threads)
         return (
             f"seed {self.seed}: {self.settings.replicas} replicas, {len(self.clients)} clients, "
@@ -135,10 +145,10 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def encode(scenario: Scenario) -> bytes:
-    """Return a scenario as JSON."""
+    """Encode a scenario as formatted JSON."""
     return msgspec.json.format(msgspec.json.encode(scenario))
 
 
 def decode(data: bytes | str) -> Scenario:
-    """Return the scenario in a JSON text. Raises ValueError when it is none."""
+    """Decode a scenario from JSON. Raises ValueError if it is invalid."""
     return msgspec.json.decode(data, type=Scenario)

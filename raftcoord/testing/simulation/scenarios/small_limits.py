@@ -1,6 +1,6 @@
-"""Which bounds a seed has that are so small that its run reaches them.
+"""Chooses the limits that a seed lowers so that its run reaches them.
 
-Each bound has a stream of randomness of its own, so that a new one changes only the seeds that draw it.
+Each limit has its own random stream, so adding a limit changes only the seeds that draw it.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from raftcoord.testing.world.scheduler import seeded_rng
 
 
 def small_bounds(seed: int, share: float = 0.2) -> dict[str, int]:
-    """Choose how much is done at a time, and at once; each bound is small in this share of the seeds."""
+    """Choose small batch sizes and concurrency limits, each with probability `share`."""
     draws = ((name, bound, seeded_rng(seed, "bound", name)) for name, bound in BOUNDS.items())
     return {name: rng.choice(bound.small) for name, bound, rng in draws if rng.random() < share}
 
 
 def small_store(seed: int, clients: tuple[ClientPlan, ...], share: float = 0.25) -> dict[str, int]:
-    """Choose how little the store may hold and a replica may serve, so that some calls are refused.
+    """Choose small store and replica limits, so that some calls are rejected.
 
-    No call is refused for ever: each client can have a session, and each command fits.
+    No call is rejected indefinitely: every client can get a session, and every command fits.
     """
     small = {name: bound.small for name, bound in STORE_BOUNDS.items()}
     small |= {name: values for name, (_, values) in REPLICA_LIMITS.items() if values}
@@ -40,7 +40,7 @@ def small_store(seed: int, clients: tuple[ClientPlan, ...], share: float = 0.25)
 
 
 def ttl_bound(rng: random.Random, clients: tuple[ClientPlan, ...]) -> dict[str, int]:
-    """Return a bound of the replicas that gives some clients another time to live than they ask for."""
+    """Return a session TTL limit that clamps the TTL that some clients request."""
     requested_ttls_ms = [plan.ttl_ms for plan in clients]
     shortest, longest = min(requested_ttls_ms), max(requested_ttls_ms)
     if shortest == longest:
