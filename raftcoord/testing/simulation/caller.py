@@ -32,9 +32,8 @@ from raftcoord.testing.world.programs import use_threads_of
 from raftcoord.testing.world.violation import Violation
 
 DEFAULT_TIMEOUT_MS_MIN: Final = 3000  # lower bound for the timeout of a call that sets none
-_SHORT_TIMEOUT_CALLS: Final = frozenset(
-    {"ttl", "join", "pass_on", "watch_folder"}
-)  # these calls set a shorter timeout themselves
+# These calls set a shorter timeout themselves.
+_SHORT_TIMEOUT_CALLS: Final = frozenset({"ttl", "join", "pass_on", "watch_folder"})
 _WAITS_FOR_GRANTS: Final = frozenset(
     {"acquire", "acquire_read", "acquire_write", "acquire_many", "acquire_lease", "claim", "take"}
 )
@@ -89,7 +88,9 @@ class Caller:
         work: Mapping[str, Work],
         waits: Container[str] = (),
     ) -> None:
-        self.host, self.objects, self.thread = host, objects, thread
+        self.host = host
+        self.objects = objects
+        self.thread = thread
         self._work, self._waits = work, waits
 
     async def run(self) -> None:

@@ -122,7 +122,9 @@ class CheckedHost(ReplicaHost):
             sync_s=settings.sync_ms / 1000,
             snapshot_write_s=settings.snapshot_write_ms / 1000,
         )
-        self.replica, self.join, self.port = name, "", PEER_PORT
+        self.replica = name
+        self.join = ""
+        self.port = PEER_PORT
         self.peers: dict[str, str] | None = None
         self.replica_id = ""
         self.was_notified_of_removal = self.must_stay_inactive = False
@@ -140,7 +142,9 @@ class CheckedHost(ReplicaHost):
         self.self_stop_count = 0
         self._on_server, self._on_serving = on_server, on_serving
         self._cluster_version = cluster_version
-        self._after_iteration, self._trace, self._on_removed = after_iteration, trace, on_removed
+        self._after_iteration = after_iteration
+        self._trace = trace
+        self._on_removed = on_removed
 
     @property
     def address(self) -> str:

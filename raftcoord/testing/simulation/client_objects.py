@@ -38,7 +38,9 @@ class ClientObjects:
     """
 
     def __init__(self, client: aio.Client, number: int, program: Program, is_synchronous: bool) -> None:
-        self.client, self.number, self.program = client, number, program
+        self.client = client
+        self.number = number
+        self.program = program
         self.is_synchronous = is_synchronous
         self._cache: dict[Hashable, Any] = {}
         self._leases: list[LeaseHandle] = []

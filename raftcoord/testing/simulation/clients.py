@@ -75,9 +75,13 @@ class ClientHost:
         self.process: Process | None = None
         self.incarnation = 0
         self.clock = SimClock(scheduler, start_s=5000.0 + number, rate=plan.rate)
-        self._number, self._seed, self._addresses = number, seed, addresses
+        self._number = number
+        self._seed = seed
+        self._addresses = addresses
         self._healed_s = healed_s
-        self._scheduler, self._network, self._oracle = scheduler, network, oracle
+        self._scheduler = scheduler
+        self._network = network
+        self._oracle = oracle
         self._rng = seeded_rng(seed, name)
         self._secret = secret
         self._disk = HostDisk(seeded_rng(seed, name, "disk"), sync_s=0)
@@ -377,7 +381,9 @@ def _watch_callers(
 ) -> None:
     """Patch a dispatcher to report timeouts, and to cancel marked callers when their response arrives."""
     callers: dict[Call, asyncio.Future[Any] | None] = {}
-    start, deliver, give_up = dispatcher._start, dispatcher._deliver, dispatcher._give_up
+    start = dispatcher._start
+    deliver = dispatcher._deliver
+    give_up = dispatcher._give_up
 
     def watched_start(*arguments: Any) -> Call:
         call = start(*arguments)

@@ -144,7 +144,9 @@ def _without_gc_and_logging() -> Iterator[None]:
     Destructors triggered by memory pressure would make a run nondeterministic. Killed processes are collected
     at the end instead, and the warnings about their unfinished work are suppressed.
     """
-    level, hook, enabled = logging.root.manager.disable, sys.unraisablehook, gc.isenabled()
+    level = logging.root.manager.disable
+    hook = sys.unraisablehook
+    enabled = gc.isenabled()
     logging.disable(logging.CRITICAL)
     gc.disable()
     gc.freeze()  # so that the final collection skips objects that predate the run

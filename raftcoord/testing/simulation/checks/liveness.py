@@ -71,7 +71,9 @@ class LivenessChecker:
         clients: Mapping[str, ClientHost],
         oracle: Oracle,
     ) -> None:
-        self._replicas, self._clients, self._oracle = replicas, clients, oracle
+        self._replicas = replicas
+        self._clients = clients
+        self._oracle = oracle
         self._elected_s = quiet_s + ELECTION_BOUND_S if quiet_s else 0.0
         self._bound_s = REPLICAS_BOUND_S + MESSAGE_HOPS_MAX * 1.5 * settings.latency_ms / 1000
         self._marked_s = MARKED_S + 3 * settings.heartbeat_ms / 1000

@@ -27,6 +27,7 @@ from raftcoord.protocol.operation import LeaderOperation, Operation, name_of
 from raftcoord.protocol.quota import QuotaState, SetFullness, SetStoreLimit
 from raftcoord.protocol.requests import Command, entry_decoder
 from raftcoord.protocol.sessions import CloseSession, ExpireSessions, OpenSession
+from raftcoord.protocol.versions import READER_QUOTA_SINCE
 from raftcoord.testing.simulation.kinds import MODELS
 from raftcoord.testing.simulation.kinds.schedule import Schedules
 from raftcoord.testing.simulation.model import limits
@@ -168,32 +169,10 @@ class Oracle:
             return
         if isinstance(operation, LeaderOperation) and type(operation) in TokenModel.operations:
             self._compare(self.tokens.apply(operation), result, f"{operation!r:.200} at index {self.index}")
-            lost = [
-                session_id
-                for session_id in self.model.sessions
-                if self.tokens.owners[session_id] in self.tokens.lost
-            ]
-            ended += lost
-            # Revocation does not wait for clients to notice, so only fencing protects their grants until
-            # then.
-            held = [hold for kind in self.model.kinds.values() for hold in kind.held()]
-            self.model.voided_fences += [hold.fence for hold in held if hold.session in lost]
-            self.model.end(lost)
-            self._forget_nonces()
+            ended += self._end_revoked_sessions()
             return
         if isinstance(operation, ExpireSessions):
-            # Sessions that an earlier command of this entry closed are in `ended`, but did not expire.
-            expired = [
-                session_id
-                for session_id in dict.fromkeys(operation.sessions)
-                if session_id in self.model.sessions
-            ]
-            ended += expired
-            self.model.expired.update(expired)
-            self.model.end(operation.sessions)
-            for session_id in expired:
-                self._on_expired(session_id)
-            self._forget_nonces()
+            ended += self._expire_sessions(operation)
             return
         if isinstance(operation, CloseSession) and session in self.model.sessions:
             ended.append(session)
@@ -205,6 +184,35 @@ class Oracle:
         self._compare(expected, result, f"{command!r:.200} at index {self.index}")
         if result[0] != Code.WAITING and session:
             self._record_result((session, sequence), operation, result)
+
+    def _end_revoked_sessions(self) -> list[int]:
+        """End the sessions whose owners lost access in the last token operation, and return their ids."""
+        lost = [
+            session_id
+            for session_id in self.model.sessions
+            if self.tokens.owners[session_id] in self.tokens.lost
+        ]
+        # Revocation does not wait for clients to notice. Until they do, only fencing protects their grants.
+        held = [hold for kind in self.model.kinds.values() for hold in kind.held()]
+        self.model.voided_fences += [hold.fence for hold in held if hold.session in lost]
+        self.model.end(lost)
+        self._forget_nonces()
+        return lost
+
+    def _expire_sessions(self, operation: ExpireSessions) -> list[int]:
+        """Expire the listed sessions that are still open, and return their ids."""
+        # An earlier command of this entry may have closed a listed session, which then did not expire.
+        expired = [
+            session_id
+            for session_id in dict.fromkeys(operation.sessions)
+            if session_id in self.model.sessions
+        ]
+        self.model.expired.update(expired)
+        self.model.end(operation.sessions)
+        for session_id in expired:
+            self._on_expired(session_id)
+        self._forget_nonces()
+        return expired
 
     def _record_result(self, key: Key, operation: Operation[Any], result: tuple[int, Any]) -> None:
         assigned, self._assigned_number = self._assigned_number, None
@@ -239,7 +247,7 @@ class Oracle:
             self.tokens.owners[session] = owner
 
     def _is_read_only(self, owner: str) -> bool:
-        return self.cluster.version > 2 and self.tokens.is_read_only(owner)
+        return self.cluster.version >= READER_QUOTA_SINCE and self.tokens.is_read_only(owner)
 
     def _forget_nonces(self) -> None:
         if len(self._nonces) != len(self.model.sessions):
@@ -336,7 +344,7 @@ class Oracle:
             Violation: the response contradicts the log.
         """
         # An operation that needs a newer cluster version is rejected before it reaches the log.
-        is_too_new = code == Code.UPGRADE_NEEDED and operation.since > 1
+        is_too_new = code == Code.UPGRADE_NEEDED and operation.since > Operation.since
         if code in _NON_FINAL_CODES or is_too_new:
             return
         where = f"{name_of(type(operation))} session {key[0]} sequence {key[1]}"

@@ -96,7 +96,9 @@ class BackupTaker:
         self.taken: list[Backup] = []
         self._process: Process | None = None
         self._seed, self._addresses = seed, addresses
-        self._network, self._oracle, self._on_state = network, oracle, on_state
+        self._network = network
+        self._oracle = oracle
+        self._on_state = on_state
         self._scheduler = network.scheduler
         self._clock = SimClock(self._scheduler, start_s=9000.0, rate=1.0)
 

@@ -32,7 +32,9 @@ LOST_S: Final = 1e6  # down until explicitly restarted
 FAULTS_S: Final = 12.0
 SETTLED_S: Final = 30.0  # several times the longest backoff of peer discovery
 QUIET_S: Final = 3.0
-HEARTBEAT_MS, ELECTION_TIMEOUT_MS, SEGMENT_BYTES = 75, 300, 1 << 16
+HEARTBEAT_MS = 75
+ELECTION_TIMEOUT_MS = 300
+SEGMENT_BYTES = 1 << 16
 
 
 class _Host(ReplicaHost):

@@ -36,7 +36,9 @@ class ManInTheMiddle:
     """
 
     def __init__(self, rng: random.Random, until_s: float, fail: Callable[[Violation], None]) -> None:
-        self._rng, self._until_s, self._fail = rng, until_s, fail
+        self._rng = rng
+        self._until_s = until_s
+        self._fail = fail
         self.counts = dict.fromkeys(Attack, 0)
 
     def __repr__(self) -> str:

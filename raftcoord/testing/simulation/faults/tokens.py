@@ -37,9 +37,8 @@ if TYPE_CHECKING:
     from raftcoord.testing.simulation.faults.nemesis import Nemesis
 
 SHARE: Final = 0.1  # share of all seeds
-_INCOMPATIBLE_FAULTS: Final = frozenset(
-    {"install", "begin_again", "twin", "older_folder"}
-)  # these faults can leave a replica unaware of tokens
+# These faults can leave a replica unaware of tokens.
+_INCOMPATIBLE_FAULTS: Final = frozenset({"install", "begin_again", "twin", "older_folder"})
 _RETRY_INTERVAL_S: Final = 0.05
 _READ_WRITE: Final = Permissions(writes=("*",))
 _READ_ONLY: Final = Permissions(reads=("*",))

@@ -77,7 +77,9 @@ class UnauthenticatedConnection(asyncio.Protocol):
     def __init__(
         self, payload: bytes, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
     ) -> None:
-        self._payload, self._on_data, self._on_closed = payload, on_data, on_closed
+        self._payload = payload
+        self._on_data = on_data
+        self._on_closed = on_closed
 
     def connection_made(self, transport: Any) -> None:
         transport.write(self._payload)
@@ -105,7 +107,9 @@ class UnauthenticatedFlood:
         connect: Callable[[Callable[[], asyncio.Protocol], int], Any],
         fail: Callable[[Violation], None],
     ) -> None:
-        self._host, self._process, self._rng = host, process, rng
+        self._host = host
+        self._process = process
+        self._rng = rng
         self._connect, self._fail = connect, fail
 
     def __repr__(self) -> str:

@@ -136,7 +136,9 @@ class Limits(ObjectKind):
 
     def _open(self, operation: Any) -> Limit:
         """Return the limit for a new call, after serving due waiters and applying the call's options."""
-        name, turns, per_us = operation.name, operation.limit, operation.per_ms * 1000
+        name = operation.name
+        turns = operation.limit
+        per_us = operation.per_ms * 1000
         if name not in self.table:
             self.table[name] = Limit(turns, per_us, self.store.of(Variables).take_over_limit(name))
         limit = self.table[name]
@@ -207,7 +209,9 @@ _STEADY: Final = "turns"  # a limit that only current clients use, always with t
 
 
 def _handle(caller: Caller, step: Step) -> aio.RateLimit:
-    objects, turns, per_s = caller.objects, TURNS, PER_S
+    objects = caller.objects
+    turns = TURNS
+    per_s = PER_S
     if step.name != _STEADY and step.count > 1:
         turns, per_s = 5, 0.4
     return objects.get_or_create(

@@ -14,6 +14,7 @@ from raftcoord.objects.queue import operations as ops
 from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import RESULT_BYTES_MAX, Operation
 from raftcoord.protocol.quota import QuotaState
+from raftcoord.protocol.versions import DEAD_LETTER_CHECK_SINCE, STABLE_ITEM_ORDER_SINCE
 from raftcoord.testing.simulation.model import limits
 from raftcoord.testing.simulation.model.store import (
     ANYTHING,
@@ -143,7 +144,9 @@ class Queues(ObjectKind):
         ]
 
     def final_reads(self, name: bytes) -> Iterable[Operation[Any]]:
-        return [ops.Size(name), *([ops.Items(name, ops.PAGE_ITEMS_MAX)] if self.store.version > 2 else [])]
+        if self.store.version < ops.Items.since:
+            return [ops.Size(name)]
+        return [ops.Size(name), ops.Items(name, ops.PAGE_ITEMS_MAX)]
 
     def held(self) -> Iterable[Hold]:
         return [Hold(taken.session, taken.fence) for taken in self.deliveries if taken.fence is not None]
@@ -218,7 +221,7 @@ class Queues(ObjectKind):
                 if options.get(name, value) != value:
                     return Code.CONFLICT, [name, options[name]]
             is_endless = not named.get("deliveries_max", options.get("deliveries_max"))
-            if self.store.version > 1 and "dead_letters" in named and is_endless:
+            if self.store.version >= DEAD_LETTER_CHECK_SINCE and "dead_letters" in named and is_endless:
                 return Code.CONFLICT, ["deliveries_max", 0]
         return OVER_MAXSIZE if 0 < (named | options).get("maxsize", 0) < count else None
 
@@ -306,13 +309,13 @@ class Queues(ObjectKind):
             self._on_dequeued(item)
             queue.delayed.append(item)
         else:
-            if not is_retry or self.store.version < 3:
+            if not is_retry or self.store.version < STABLE_ITEM_ORDER_SINCE:
                 item.order = -self._order if is_retry else self._order
             queue.insert(item)
 
     def _on_dequeued(self, item: Item) -> None:
         """Before version 3, mark a dequeued item so that it goes first if it is requeued after an upgrade."""
-        if self.store.version < 3:
+        if self.store.version < STABLE_ITEM_ORDER_SINCE:
             self._order += 1
             item.order = _LONG_AGO + self._order
 

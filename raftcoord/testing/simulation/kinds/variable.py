@@ -9,6 +9,7 @@ from fractions import Fraction
 from typing import Any, Final
 
 from raftcoord import aio
+from raftcoord.objects.limit.operations import Take
 from raftcoord.objects.variable import operations as ops
 from raftcoord.protocol.errors import BadRequest, Code
 from raftcoord.protocol.operation import SEQUENCE_MAX, Operation
@@ -167,7 +168,7 @@ class Variables(ObjectKind):
         return Code.OK, current is not None
 
     def do_reserve(self, session_id: int, sequence: int, operation: ops.Reserve) -> OperationResult:
-        if self.store.version > 2:
+        if self.store.version >= Take.since:
             limits: Any = self.store.kinds["limit"]
             result: OperationResult = limits.reserve_legacy(session_id, sequence, operation)
             return result

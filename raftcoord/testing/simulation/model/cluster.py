@@ -26,7 +26,7 @@ class ClusterModel:
         return f"<ClusterModel version={self.version} comparisons={self.comparisons}>"
 
     def event_counts(self) -> dict[str, int]:
-        """Return the number of marks and of completed corruption checks, for the run's summary."""
+        """Return the number of marks and of `EndComparison` entries, for the run's summary."""
         return {"marked": self.marks, "agreed": self.agreements}
 
     def apply(self, operation: LeaderOperation[Any]) -> OperationResult:

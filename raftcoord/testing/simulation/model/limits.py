@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+from raftcoord.objects.limit.operations import Take
 from raftcoord.objects.store.operations import Commit
 from raftcoord.objects.variable.operations import Reserve
 from raftcoord.protocol.errors import Code
@@ -79,7 +80,7 @@ def may_reject(model: Model, session_id: int, operation: Operation[Any]) -> bool
     if isinstance(operation, Commit):
         alone = any(may_reject(model, session_id, change) for change in operation.changes)
         return alone or _exceed_limit_together(model, session_id, operation.changes)
-    is_of_limit = isinstance(operation, Reserve) and model.version > 2
+    is_of_limit = isinstance(operation, Reserve) and model.version >= Take.since
     kind = model.kinds.get("limit" if is_of_limit else name_of(type(operation)).partition("_")[0])
     if kind is None:
         return False

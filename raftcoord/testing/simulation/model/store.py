@@ -23,6 +23,7 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import Operation, name_of
 from raftcoord.protocol.quota import QuotaState
 from raftcoord.protocol.sessions import Cancel, ClientNames, CloseSession, Confirm, Return
+from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE
 from raftcoord.testing.simulation.model import limits
 
 OperationResult: TypeAlias = "tuple[Code, Any]"
@@ -442,7 +443,7 @@ class Model:
         self.effects = []
         self.now_ms = max(self.now_ms, now_ms)
         most = EXPIRIES_PER_BATCH_MAX
-        if self.version > 1:
+        if self.version >= BATCHED_CLEANUP_SINCE:
             most = min(most, RELEASED_PER_BATCH_MAX)
         for _ in range(most):
             due = sorted(
@@ -457,7 +458,7 @@ class Model:
             self.kinds[prefix].expire(name)
             self.serve_all()
         budget = self.release_budget = self.wait_budget = (
-            RELEASED_PER_BATCH_MAX if self.version > 1 else 2**63
+            RELEASED_PER_BATCH_MAX if self.version >= BATCHED_CLEANUP_SINCE else 2**63
         )
         known = self._all_sessions
         self._release([], [hold for hold in self._held() if hold.session not in known], budget)

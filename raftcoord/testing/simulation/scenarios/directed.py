@@ -417,7 +417,9 @@ def removed_tokens(seed: int) -> Scenario:
     rng = seeded_rng(seed, "removed tokens")
     faults = [Fault(at_ms=1, kind="token", options={"action": "begin"})]
     for at_ms in range(400, 2400, 330):
-        name, keep_ms, after_ms = rng.choice(("c1", "c2")), rng.choice((15, 400)), rng.choice((5, 15))
+        name = rng.choice(("c1", "c2"))
+        keep_ms = rng.choice((15, 400))
+        after_ms = rng.choice((5, 15))
         faults += [
             Fault(at_ms=at_ms, kind="token", target=name, last_ms=keep_ms, options={"action": "rotate"}),
             Fault(at_ms=at_ms + after_ms, kind="token", target=name, options={"action": "remove"}),

@@ -44,7 +44,9 @@ def one_theme(seed: int) -> Scenario:
     A mixed scenario rarely combines a call with the limit and the fault that matter to it.
     """
     rng = seeded_rng(seed, "one theme")
-    theme, heal_ms, pace_ms = rng.choice(THEMES), 2500, rng.choice((10, 40, 150))
+    theme = rng.choice(THEMES)
+    heal_ms = 2500
+    pace_ms = rng.choice((10, 40, 150))
     closes = rng.random() < 0.5
     choices = [(call, theme.names) for call in theme.calls if closes or not call.closes]
     clients = tuple(
