@@ -1,6 +1,6 @@
-"""The replicated state machine: pure, deterministic, total.
+"""The replicated state machine. It is pure, deterministic and total.
 
-No clock, no randomness, no I/O, no logging, no asyncio. All its input comes in the commands.
+It uses no clock, randomness, I/O, logging or asyncio. All of its input comes from the commands in the log.
 """
 
 from raftcoord.machine.cluster import MachineError

@@ -1,8 +1,7 @@
-"""The end of a time in which a closed cluster lets everybody in, to see who has no token.
+"""The time limit on observe (permissive) mode, in which unauthenticated clients are audited but admitted.
 
 Invariants:
-  1. When that time is over, those need a token again who needed one before, on every replica with the same
-     entry of the log.
+  1. When the time is up, every replica restores the previous authentication mode at the same log entry.
 """
 
 from __future__ import annotations
@@ -13,16 +12,16 @@ from typing import Final
 from raftcoord.machine.context import Context
 from raftcoord.protocol.authorization import Access
 
-# Their names among the facts of the cluster.
+# Keys in the cluster metadata.
 _UNTIL_KEY: Final = "observed_until"
 _PREVIOUS_ACCESS_KEY: Final = "access_before"
 
 
 class ObserveMode:
-    """Knows when it ends.
+    """Tracks when observe mode ends, and which mode to restore.
 
     Args:
-        enter: called with who needs a token from then on.
+        set_access: called with the previous mode when the time is up.
     """
 
     tag: Final = "access"
@@ -35,19 +34,19 @@ class ObserveMode:
 
     @property
     def until_ms(self) -> int | None:
-        """When it ends, in the time of the cluster; None if that is open, or nobody observes."""
+        """The cluster time at which observe mode ends; None if it is off or has no time limit."""
         return self._context.metadata.get(_UNTIL_KEY)
 
     @property
     def table(self) -> Mapping[bytes, int]:
-        """What has a deadline: see `Expiring`."""
+        """The single pending deadline, if any, in the form that `Expiring` requires."""
         return {} if self.until_ms is None else {b"": self.until_ms}
 
     def start(self, access: Access, for_ms: int) -> None:
-        """Everybody is let in from now on. If that was so before, there is no end.
+        """Start or extend the time limit. There is none if authentication was not enforced before.
 
         Args:
-            access: who needed a token until now.
+            access: the mode that was in effect until now.
         """
         facts = self._context.metadata
         if access in (Access.CLOSED, Access.CLOSED_BEYOND_LOOPBACK):
@@ -57,16 +56,16 @@ class ObserveMode:
             self.on_restored()
 
     def end(self) -> None:
-        """Somebody has said who needs a token."""
+        """Cancel the time limit, because the mode has been set."""
         self._context.metadata.pop(_UNTIL_KEY, None)
         self._context.metadata.pop(_PREVIOUS_ACCESS_KEY, None)
         self._context.deadlines.clear(self, b"")
 
     def on_restored(self) -> None:
-        """The facts of the cluster came from a snapshot."""
+        """Set the deadline from the cluster metadata, for example after loading a snapshot."""
         if self.until_ms is not None:
             self._context.deadlines.set(self, b"", self.until_ms, 0)
 
     def expire(self, name: bytes) -> None:
-        """Its time is over."""
+        """Restore the previous mode."""
         self._set_access(Access(self._context.metadata[_PREVIOUS_ACCESS_KEY]))

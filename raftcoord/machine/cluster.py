@@ -1,8 +1,8 @@
-"""What the log says of the whole cluster: its version, where it begins to count, and where replicas compare.
+"""Applies cluster-wide operations: bootstrap, version upgrades, corruption checks and backup records.
 
 Invariants:
-  1. The answers and the facts are the same on every replica. Whether this one takes part in a comparison
-     changes nothing that a snapshot contains.
+  1. Results and metadata are identical on every replica. Whether a replica participates in a corruption check
+     affects nothing in its snapshots.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from raftcoord.protocol.versions import Release
 
 
 class MachineError(Exception):
-    """This release cannot apply an entry of the log: the replica must stop."""
+    """This release cannot apply a log entry, so the replica must stop."""
 
 
 class ClusterOperations:
-    """The operations of `protocol/cluster.py`.
+    """Handlers for the operations in `protocol/cluster.py`.
 
     Args:
-        run: returns the number of this process in comparisons.
-        freeze: begins a snapshot.
+        run: returns the run id of this process.
+        freeze: starts a snapshot.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class ClusterOperations:
         context = self._context
         number = context.metadata["comparisons"] = context.metadata.get("comparisons", 0) + 1
         if self._run_id() in operation.runs:
-            # One snapshot at a time: if a replica is writing one, it does not take part.
+            # Only one snapshot can be in progress, so a replica that is writing one skips the check.
             slices = self._begin_snapshot() if context.cow.is_at_rest else None
             context.applied.hash_checks.append(HashCheckStarted(number, slices))
         return OK, number

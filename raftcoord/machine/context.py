@@ -1,12 +1,15 @@
-"""Shared by all kinds of objects: sessions, the counter, completed waits, and copy-on-write.
+"""State shared by all object kinds: sessions, cached results, waits, size accounting and the global counter.
+
+The global counter is the source of fencing tokens. A *hold* is a session's record of a grant, such as a lock,
+a lease or a claim.
 
 Invariants:
-  1. `next_number` hands out each number once; revisions, fences and incarnations all come from it.
-  2. Code that changes a session or an object calls `touch` on it first, so that a snapshot under way sees
-     the state as of its beginning.
-  3. A grant is in `Session.holds` under its fence, and in the object that granted it. After the end of the
-     session it is in `unreleased` instead, until it is released.
-  4. `store_bytes` is exact: what is stored or dropped is counted at once (see `sizes.py`).
+  1. The counter issues each number once. Revisions, fencing tokens and incarnations all come from it.
+  2. Code calls `touch` before it changes a session or an object, so that a snapshot in progress sees the
+     state as of its start.
+  3. A grant is recorded in the object that granted it, and in `Session.holds` under its fencing token. When
+     the session ends, the hold moves to `orphaned_holds` until it is released.
+  4. `store_bytes` is exact: every addition and removal is accounted for immediately (see `sizes.py`).
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ from raftcoord.protocol.versions import (
     WAIT_START_TIMES_SINCE,
 )
 
-HOLDS_PER_SESSION_MAX: Final = 50_000  # grants, and the waits that may become grants
+HOLDS_PER_SESSION_MAX: Final = 50_000  # grants, plus waits that may become grants
 LARGE_ANSWER_BYTES: Final = 16 * 1024
 _READ_AGAIN: Final[Result] = (int(Code.READ_AGAIN), None)
 TOO_MANY_WAITERS: Result = (int(Code.LIMIT), "too many waiters on this object")
@@ -54,21 +57,24 @@ TOO_MANY_HOLDS: Result = (int(Code.LIMIT), "too many locks, leases and claims in
 
 
 class Context:
-    """The part of the machine that kinds may use.
+    """The part of the state machine that object kinds may use.
 
     Attributes:
-        facts: what holds for the whole cluster, by name. Only the leader's own operations change it.
-        store_bytes: how much the store holds.
-        readers: what those hold of it who may only read.
-        unreleased: what ended sessions still hold, in the order of the fences.
-        moments: when numbers were given out; there are none before version 2 of the cluster.
-        clock: the time of the cluster at the leader. Only answers to reads may depend on it.
-        wall_clock: the time of day at the leader, for the same use.
-        permits: whether the bearer of a token may have this done now, as the log says.
-        kinds: of objects, by their tags.
-        crowd: how many waits stand behind the first `BROADCAST_EXEMPT_WAITERS` of their objects, where a whole line is
-            answered. One transaction may answer all of them.
-        put_off: amid a transaction: objects whose waits are served when all changes are made, and by what.
+        metadata: cluster-wide values by name. Only leader operations change it.
+        store_bytes: the size of the store.
+        number: the global counter.
+        reader_quota: the part of the store that read-only sessions use.
+        orphaned_holds: the holds of ended sessions that are not yet released, by fencing token.
+        revision_times: when numbers were issued. Empty before cluster version 2.
+        clock: returns the leader's cluster time. Only the results of reads may depend on it.
+        wall_clock: returns the leader's wall-clock time, under the same restriction.
+        permits: whether the replicated permissions currently allow a principal to perform an operation.
+        kinds: the object kinds by tag.
+        broadcast_waiters: the number of waiters on kinds with `wakes_all_waiters`, excluding the first
+            `BROADCAST_EXEMPT_WAITERS` of each object. It is bounded because one transaction can wake them
+            all.
+        deferred_wakeups: during a transaction, the objects to serve after its last change, each with the
+            function that serves it; otherwise None.
     """
 
     def __init__(self) -> None:
@@ -97,49 +103,49 @@ class Context:
 
     @property
     def version(self) -> int:
-        """The cluster's version, which decides the effects of operations and the form of snapshots."""
+        """The cluster version, which determines the effects of operations and the snapshot format."""
         return self.metadata.get("version", 1)
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nobody waits or holds anything, and no snapshot is under way."""
+        """Whether there are no sessions, waiters or holds, and no snapshot is in progress."""
         is_idle = not (self.sessions or self.orphaned_holds or self.waiter_count or self.broadcast_waiters)
         return is_idle and self.cow.is_at_rest and self.deadlines.is_at_rest
 
     def next_number(self) -> int:
-        """Return the next revision, fence or incarnation."""
+        """Issue the next revision, fencing token or incarnation."""
         self.number += 1
         return self.number
 
     def record_revision_time(self) -> None:
-        """Note how far the store has counted, if that is due."""
+        """Record the counter's current value and the cluster time, if the cluster version allows it."""
         if self.version >= REVISION_TIMES_SINCE:
             self.touch(self.revision_times)
             self.revision_times.record(self.number, self.now_ms)
             self.grow(self.revision_times, self.revision_times.stored_bytes - self.revision_times.size_bytes)
 
     def ago_ms(self, time_ms: int | None) -> int | None:
-        """Return how long ago that was, for the answer to a read; None if it is not known."""
+        """Return the age of a cluster time, or None if `time_ms` is None. For the results of reads only."""
         return None if time_ms is None else max(self.now_ms, self.clock()) - time_ms
 
     @property
     def wait_start_ms(self) -> int:
-        """The time that a wait notes as its beginning; 0 for none, as before version 2 of the cluster."""
+        """The start time to record for a new wait; 0 (unknown) before cluster version 2."""
         return self.now_ms if self.version >= WAIT_START_TIMES_SINCE else 0
 
     def grow(self, item: SnapshotObject, by_bytes: int) -> None:
-        """Count that a session or an object takes so many bytes more; less if the number is below 0."""
+        """Account for a change in the size of a session or object. `by_bytes` may be negative."""
         item.size_bytes += by_bytes
         self.store_bytes += by_bytes
 
     def grow_session(self, session: Session, by_bytes: int) -> None:
-        """Count that a session takes so many bytes more."""
+        """Account for a change in a session's size, including its share of the reader quota."""
         self.grow(session, by_bytes)
         if session.is_reader:
             self.reader_quota.charge(session.token, by_bytes)
 
     def load(self, decode: Callable[[list[Any]], SnapshotObject], stored: Iterable[list[Any]]) -> None:
-        """Decode sessions or objects of a snapshot, and count their bytes; `decode` counts only waits."""
+        """Decode sessions or objects from a snapshot and account for them. `decode` counts only waiters."""
         for fields in stored:
             bytes_before = self.store_bytes
             item = decode(fields)
@@ -147,16 +153,16 @@ class Context:
             item.size_bytes += size_bytes - (self.store_bytes - bytes_before)
             self.store_bytes = bytes_before + size_bytes
 
-    # Answers.
+    # The result cache, for request deduplication.
 
     def cacheable_result(
         self, session: Session, operation: Operation[Any], result: Result, size_bytes: int | None = None
     ) -> Result:
-        """Return the answer that a session stores for an operation from the log.
+        """Return the result to cache for a logged operation: `result` itself, or READ_AGAIN.
 
-        Thousands may wait for one large value. If each session stored it, a single `set` could fill the
-        store. So they are told to read it, and reads store nothing. So is who may only read, if his room has
-        been used up meanwhile.
+        Thousands of sessions may be waiting for one large value. If each cached a copy, a single `set` could
+        fill the store. They are told to read again instead, since unlogged reads cache nothing. So is a
+        read-only session whose quota ran out while it waited.
         """
         code, payload = result
         if code != OK or not operation.is_read or type(payload) in FIXED_SIZE_TYPES:
@@ -174,11 +180,11 @@ class Context:
         size_bytes: int | None = None,
         extra_bytes: int = 0,
     ) -> None:
-        """Store the answer of a command.
+        """Cache a command's result, so that a retry gets the same result.
 
         Args:
-            size_bytes: of its payload, if that is known.
-            further_bytes: that the session takes besides.
+            size_bytes: the payload size, if already known.
+            extra_bytes: additional bytes to charge to the session.
         """
         results = session.results
         results[sequence] = result
@@ -194,7 +200,7 @@ class Context:
             self.grow_session(session, extra_bytes)
 
     def account_results(self, session: Session) -> None:
-        """Count the answers that a session has more, or fewer. Mostly a command confirms one and gets one."""
+        """Account for a change in the number of cached results. Most commands add one and confirm one."""
         delta = len(session.results) - session.counted_results
         if delta:
             session.counted_results += delta
@@ -203,55 +209,55 @@ class Context:
     def cache_wait_result(
         self, session: Session, sequence: int, result: Result, size_bytes: int | None = None
     ) -> None:
-        """Store the answer of a registered wait: the floor does not drop it."""
+        """Cache the result of a registered wait. It is kept even when the session's floor passes it."""
         self.cache_result(session, sequence, result, size_bytes, SLOT_BYTES)
         session.registered.add(sequence)
 
     def replace_result(self, session: Session, sequence: int, result: Result) -> None:
-        """Store another answer in place of one, whose loan has ended."""
+        """Replace a cached result whose loan has ended."""
         self.grow_session(session, -session.payload_bytes.pop(sequence, 0))
         self.cache_result(session, sequence, result)
 
     def add_loan(self, session: Session, sequence: int, loan: Loan) -> None:
-        """Lend items with the answer under this sequence, which is stored next."""
+        """Record a loan for this sequence number. The caller must cache the result next."""
         self.grow_session(session, session.add_loan(sequence, loan))
 
-    # Grants and waits.
+    # Holds and waits.
 
     def can_hold(self, session: Session, count: int = 1) -> bool:
-        """Whether the session may have so many more grants, now or after a wait."""
+        """Whether the session may acquire `count` more grants, immediately or after waiting."""
         return len(session.holds) + len(session.waits) + count <= HOLDS_PER_SESSION_MAX
 
     def add_hold(self, session: Session, kind: Kind, name: bytes) -> int:
-        """Record a new grant of the session; return its fence."""
+        """Record a new grant for the session, and return its fencing token."""
         self.number += 1
         session.holds[self.number] = (kind, name)
         return self.number
 
     def remove_hold(self, session_id: int, fence: int) -> None:
-        """Remove a grant of the session, which may have ended."""
+        """Remove a hold from a session, which may have ended."""
         session = self.sessions.get(session_id)
         if session is not None:
             del session.holds[fence]
         else:
-            self.orphaned_holds.pop(fence, None)  # it may be the one that is being released
+            self.orphaned_holds.pop(fence, None)  # absent if session cleanup is releasing it right now
 
     def restore_hold(self, session_id: int, fence: int, kind: Kind, name: bytes) -> None:
-        """Note a grant that a snapshot has in its object."""
+        """Rebuild a hold from the object that granted it, while loading a snapshot."""
         session = self.sessions.get(session_id)
         (self.orphaned_holds if session is None else session.holds)[fence] = (kind, name)
 
     def can_enqueue(self, wait_queue: Sized) -> bool:
-        """Whether another wait fits into this line."""
+        """Whether the wait queue has room for one more waiter."""
         length = len(wait_queue)
         return length < WAITERS_PER_OBJECT_MAX and (
             length < WAIT_QUEUE_LENGTH_MAX or self.version < BOUNDED_WAIT_QUEUES_SINCE
         )
 
     def can_enqueue_broadcast(self, wait_queue: Sized, session: Session) -> bool:
-        """Whether another wait fits into a line that is answered as a whole.
+        """Whether the store-wide limit on broadcast waiters allows one more in this wait queue.
 
-        Who may only read gets half of the room: else readers could keep others from waiting.
+        Read-only sessions get half of the limit, so that they cannot keep other clients from waiting.
         """
         limit = BROADCAST_WAITERS_MAX // 2 if session.is_reader else BROADCAST_WAITERS_MAX
         return (
@@ -261,7 +267,7 @@ class Context:
         )
 
     def enqueue_waiter(self, waiters: Waiters, waiter: Waiter) -> None:
-        """Put a wait at the end of a line that has room for it."""
+        """Append a waiter to a wait queue. The caller has checked the limits."""
         if waiter.kind.wakes_all_waiters and len(waiters) >= BROADCAST_EXEMPT_WAITERS:
             self.broadcast_waiters += 1
         waiters[waiter.session, waiter.sequence] = waiter
@@ -270,7 +276,7 @@ class Context:
         self._account_wait(session, waiter, 1)
 
     def dequeue_waiter(self, waiters: Waiters, waiter: Waiter) -> None:
-        """Remove a wait from its line."""
+        """Remove a waiter from its wait queue."""
         del waiters[waiter.session, waiter.sequence]
         if waiter.kind.wakes_all_waiters and len(waiters) >= BROADCAST_EXEMPT_WAITERS:
             self.broadcast_waiters -= 1
@@ -278,10 +284,10 @@ class Context:
     def complete_wait(
         self, waiters: Waiters, waiter: Waiter, code: int, payload: Any, size_bytes: int | None = None
     ) -> None:
-        """Remove a wait from its line and store its final answer.
+        """Remove a waiter from its wait queue and its session, then cache and report its final result.
 
         Args:
-            size_bytes: of the payload, if many waits get the same one.
+            size_bytes: the payload size, precomputed when many waiters get the same payload.
         """
         self.dequeue_waiter(waiters, waiter)
         session = self.sessions[waiter.session]
@@ -292,7 +298,7 @@ class Context:
         self.applied.completed.append(Completed(waiter.session, waiter.sequence, code, payload))
 
     def remove_session_wait(self, session: Session, waiter: Waiter) -> None:
-        """Remove a wait from its session; the caller removes it from its line."""
+        """Remove a waiter from its session. The caller removes it from its wait queue."""
         del session.waits[waiter.sequence]
         self._account_wait(session, waiter, -1)
 
@@ -300,13 +306,14 @@ class Context:
         self.waiter_count += sign
         self.store_bytes += sign * waiter.size_bytes
         if session.token:
-            held_bytes = sign * (waiter.size_bytes + OBJECT_BYTES + len(waiter.name))  # it may have made that
+            # the wait may have created the object
+            held_bytes = sign * (waiter.size_bytes + OBJECT_BYTES + len(waiter.name))
             session.waits_bytes += held_bytes
             if session.is_reader:
                 self.reader_quota.charge(session.token, held_bytes)
 
     def cancel(self, session: Session, sequence: int, target: int) -> Result:
-        """End the wait under `target` for the command under `sequence`; return its final [code, payload]."""
+        """Cancel the wait `target` on behalf of command `sequence`, and return its final [code, payload]."""
         result = session.results.get(target)
         if result is not None:
             return OK, list(result)
@@ -314,7 +321,9 @@ class Context:
         if waiter is None:
             if target <= session.floor or target == sequence:
                 return STALE
-            self.cache_result(session, target, CANCELLED)  # if the request still arrives, it is not applied
+            # The cancellation may overtake its request. Cache the result, so that the late request is treated
+            # as a duplicate and cannot acquire a grant that no caller would release.
+            self.cache_result(session, target, CANCELLED)
             return OK, list(CANCELLED)
         waiter.kind.remove_waiter(waiter)
         self.remove_session_wait(session, waiter)

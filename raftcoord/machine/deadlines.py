@@ -1,12 +1,11 @@
-"""The deadlines at which objects change by time, in the order (deadline, number).
+"""A priority queue of object deadlines, such as TTLs, ordered by (deadline, number).
 
 Invariants:
-  1. Snapshots do not contain deadlines: objects set them again when restored.
-  2. An object has one deadline, and one entry in a heap, at most. The entry has that deadline, or an earlier
-     one that is put right at the top of the heap: so a deadline that is postponed again and again costs
-     nothing.
-  3. The heaps may also hold entries that objects had before, and that are skipped. If there are too many, one
-     heap takes over from the other, a few entries with each change: no step takes longer for more objects.
+  1. Snapshots do not contain deadlines. Objects set them again when they are restored.
+  2. An object has at most one deadline and one live heap entry. The entry may be earlier than the deadline,
+     and is corrected when it reaches the top, so postponing a deadline needs no heap operation.
+  3. The heaps may contain stale entries, which are skipped. When there are too many, live entries migrate to
+     a new heap a few at a time, so that no step has to rebuild the whole heap.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from operator import itemgetter
 from typing import Any, Final, Protocol, TypeAlias
 
 _STALE_MAX: Final = 1000
-_MIGRATED_PER_STEP: Final = 4  # entries at a time
+_MIGRATED_PER_STEP: Final = 4  # heap entries
 
-_ObjectKey: TypeAlias = "tuple[str, bytes]"  # tag of the kind, name
+_ObjectKey: TypeAlias = "tuple[str, bytes]"  # kind tag, object name
 _Entry: TypeAlias = "tuple[int, int, _ObjectKey]"  # deadline, number
 
 
 class Expiring(Protocol):
-    """A table of objects that change by time."""
+    """A table of objects that have deadlines."""
 
     @property
     def tag(self) -> str: ...
@@ -33,20 +32,18 @@ class Expiring(Protocol):
     def table(self) -> Mapping[bytes, Any]: ...
 
     def expire(self, name: bytes) -> None:
-        """The deadline of this object has come."""
+        """Handle the deadline of the named object."""
 
 
 class Deadlines:
-    """The deadlines of all objects that have one."""
+    """The deadlines of all objects."""
 
     __slots__ = ("_current", "_heap", "_kinds", "_old_heap")
 
     def __init__(self) -> None:
-        self._current: dict[
-            _ObjectKey, tuple[int, int, _Entry]
-        ] = {}  # deadline, number, and the entry for it
+        self._current: dict[_ObjectKey, tuple[int, int, _Entry]] = {}  # deadline, number, live heap entry
         self._heap: list[_Entry] = []
-        self._old_heap: list[_Entry] = []  # the heap from which the other one takes over
+        self._old_heap: list[_Entry] = []  # being drained into `_heap`
         self._kinds: dict[str, Expiring] = {}
 
     def __repr__(self) -> str:
@@ -54,18 +51,18 @@ class Deadlines:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether each deadline is that of an object that exists."""
+        """Whether every deadline belongs to an object that exists."""
         return all(name in self._kinds[tag].table for tag, name in self._current)
 
     def __bool__(self) -> bool:
         return bool(self._heap or self._old_heap)
 
     def all(self) -> list[tuple[_ObjectKey, int, int]]:
-        """Return the deadlines and numbers of all objects, in the order of their places."""
+        """Return (key, deadline, number) for every object, sorted by key."""
         return sorted((key, deadline_ms, number) for key, (deadline_ms, number, _) in self._current.items())
 
     def set(self, kind: Expiring, name: bytes, deadline_ms: int, number: int) -> None:
-        """Set when the object changes; `number` orders equal times."""
+        """Set or replace an object's deadline. `number` breaks ties."""
         self._kinds[kind.tag] = kind
         key = kind.tag, name
         previous = self._current.get(key)
@@ -82,7 +79,7 @@ class Deadlines:
 
     def _migrate_entries(self) -> None:
         for _ in range(min(_MIGRATED_PER_STEP, len(self._old_heap))):
-            entry = self._old_heap.pop()  # without its last entry, a heap is still one
+            entry = self._old_heap.pop()  # removing the last entry preserves the heap property
             if self._is_live(entry):
                 heapq.heappush(self._heap, entry)
 
@@ -91,11 +88,11 @@ class Deadlines:
         return current is not None and current[2] is entry
 
     def clear(self, kind: Expiring, name: bytes) -> None:
-        """The object does not change by time any more."""
+        """Remove an object's deadline, if it has one."""
         self._current.pop((kind.tag, name), None)
 
     def _earliest_heap(self) -> list[_Entry] | None:
-        """Return the heap whose top is due first, after putting the tops right; None without a deadline."""
+        """Correct the top of each heap, and return the heap that is due first; None if both are empty."""
         for heap in (self._heap, self._old_heap):
             while heap:
                 entry = heap[0]
@@ -112,12 +109,12 @@ class Deadlines:
         return min(heaps, key=itemgetter(0)) if heaps else None
 
     def next_ms(self) -> int | None:
-        """Return when the next object changes."""
+        """Return the earliest deadline, or None if there is none."""
         heap = self._earliest_heap()
         return None if heap is None else heap[0][0]
 
     def pop_due(self, now_ms: int) -> tuple[Expiring, bytes] | None:
-        """Return the object that is due first, and forget its deadline; None if no object is due."""
+        """Remove the earliest deadline and return its kind and object name, or None if nothing is due."""
         heap = self._earliest_heap()
         if heap is None or heap[0][0] > now_ms:
             return None

@@ -1,13 +1,15 @@
-"""The machine: one batch of commands in, results and effects out.
+"""The replicated state machine: applies batches of commands and returns their results and effects.
+
+`Machine._apply_command` is where request deduplication and the storage quota are enforced.
 
 Invariants:
-  1. Deterministic: equal batches in equal order give equal results, effects and snapshots.
-  2. Total: if an entry decodes as a batch, each command gets a result. If it does not, `apply_entry` raises
-     before anything is changed: a replica that skipped the entry would differ from the others. It also raises
-     at a rise to a version that this release does not know, after the commands before it.
-  3. Time comes from the batches, and never goes back. A batch first expires the objects that are due at its
-     time, at most `EXPIRIES_PER_BATCH_MAX` (the next one expires the rest). Then it releases a part of what
-     ended sessions still hold (`session_cleanup.py`), and applies its commands.
+  1. Deterministic: the same batches in the same order produce the same results, effects and snapshots.
+  2. Total: if an entry decodes as a batch, every command gets a result. Otherwise `apply_entry` raises before
+     changing anything, because a replica that skipped the entry would diverge. It also raises at an upgrade
+     to an unsupported cluster version, after applying the preceding commands.
+  3. Time comes from the batch timestamps and is monotonic. A batch first expires the objects that are due, at
+     most `EXPIRIES_PER_BATCH_MAX`, and leaves the rest to the next batch. It then releases some of what ended
+     sessions still hold (`session_cleanup.py`), and finally applies its commands.
 """
 
 from __future__ import annotations
@@ -60,9 +62,9 @@ from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE, READER_QUOTA_SINCE, THIS_RELEASE, Release
 
 SESSIONS_MAX: Final = 100_000
-EXPIRIES_PER_BATCH_MAX: Final = 10_000  # since version 2 also at most `RELEASED_PER_BATCH_MAX`
+EXPIRIES_PER_BATCH_MAX: Final = 10_000  # also capped by `RELEASED_PER_BATCH_MAX` since cluster version 2
 _SESSIONS: Final = "sessions"
-_LOAD_BATCH_OBJECTS: Final = 100  # objects of a snapshot
+_LOAD_BATCH_OBJECTS: Final = 100  # objects loaded from a snapshot at a time
 
 _UNAUTHENTICATED: Final[Result] = (int(Code.UNAUTHENTICATED), None)
 _SESSION_LOST: Final[Result] = (int(Code.SESSION_LOST), None)
@@ -74,22 +76,22 @@ _READER_QUOTA_EXCEEDED: Final[Result] = (
 _NOT_A_SESSION_COMMAND: Final[Result] = (int(Code.MALFORMED), "not a command of a session")
 _STORE_FULL: Final[Result] = (int(Code.STORE_FULL), None)
 _WAITING_CODE: Final = int(Code.WAITING)
-_SESSION_CLOSED: Final[Result] = (OK, None)  # told from others by its identity: it is not stored
+_SESSION_CLOSED: Final[Result] = (OK, None)  # a sentinel, compared by identity: this result is not cached
 
 
 class Machine:
-    """The replicated state.
+    """The replicated state: sessions, tokens, cluster metadata and the objects of every kind.
 
     Args:
-        kinds: the kinds of objects that it holds.
-        release: which versions of a cluster it knows.
+        kinds: the object kinds to support.
+        release: determines which cluster versions are supported.
 
     Attributes:
-        requests: the operations that clients may ask for.
-        run: the number of this process in comparisons; 0: it takes no part.
-        clock: the time of the cluster now, about. Only answers to reads depend on it.
-        wall_clock: the time of day, likewise.
-        tokens: what the log says of tokens, and of who needs one.
+        requests: the operations that clients may send.
+        run_id: identifies this process in corruption checks; 0 if it does not participate.
+        clock: estimates the current cluster time. Only the results of reads may depend on it.
+        wall_clock: returns the wall-clock time, under the same restriction.
+        tokens: the access tokens and the authentication mode.
     """
 
     def __init__(self, kinds: Iterable[type[ObjectKind[Any]]], release: Release = THIS_RELEASE) -> None:
@@ -103,7 +105,7 @@ class Machine:
         self._decode_entry = entry_decoder(frozenset([*self._leader_handlers, *self._handlers]))
 
     def clear(self) -> None:
-        """Forget the whole state."""
+        """Reset to the empty state."""
         self._context = context = Context()
         context.clock, context.wall_clock = lambda: self.clock(), lambda: self.wall_clock()
         cluster = ClusterOperations(
@@ -142,101 +144,101 @@ class Machine:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether all sessions have ended, and only the objects that outlive them are left."""
+        """Whether the machine is quiescent: all sessions have ended, and only persistent objects remain."""
         return not self._by_nonce and self._context.is_at_rest
 
     @property
     def now_ms(self) -> int:
-        """The largest stamp of all batches so far."""
+        """The cluster time: the highest batch timestamp applied so far."""
         return self._context.now_ms
 
     @property
     def version(self) -> int:
-        """The cluster's version, as far as the log is applied."""
+        """The cluster version as of the last applied entry."""
         return self._context.metadata.get("version", 1)
 
     @property
     def identity(self) -> str | None:
-        """What tells this cluster from others; empty if nothing does, and None if it is not known yet."""
+        """The cluster identity that clients check; "" if the cluster has none, None if not yet known."""
         identity = self._context.metadata.get("identity")
         return f"{identity:x}" if identity else None if identity is None else ""
 
     @property
     def is_new(self) -> bool:
-        """Whether the cluster has given out no number yet, not even to a session."""
+        """Whether the global counter is still unused, so not even a session has been opened."""
         return not self._context.number
 
     @property
     def comparisons(self) -> int:
-        """The number of the last comparison that has begun."""
+        """The number of the most recently started corruption check."""
         return self._context.metadata.get("comparisons", 0)
 
     @property
     def store_bytes(self) -> int:
-        """How much the store holds: about what it takes in memory, and never less than in a snapshot."""
+        """The size of the store: an estimate of its memory use, and at least its size in a snapshot."""
         return self._context.store_bytes
 
     @property
     def quota_used_bytes(self) -> int:
-        """How much of the store is filled: all but what those hold who may only read."""
+        """The bytes that count against the quota: everything except what read-only sessions use."""
         return max(0, self._context.store_bytes - self._context.reader_quota.held_bytes)
 
     @property
     def backup_ms(self) -> int | None:
-        """When the newest good backup was taken, in the time of the cluster; None if there was none."""
+        """The cluster time of the latest valid backup, or None if there has been none."""
         return self._context.metadata.get("backup_ms")
 
     def queue_stats(self, name: bytes) -> tuple[int, int]:
-        """Return how many items wait in a queue, and how often this process has seen some taken."""
+        """Return a queue's depth, and the number of takes from it that this process has applied."""
         queue: Any = self._context.kinds["queues"].table.get(name)
         return (0, 0) if queue is None else (queue.size, queue.take_count)
 
     def dead_letters(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the names of queues, each with the queue for its dead letters, as of now."""
+        """Yield each queue's name with the name of its dead-letter queue, or b"" if it has none."""
         for name, queue in list(self._context.kinds["queues"].table.items()):
             yield name, queue.options.dead_letters or b""
 
     @property
     def schedules(self) -> Any:
-        """The schedules, of which the leader looks what is due."""
+        """The schedules kind, which the leader's scheduler checks for due runs."""
         return self._context.kinds["schedules"]
 
     @property
     def quota_state(self) -> QuotaState:
-        """How full the store is, as the log says."""
+        """The replicated quota state."""
         return QuotaState(self._context.metadata.get(quota.QUOTA_STATE_KEY, 0))
 
     @property
     def store_limit(self) -> int | None:
-        """The limit of the store that the log names, 0 for none; None if it names none yet."""
+        """The replicated quota in bytes; 0 if unlimited, None if none has been recorded yet."""
         return self._context.metadata.get(quota.STORE_LIMIT_KEY)
 
     @property
     def counts_detected_limits(self) -> bool:
-        """Whether limits of the store count that were only detected (`SetStoreLimit`)."""
+        """Whether auto-detected limits apply to the quota (see `SetStoreLimit`)."""
         return bool(self._context.metadata.get(quota.DETECTED_LIMITS_KEY))
 
     def next_deadline_ms(self) -> int | None:
-        """Return the time at which a batch, even an empty one, would change an object; None: never.
+        """Return the cluster time at which even an empty batch would change an object, or None if never.
 
-        If it is not after `now_ms`, more was due than one batch expires or releases.
+        A time at or before `now_ms` means that expiry or cleanup work is left over from the last batch.
         """
         return self._context.deadlines.next_ms() if self._session_cleanup.is_at_rest else 0
 
-    # Applying.
+    # Applying entries.
 
     def apply_entry(self, payload: bytes | memoryview) -> Applied:
-        """Apply one log entry: msgpack of `[now_ms, [command, …]]`.
+        """Apply one log entry, which is `[now_ms, [command, …]]` in MessagePack.
 
         Raises:
-            MachineError: it needs a newer release; the text says which, if that is known.
+            MachineError: the entry requires a newer release. The message names it, if known.
         """
         try:
             now_ms, commands = self._decode_entry(payload)
         except DECODE_ERRORS as error:
             raise MachineError(
-                f"raftcoord {self.release.name} cannot read an entry of the log ({error}): install the "
-                "release that the other replicas run, and start this one again"
+                f"raftcoord {self.release.name} cannot decode a log entry ({error}): install the "
+                "release that the other replicas run, and restart this replica"
             ) from None
         return self.apply(now_ms, commands)
 
@@ -244,7 +246,7 @@ class Machine:
         """Apply the commands of one batch in order.
 
         Args:
-            now_ms: cluster time in milliseconds, as the leader stamped it.
+            now_ms: the cluster time with which the leader stamped the batch.
         """
         context = self._context
         applied = context.applied = Applied()
@@ -287,17 +289,21 @@ class Machine:
                     context.reader_quota.charge(session.token, session.size_bytes - size_bytes)
             for loan in ended:
                 loan.kind.confirm_loan(loan)
+        # Request deduplication (Raft paper, section 8; thesis, 6.3). If the leader commits a command and
+        # fails before responding, the client's retry puts the command in the log a second time.
         if sequence in session.results or sequence in session.waits or sequence <= session.floor:
             context.account_results(session)
-            return session.cached_result(sequence)  # it was applied before, and is not applied again
+            return session.cached_result(sequence)
         if not session.has_room_for(operation) and type(operation) is not CloseSession:
             context.account_results(session)
             return _TOO_MANY_UNCONFIRMED
         if session.is_reader and not self._has_room_for_reader(session, operation):
             context.account_results(session)
             return _READER_QUOTA_EXCEEDED
+        # Check the quota after deduplication. Otherwise a write that took effect just before the store filled
+        # up would be reported as refused when it is retried.
         if context.metadata.get(quota.QUOTA_STATE_KEY) and self.quota_state.rejects(operation.stores):
-            result = _STORE_FULL  # behind the stored answers: what took effect is never told to be refused
+            result = _STORE_FULL
         else:
             result = handler(session, sequence, operation)
             if operation.is_read:
@@ -365,7 +371,7 @@ class Machine:
         return OK, session_id
 
     def _is_read_only(self, token: str) -> bool:
-        """Whether a session with this token has no room but that for readers."""
+        """Whether sessions of this token count against the reader quota instead of the storage quota."""
         return self._context.version >= READER_QUOTA_SINCE and self.tokens.is_read_only(token)
 
     def _recount_readers(self) -> None:
@@ -390,29 +396,29 @@ class Machine:
             self._context.replace_result(session, operation.target, CANCELLED)
         return OK, count
 
-    # Reading.
+    # Reads.
 
     def query(self, operation: Operation[Any]) -> Result | None:
-        """Answer a read from the present state; None if only a wait in the log can answer it."""
+        """Serve a read from the current state. None means that it must be logged as a wait."""
         return self._queries[type(operation)](operation)
 
     @property
     def logged_operations(self) -> Operations:
-        """The operations of clients that the log may have."""
+        """The client operations that can appear in the log."""
         return frozenset(self._handlers)
 
     @property
     def read_operations(self) -> Operations:
-        """The operations that `query` answers."""
+        """The operations that `query` serves."""
         return frozenset(self._queries)
 
     def follower_query(self, operation: Operation[Any]) -> Result | None:
-        """Answer a read that any replica may answer, leader or not; see `ObjectKind.on_follower_read`."""
+        """Serve a read that needs no leader. `ObjectKind.on_follower_read` describes the result."""
         return self._follower_queries[type(operation)](operation)
 
     @property
     def follower_operations(self) -> Operations:
-        """The operations that `follow` answers."""
+        """The operations that `follower_query` serves."""
         return frozenset(self._follower_queries)
 
     def _client_names(self, operation: ClientNames) -> Result:
@@ -420,7 +426,7 @@ class Machine:
         return OK, ["" if session is None else session.client_name for session in sessions]
 
     def sessions(self) -> Iterator[SessionView]:
-        """Yield the sessions that have not ended, in the order in which they were opened."""
+        """Yield the live sessions, oldest first."""
         for session in self._context.sessions.values():
             if not session.is_ending:
                 yield SessionView(
@@ -428,12 +434,12 @@ class Machine:
                 )
 
     def token_of(self, session: int) -> str | None:
-        """Return the name of the token with which a session was opened; None if there is no such session."""
+        """Return the name of the token that opened a session, or None if there is no such session."""
         stored_session = self._context.sessions.get(session)
         return None if stored_session is None else stored_session.token
 
     def counts(self) -> dict[str, int]:
-        """Return how many sessions, waiters and objects there are."""
+        """Return the number of objects of each kind, sessions, waiters and cached results ("answers")."""
         sessions = self._context.sessions
         counts = {kind.tag: len(kind.table) for kind in self._kinds if kind.has_objects}
         counts["sessions"] = len(sessions)
@@ -444,9 +450,9 @@ class Machine:
     # Snapshots.
 
     def begin_snapshot(self) -> Generator[bytes]:
-        """Freeze the state as of now and return its bytes in slices; one snapshot at a time.
+        """Start a snapshot of the current state, and return an iterator over its slices.
 
-        A second snapshot ends the first one, whose iterator then raises `SnapshotSuperseded`.
+        Only one snapshot can be in progress. Starting another makes the first raise `SnapshotSuperseded`.
         """
         context = self._context
         tables: list[tuple[str, list[Any]]] = [(_SESSIONS, list(context.sessions.values()))]
@@ -459,43 +465,46 @@ class Machine:
             context.now_ms,
             context.number,
             dict(context.metadata),
-            # Without empty tables: a newer release, which has more kinds, must give the same bytes.
+            # Omit empty tables, so that a newer release with more kinds produces the same bytes.
             [[tag, len(items)] for tag, items in tables if items],
         ]
         items = chain.from_iterable(items for _, items in tables)
         return write_slices(header, items, context.cow, context.cow.begin())
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the whole state by a snapshot.
+        """Replace the state with a snapshot.
 
         Raises:
-            ValueError: it is damaged, or needs another release; the state is then undefined.
+            ValueError: the snapshot is corrupt or requires another release. The state is then undefined.
         """
         values = read_values(chunks)
-        self.clear()  # a snapshot under way goes on: its objects do not change any more
+        self.clear()  # a snapshot in progress can finish, since its objects no longer change
         try:
             self._restore_values(values)
         except IncompatibleSnapshot:
             raise
         except (*DECODE_ERRORS, KeyError, IndexError, AttributeError, StopIteration) as error:
-            raise ValueError(f"not a snapshot of this machine: {error!r}") from None
+            raise ValueError(f"invalid state machine snapshot: {error!r}") from None
 
     def reset_for_restore(self, number: int, *, without_tokens: bool = False) -> None:
-        """Turn the state into that of a new cluster: no sessions, and all numbers go on above `number`.
+        """Prepare this state for a new cluster: end all sessions, and advance all counters to `number`.
 
-        The old cluster continued after this state was saved. The fences, revisions, sessions and offsets that
-        it gave out since then must not be valid here. So `number` must be larger than all of them. Tokens
-        that were removed since then come back, unless there are to be none.
+        The old cluster kept running after this state was saved. The fencing tokens, revisions, session ids
+        and offsets that it issued since then must never be reissued, so `number` must exceed all of them.
+        Access tokens that were removed since then become valid again, unless `without_tokens` removes all
+        tokens.
 
         Raises:
-            ValueError: this state has counted further already; it is then undefined.
+            ValueError: a counter has already reached `number`. The state is then undefined.
         """
         context = self._context
         if context.number >= number:
-            raise ValueError(f"the store has counted up to {context.number}, which is not below {number}")
+            raise ValueError(
+                f"cannot advance the store's counter to {number}: it is already at {context.number}"
+            )
         context.applied = Applied()
         context.metadata["identity"] = context.metadata.get("identity") or number
-        context.number = number  # before the sessions end: that may take new numbers
+        context.number = number  # do this first, because ending sessions may issue new numbers
         for kind in self._kinds:
             kind.advance_counters(number)
         if without_tokens:
@@ -527,7 +536,7 @@ class Machine:
             while count:
                 part = list(islice(values, min(count, _LOAD_BATCH_OBJECTS)))
                 if not part:
-                    raise ValueError("the snapshot has fewer objects than it says")
+                    raise ValueError("the snapshot has fewer objects than its header declares")
                 loaders[tag](part)
                 count -= len(part)
         context.number = header.number

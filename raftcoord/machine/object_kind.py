@@ -1,6 +1,6 @@
-"""What a kind of object is: a table of objects by name, operations on them, and their life in snapshots.
+"""The base class of object kinds: a table of named objects, their operations and their snapshot format.
 
-A new kind is a folder in `raftcoord/objects/`, with a subclass of `ObjectKind` in its `state.py`.
+To add a kind, create a package in `raftcoord/objects/` with an `ObjectKind` subclass in its `state.py`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftcoord.protocol.operation import Operation, ReadOperation, ReadOrWaitOpe
 from raftcoord.protocol.requests import operation_converter
 
 OBJECTS_PER_KIND_MAX: Final = 10_000_000
-HOLDERS_SHOWN_MAX: Final = 10  # in a list of names; as many of those who wait
+HOLDERS_SHOWN_MAX: Final = 10  # holders, and also waiters, per object in a listing
 TOO_MANY_OBJECTS: Final[Result] = (int(Code.LIMIT), "too many objects of this kind")
 
 _Object = TypeVar("_Object", bound=SnapshotObject)
@@ -35,15 +35,15 @@ Query: TypeAlias = "Callable[[Any], Result | None]"  # operation
 
 
 class ObjectView(NamedTuple):
-    """What a list of names says of an object.
+    """An object's summary for listings.
 
     Attributes:
-        revision: the number that it was given last; 0 if it has none.
-        holders: the sessions that hold it, or some of them.
-        lines: the calls that wait for it.
-        value: of a variable.
-        length: how many items or messages it has; None if it has none by its kind.
-        dead_letters: the queue that gets what this one cannot deliver.
+        revision: its latest revision or fencing token; 0 if it has none.
+        holders: the sessions that hold it, possibly truncated.
+        wait_queues: the calls that are waiting for it.
+        value: the packed value, for a variable.
+        length: the number of items or messages; None for kinds that have neither.
+        dead_letters: the dead-letter queue, for a queue that has one.
     """
 
     size_bytes: int
@@ -56,13 +56,13 @@ class ObjectView(NamedTuple):
 
     @property
     def oldest_wait_start_ms(self) -> int | None:
-        """When the first of these waits began, as far as that is known."""
+        """The cluster time at which the oldest wait started, or None if unknown or nothing is waiting."""
         first = (next(iter(wait_queue.values())).started_ms for wait_queue in self.wait_queues if wait_queue)
         return min((started_ms for started_ms in first if started_ms), default=None)
 
     @property
     def waiters(self) -> list[int]:
-        """The sessions whose calls wait longest, in line."""
+        """The distinct sessions of the first `HOLDERS_SHOWN_MAX` waiters, in queue order."""
         first = islice(
             chain.from_iterable(wait_queue.values() for wait_queue in self.wait_queues), HOLDERS_SHOWN_MAX
         )
@@ -70,15 +70,16 @@ class ObjectView(NamedTuple):
 
 
 class ObjectKind(ABC, Generic[_Object]):
-    """All objects of one kind. The constructor binds operations to methods: `on`, `on_read`, `on_follower_read`.
+    """The replicated state of all objects of one kind.
 
-    Objects enter and leave the table by `add` and `drop`. If the fields of one have more or fewer bytes or
-    places in lists afterwards, its kind counts that with `Context.grow`. (Waits are counted already.)
+    A subclass registers its handlers in its constructor with `on`, `on_leader`, `on_read` and
+    `on_follower_read`. It creates and removes objects with `add` and `drop`, and reports any change in an
+    object's size with `Context.grow`. Waiters are accounted for automatically.
 
     Attributes:
-        tag: names the kind in snapshots and counts.
-        has_objects: whether there can be such objects; else it has only operations.
-        answers_whole_lines: whether a change in a transaction may answer all that wait for an object.
+        tag: the kind's name in snapshots and counts.
+        has_objects: False for a kind that has only operations.
+        wakes_all_waiters: whether one change in a transaction can wake all of an object's waiters.
     """
 
     tag: ClassVar[str]
@@ -98,11 +99,11 @@ class ObjectKind(ABC, Generic[_Object]):
         return f"<{type(self).__name__} objects={len(self.table)}>"
 
     def on(self, operation: type[_O], handler: Callable[[Session, int, _O], Result]) -> None:
-        """Bind the method that applies an operation from the log."""
+        """Register the handler for a logged client operation."""
         self.handlers[operation] = handler
 
     def on_leader(self, operation: type[_O], handler: Callable[[_O], Result]) -> None:
-        """Bind the method that applies an operation which only the leader may log."""
+        """Register the handler for an operation that only the leader may propose."""
         self.leader_handlers[operation] = handler
 
     @overload
@@ -112,30 +113,30 @@ class ObjectKind(ABC, Generic[_Object]):
     def on_read(self, operation: type[_W], query: Callable[[_W], Result | None]) -> None: ...
 
     def on_read(self, operation: type[Operation[Any]], query: Query) -> None:
-        """Bind the method that answers an operation from the state; None if only a wait in the log can."""
+        """Register the handler for a read. It returns None if the operation must be logged as a wait."""
         self.queries[operation] = query
 
     def on_follower_read(self, operation: type[_O], query: Callable[[_O], Result | None]) -> None:
-        """Bind the method that answers an operation on any replica, from a state that may lag behind.
+        """Register the handler for a read that any replica may serve from a possibly stale state.
 
-        It returns None while there is no answer yet, and `BEHIND` while the state is older than the question.
-        The state puts the names of objects for which that may have changed into `Applied.changed`.
+        The handler returns None while there is no result yet, and `BEHIND` while the state is older than the
+        request. The kind must add an object's name to `Applied.changed` whenever the result may have changed.
         """
         self.follower_queries[operation] = query
 
-    # The table.
+    # The object table.
 
     def add(self, name: bytes, item: _Object) -> _Object:
-        """Put a new object into the table, and return it; it has nothing but its name and numbers yet."""
+        """Insert and return a new object, which must contain only its name and fixed-size fields."""
         self.table[name] = item
         self.context.grow(item, OBJECT_BYTES + len(name))
         return item
 
     def get_or_create(self, name: bytes, factory: Callable[[bytes, int], _Object]) -> _Object | None:
-        """Return an object, ready to be changed; None if there is none and the table is full.
+        """Return the named object, touched and ready to modify; None if it is new and the table is full.
 
         Args:
-            make: makes a new one of its name and its mark.
+            factory: creates an object from its name and its copy-on-write mark.
         """
         item = self.table.get(name)
         if item is not None:
@@ -150,33 +151,33 @@ class ObjectKind(ABC, Generic[_Object]):
 
     @property
     def is_full(self) -> bool:
-        """Whether no further object can be made."""
+        """Whether the table has reached its limit."""
         return not self.has_room_for(1)
 
     def has_room_for(self, count: int) -> bool:
-        """Whether `count` further objects can be made."""
+        """Whether `count` more objects can be created."""
         return len(self.table) + count <= OBJECTS_PER_KIND_MAX
 
     def view(self, name: bytes) -> ObjectView | None:
-        """Return what a list of names says of an object; None if calls wait for it, and it does not exist."""
+        """Summarize an object for listings. None means that it is only a placeholder for waiters."""
         return ObjectView(self.table[name].size_bytes)
 
     def precheck(self, session: Session, change: Any, earlier: Sequence[Any]) -> Result | None:
-        """Return what would refuse this change; None if nothing would. Changes nothing.
+        """Return the error with which a transaction's change would fail, or None. Has no side effects.
 
-        For the changes that a transaction may have. It counts new objects itself.
+        The transaction checks the limit on new objects itself.
 
         Args:
-            earlier: the changes of this object that are made before it.
+            earlier: the transaction's preceding changes to the same object.
         """
         return None
 
-    # Waiting.
+    # Waits.
 
     def register_wait(
         self, waiters: Waiters, name: bytes, session: Session, sequence: int, operation: Operation[Any]
     ) -> Result:
-        """Put an operation at the end of the line, or refuse it if the line is full."""
+        """Append an operation to a wait queue and return WAITING, or an error if the queue is full."""
         if not self.context.can_enqueue(waiters):
             return TOO_MANY_WAITERS
         if self.wakes_all_waiters and not self.context.can_enqueue_broadcast(waiters, session):
@@ -188,90 +189,92 @@ class ObjectKind(ABC, Generic[_Object]):
     def wait_for(
         self, factory: Callable[[bytes, int], _Object], session: Session, sequence: int, operation: Any
     ) -> Result:
-        """Put an operation into the line of its object, which `make` makes if there is none."""
+        """Register a wait on the operation's object, creating the object with `factory` if necessary."""
         item: Any = self.get_or_create(operation.name, factory)
         if item is None:
             return TOO_MANY_OBJECTS
         return self.register_wait(item.waiters, item.name, session, sequence, operation)
 
     def end_waits(self, waiters: Waiters, result: Result) -> None:
-        """Answer all operations in a line."""
+        """Complete every wait in the queue with the same result."""
         code, payload = result
         size_bytes = 0 if type(payload) in FIXED_SIZE_TYPES else size_of(payload)
         for waiter in list(waiters.values()):
             self.context.complete_wait(waiters, waiter, code, payload, size_bytes)
 
     def remove_waiter(self, waiter: Waiter) -> None:
-        """Remove a wait from its object's line, without serving the waits behind it."""
+        """Remove a waiter from its object's wait queue, without serving the waiters behind it."""
         item: Any = self.table[waiter.name]
         self.context.touch(item)
         self.context.dequeue_waiter(item.waiters, waiter)
 
     @abstractmethod
     def serve(self, name: bytes) -> None:
-        """Serve all waits that can be served now, and drop the object if it is empty."""
+        """Complete the waits that can now succeed, and drop the object if it is empty."""
 
-    # Grants, loans and deadlines.
+    # Holds, loans and deadlines.
 
     def release(self, sessions: Sequence[Session], holds: Sequence[tuple[int, bytes]]) -> Iterable[bytes]:
-        """Release holds of ended sessions; return the names of the objects to serve.
+        """Release holds of ended sessions, and return the names of the objects to serve afterwards.
 
         Args:
-            sessions: those that end just now, whose loans end, too.
-            holds: fence and name of each, in the order of the fences.
+            sessions: the sessions being removed now, whose loans must be returned too.
+            holds: (fencing token, object name) pairs, in ascending order.
         """
         return ()
 
     def count_held_objects(self, fence: int) -> int:
-        """Return how many objects a session holds under this fence."""
+        """Return how many objects the grant with this fencing token covers."""
         return 1
 
     def expire(self, name: bytes) -> None:
-        """The deadline of this object has come: change it, and serve its waits."""
+        """Handle an object's deadline: update the object and serve its waiters."""
         raise AssertionError(f"{self.tag} have no deadlines")
 
     def confirm_loan(self, loan: Loan) -> None:
-        """The client has confirmed an answer with a loan: the items do not return."""
-        raise AssertionError(f"{self.tag} lend nothing")
+        """Settle a loan whose delivery the client has confirmed. Its items will not be requeued."""
+        raise AssertionError(f"{self.tag} have no loans")
 
     def return_items(self, session: Session, sequence: int) -> int:
-        """Take back the items that the answer under this sequence lent; return how many."""
+        """Requeue the items on loan under this sequence number, and return how many there were."""
         return 0
 
     # Snapshots and backups.
 
     def advance_counters(self, number: int) -> None:
-        """Go on above `number` wherever objects count by themselves; see `Machine.reset_for_restore`.
+        """Advance per-object counters to `number`, as part of `Machine.reset_for_restore`.
 
         Raises:
-            ValueError: an object has counted further.
+            ValueError: an object's counter has already reached `number`.
         """
 
     def snapshot_objects(self) -> list[SnapshotObject]:
-        """Return the objects of this kind for a snapshot, in an order that only the log determines."""
+        """Return the objects to write to a snapshot, in an order that depends only on the log."""
         return list(self.table.values())
 
     def load(self, stored: Iterable[list[Any]]) -> None:
-        """Put objects with these fields into the table, and count their bytes; sessions are there already."""
+        """Load objects from a snapshot and account for their size. Sessions have already been loaded."""
         self.context.load(self.decode, stored)
 
     @abstractmethod
     def decode(self, fields: list[Any]) -> SnapshotObject:
-        """Put an object with these fields into the table, and return it; `load` counts its bytes."""
+        """Rebuild an object from its snapshot fields, insert it and return it. `load` accounts for its
+        size.
+        """
 
     def on_restored(self) -> None:
-        """The whole state was restored from a snapshot."""
+        """Called after the whole state has been restored from a snapshot."""
 
     def decode_loan(self, fields: list[Any]) -> Loan:
-        """Return the loan with these fields."""
-        raise ValueError(f"{self.tag} lend nothing")
+        """Rebuild a loan from its snapshot fields."""
+        raise ValueError(f"{self.tag} have no loans")
 
     def decode_operation(self, plain: Any) -> Operation[Any]:
-        """Return an operation of this kind that was stored with its wait."""
+        """Rebuild a waiter's operation from its plain values."""
         return operation_converter(frozenset(self.handlers))(plain)
 
     def restore_waiters(self, waiters: Waiters, name: bytes, encoded: list[Any]) -> None:
-        """Register waits anew, in order."""
+        """Rebuild a wait queue from a snapshot, in order."""
         for session, sequence, operation, *started_ms in encoded:
             waiter = Waiter(self, name, session, sequence, self.decode_operation(operation), *started_ms)
             self.context.enqueue_waiter(waiters, waiter)

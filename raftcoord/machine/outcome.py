@@ -1,4 +1,4 @@
-"""The outcome of a batch: plain values, no behaviour."""
+"""The results and effects of applying a batch, as plain data."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ Result: TypeAlias = tuple[int, Any]  # code, payload
 
 DONE: Result = (int(Code.OK), None)
 WAITING: Result = (int(Code.WAITING), None)
-STALE: Result = (int(Code.STALE), None)  # a late duplicate, whose answer was confirmed before
+STALE: Result = (int(Code.STALE), None)  # a late duplicate whose result the client has already confirmed
 CANCELLED: Result = (int(Code.CANCELLED), None)
 HELD: Result = (int(Code.HELD), None)
 NOT_HOLDER: Result = (int(Code.NOT_HOLDER), None)
 UPGRADE_NEEDED: Result = (int(Code.UPGRADE_NEEDED), None)
-BEHIND: Result = (int(Code.NOT_LEADER), None)  # this state is older than the question
+BEHIND: Result = (int(Code.NOT_LEADER), None)  # this replica's state is older than the request
 OK = int(Code.OK)
 
 
 class Completed(NamedTuple):
-    """A registered wait has its final answer."""
+    """The final result of a registered wait."""
 
     session: int
     sequence: int
@@ -32,24 +32,24 @@ class Completed(NamedTuple):
 
 
 class SessionView(NamedTuple):
-    """The part of a session for the leader's session clock and for status."""
+    """The session fields that session expiry and status reports need."""
 
     id: int
     ttl_ms: int
     client_name: str
-    nonce: bytes  # the client proves with it that the session is its own
-    token: str = ""  # by whose bearer it was opened; only he attaches to it again
+    nonce: bytes  # the client presents it to prove that it owns the session
+    token: str = ""  # the principal that opened the session; no other principal may attach to it
 
 
 class HashCheckStarted(NamedTuple):
-    """A comparison of the replicas begins: the state at its point, in slices; None: this replica skips it."""
+    """A corruption check has started. `slices` is the snapshot to hash, or None if this replica skips it."""
 
     number: int
     slices: Generator[bytes] | None
 
 
 class HashCheckFinished(NamedTuple):
-    """A comparison has ended: the hash that a majority has, and how many replicas have another one."""
+    """A corruption check has finished: the quorum's state hash, and how many replicas disagree with it."""
 
     number: int
     digest: bytes
@@ -57,13 +57,13 @@ class HashCheckFinished(NamedTuple):
 
 
 class Applied(msgspec.Struct):
-    """The outcome of one batch: a result per command, and effects in log order."""
+    """The outcome of one batch: one result per command, and the effects in log order."""
 
     results: list[Result] = []
     completed: list[Completed] = []
     opened: list[SessionView] = []
     ended: list[int] = []
-    changed: list[bytes] = []  # objects that followers may read; may be repeated
-    changed_schedules: list[bytes] = []  # schedules for which the leader has to see when they are due
+    changed: list[bytes] = []  # changed objects, for follower reads; may contain duplicates
+    changed_schedules: list[bytes] = []  # schedules whose next run the leader must recompute
     hash_checks: list[HashCheckStarted | HashCheckFinished] = []
-    invalidated_principals: list[str] = []  # names of tokens; who proved one must do so again
+    invalidated_principals: list[str] = []  # their connections must authenticate again

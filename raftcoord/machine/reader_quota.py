@@ -1,13 +1,13 @@
-"""How much of the store those may take who may only read.
+"""A separate quota for sessions with read-only tokens.
 
-Whatever a program may do, its session takes room: for calls that wait, and for answers that it has not
-confirmed. Who may write could fill the store anyway. Who may only read must not keep others from writing. So
-since version 3 of the cluster, the sessions of such tokens have room of their own, beside the data.
+Every session takes space for its waits and its unconfirmed results. A client with write permission could fill
+the store anyway, but a read-only client must not be able to block writers. Since cluster version 3, read-only
+sessions are therefore charged to this quota instead of the storage quota.
 
 Invariants:
-  1. What they hold follows from the sessions, their waits and the tokens. So a snapshot need not say it.
-  2. A token never has more of the room than it leaves free for others, or than a small part that is its own,
-     whatever others hold.
+  1. Usage is derived from the sessions, their waits and the tokens, so snapshots do not store it.
+  2. A token may use as much of the quota as it leaves free, and always at least a small reserve, however much
+     other tokens use.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from typing import Final
 from raftcoord.machine.session import Session
 from raftcoord.protocol.quota import STORE_LIMIT_KEY
 
-ROOM_BYTES_MIN: Final = 16 * 1024 * 1024  # some 10,000 calls of one token can wait in a half of it
-STORE_LIMIT_DIVISOR: Final = 4  # it is the limit of the store, divided by this, if that is more
-TOKEN_RESERVE_DIVISOR: Final = 64  # of the room, for each token
+ROOM_BYTES_MIN: Final = 16 * 1024 * 1024  # minimum quota; one token's half fits about 10,000 waits
+STORE_LIMIT_DIVISOR: Final = 4  # above the minimum, the quota is the storage quota divided by this
+TOKEN_RESERVE_DIVISOR: Final = 64  # each token's reserve is the quota divided by this
 
 
 class ReaderQuota:
-    """The sessions whose tokens permit only to read.
+    """Tracks the bytes used by read-only sessions, per token.
 
     Args:
-        facts: of the cluster.
+        metadata: the cluster metadata, which contains the storage quota.
 
     Attributes:
-        held_bytes: what they hold together.
+        held_bytes: the total for all read-only sessions.
     """
 
     __slots__ = ("_bytes_by_token", "_metadata", "held_bytes")
@@ -45,12 +45,12 @@ class ReaderQuota:
         return f"<ReaderQuota tokens={len(self._bytes_by_token)} held_bytes={self.held_bytes}>"
 
     def charge(self, token: str, by_bytes: int) -> None:
-        """Count that the sessions of a token hold so much more; less if the number is below 0."""
+        """Add to a token's usage. `by_bytes` may be negative."""
         self._bytes_by_token[token] += by_bytes
         self.held_bytes += by_bytes
 
     def has_room_for(self, token: str, *, gives_back: bool = False) -> bool:
-        """Whether a token may take more; what gives something back has as much room again."""
+        """Whether a token may use more. Operations that release something may use twice the whole quota."""
         limit = self._metadata.get(STORE_LIMIT_KEY)
         if not limit:
             return True
@@ -63,7 +63,7 @@ class ReaderQuota:
         return self._bytes_by_token[token] < allowed_bytes
 
     def recount(self, sessions: Iterable[Session], is_read_only: Callable[[str], bool]) -> None:
-        """Find out whose sessions these are, because tokens have changed."""
+        """Recompute which sessions are read-only, and their usage, after a change of permissions."""
         self._bytes_by_token.clear()
         self.held_bytes = 0
         read_only_by_token: dict[str, bool] = {}

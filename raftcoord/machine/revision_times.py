@@ -1,11 +1,11 @@
-"""When the store gave out its numbers, and so when an object was changed last.
+"""Maps revisions and fencing tokens to the approximate time at which they were issued.
 
-No object needs more room for that: a revision or a fence says it. Every second a note is made of how far the
-store has counted. Notes of long ago are thinned out.
+This gives every object a modification time without storing one. The global counter is sampled every second,
+and older samples are downsampled.
 
 Invariants:
-  1. A time is too early by a second, or by about 3 % of how long ago it is; never too late.
-  2. There are at most `SAMPLES_MAX` notes.
+  1. A reported time is never late. It is early by at most a second, or about 3% of its age.
+  2. There are at most `SAMPLES_MAX` samples.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import Any, Final
 
 from raftcoord.machine.sizes import OBJECT_BYTES
 
-SAMPLES_MAX: Final = 1500  # more than twice as many as ten years need after they were thinned out
+SAMPLES_MAX: Final = 1500  # over twice what ten years need after downsampling
 _SAMPLE_BYTES: Final = 16
 _SAMPLE_INTERVAL_MS: Final = 1000
 _AGE_RESOLUTION: Final = 32
 
 
 class RevisionTimes:
-    """Notes of which numbers were given out by when."""
+    """Samples of the global counter over cluster time."""
 
     __slots__ = ("_numbers", "_times_ms", "mark", "size_bytes")
 
@@ -35,18 +35,18 @@ class RevisionTimes:
         self._times_ms = list(values[len(values) // 2 :])
 
     def __repr__(self) -> str:
-        return f"<RevisionTimes notes={len(self._numbers)}>"
+        return f"<RevisionTimes samples={len(self._numbers)}>"
 
     def __len__(self) -> int:
         return len(self._numbers)
 
     @property
     def next_ms(self) -> int:
-        """When the next note is due."""
+        """The cluster time at which the next sample is due."""
         return self._times_ms[-1] + _SAMPLE_INTERVAL_MS if self._times_ms else 0
 
     def record(self, number: int, now_ms: int) -> None:
-        """All numbers above this one are given out from now on."""
+        """Record that all numbers above `number` are issued at or after `now_ms`."""
         if self._numbers and self._numbers[-1] == number:
             self._times_ms[-1] = now_ms
             return
@@ -65,15 +65,15 @@ class RevisionTimes:
         self._times_ms = [self._times_ms[index] for index in kept]
 
     def time_of_ms(self, number: int) -> int | None:
-        """Return when a number was given out, in the time of the cluster; None if that is not known."""
+        """Return the cluster time at which `number` was issued, or None if it predates the first sample."""
         index = bisect_left(self._numbers, number)
         return self._times_ms[index - 1] if index else None
 
     @property
     def stored_bytes(self) -> int:
-        """What the notes take of the store."""
+        """The bytes that the samples count against the store."""
         return OBJECT_BYTES + _SAMPLE_BYTES * len(self)
 
     def fields(self) -> list[Any]:
-        """Return the notes as one value: they take less room so."""
+        """Return the snapshot fields: all samples in one blob, which is more compact than lists."""
         return [struct.pack(f"<{2 * len(self)}q", *self._numbers, *self._times_ms)]

@@ -1,11 +1,15 @@
-"""One client's session: its stored answers, its waits and its holds.
+"""Client sessions and request deduplication (Raft paper, section 8; thesis, 6.3).
 
-Invariants (see docs/protocol.md, "How the machine applies a command"):
-  1. A sequence is applied once: it is stored, waiting, at or below the floor, or new.
-  2. The answer of a registered wait outlives the floor until the client lists it as confirmed.
-  3. A loan lasts exactly as long as the stored answer that carries it.
-  4. `size_bytes` counts `counted_results` bare answers; `payload_bytes` has what some take beside that, with
-     their loans.
+A session caches each command's result under its sequence number, so that a retry gets the same result and is
+not applied again. The client confirms the results that it has received, which evicts them and raises the
+*floor*: the sequence number up to which every command counts as a duplicate. See docs/internals/protocol.md.
+
+Invariants:
+  1. A sequence number is applied at most once. It is either cached, waiting, at or below the floor, or new.
+  2. The result of a registered wait survives the floor until the client confirms it explicitly.
+  3. A loan lasts exactly as long as the cached result that carries it.
+  4. `size_bytes` includes the fixed cost of `counted_results` results. `payload_bytes` has the additional
+     cost of each result's payload and loan.
 """
 
 from __future__ import annotations
@@ -20,25 +24,25 @@ from raftcoord.protocol.operation import Operation
 
 OPEN_SEQUENCES_MAX: Final = 100_000
 
-Hold: TypeAlias = tuple[Kind, bytes]  # the kind of the object, and its name
+Hold: TypeAlias = tuple[Kind, bytes]  # the object's kind and name
 
 
 class Loan(Protocol):
-    """Items that an answer brought to a session, until the session confirms it; `kind` lent them."""
+    """An unconfirmed delivery: items that `kind` has sent to a client, and requeues if the session ends."""
 
     @property
     def kind(self) -> Kind: ...
 
     @property
     def size_bytes(self) -> int:
-        """How many bytes of the store it takes, as `[sequence, tag of the kind, fields]` in a list."""
+        """The loan's size in the store, as the list element `[sequence, kind tag, fields]`."""
 
     def fields(self) -> list[Any]:
-        """Return the loan as plain values."""
+        """Return the snapshot fields."""
 
 
 class Session:
-    """State of one session. Change it only after `Context.touch`."""
+    """A session's cached results, waits, loans and holds. Call `Context.touch` before changing it."""
 
     __slots__ = (
         "client_name",
@@ -68,44 +72,47 @@ class Session:
         self.nonce = nonce
         self.ttl_ms = ttl_ms
         self.client_name = client_name
-        self.token = token  # the name of the token that its client has proved
+        self.token = token  # the principal that opened the session
         self.mark = mark
-        self.is_ending = False  # it can do nothing any more, and goes with its last wait
-        self.is_reader = False  # its token permits only to read: see `reader_quota.py`
+        self.is_ending = False  # accepts no more commands, and is removed with its last wait
+        self.is_reader = False  # has a read-only token: see `reader_quota.py`
         self.size_bytes = self.waits_bytes = 0
         self.floor = 0
         self.results: dict[int, Result] = {}
         self.payload_bytes: dict[int, int] = {}
         self.counted_results = 0
-        self.registered: set[int] = set()  # answered waits that the floor must not drop; never iterated
+        self.registered: set[int] = set()  # completed waits, exempt from the floor; never iterated
         self.waits: dict[int, Waiter] = {}
-        self.loans: dict[int, Loan] = {}  # in the order of the answers
-        # By fence. Snapshots have them in the objects. In the order of the grants, but not after a restore.
+        self.loans: dict[int, Loan] = {}  # in delivery order
+        # By fencing token. Snapshots store holds in the objects, so the order differs after a restore.
         self.holds: dict[int, Hold] = {}
 
     def __repr__(self) -> str:
         return (
-            f"<Session {self.id} floor={self.floor} answers={len(self.results)} waits={len(self.waits)} "
-            f"loans={len(self.loans)} holds={len(self.holds)}>"
+            f"<Session {self.id} floor={self.floor} results={len(self.results)} "
+            f"waits={len(self.waits)} loans={len(self.loans)} holds={len(self.holds)}>"
         )
 
     def confirm(self, acked: int | list[int]) -> Sequence[Loan]:
-        """Apply an `acked` field; return the loans that it ends."""
+        """Evict the results that a command's `acked` field confirms, and return the loans that this
+        settles.
+        """
         if acked == self.floor + 1 and not (self.payload_bytes or self.loans or self.registered):
-            self.results.pop(acked, None)  # one answer more, as after most calls
+            self.results.pop(acked, None)  # fast path: the client confirms just its previous call
             self.floor = acked
             return ()
         ended: list[Loan] = []
         floor, listed = (acked, ()) if isinstance(acked, int) else (acked[0], acked[1:])
         if floor > self.floor:
-            # The shorter way: through the sequences that the floor passes, or through all that have answers.
+            # Iterate over whichever is shorter: the range that the floor passes, or the cached results.
             is_near = floor - self.floor <= len(self.results)
             for sequence in range(self.floor + 1, floor + 1) if is_near else list(self.results):
                 if sequence <= floor and sequence not in self.registered:
                     self._drop(sequence, ended)
             self.floor = floor
         for sequence in listed:
-            # Above the floor only the stored answer keeps a late duplicate from being applied again.
+            # Above the floor, only the cached result stops a late duplicate from being applied again, so keep
+            # it.
             if sequence <= self.floor and sequence in self.registered:
                 self.registered.discard(sequence)
                 self.size_bytes -= SLOT_BYTES
@@ -120,32 +127,33 @@ class Session:
             ended.append(self.loans.pop(sequence))
 
     def is_duplicate(self, sequence: int) -> bool:
-        """Whether a command was applied under this sequence, or can never be."""
+        """Whether this sequence number has already been applied, or can no longer be."""
         return sequence <= self.floor or sequence in self.results or sequence in self.waits
 
     def cached_result(self, sequence: int) -> Result:
-        """Return the result of a command that was applied before."""
+        """Return the result for a duplicate: the cached result, WAITING, or STALE if it was evicted."""
         result = self.results.get(sequence)
         if result is not None:
             return result
         return WAITING if sequence in self.waits else STALE
 
     def add_loan(self, sequence: int, loan: Loan) -> int:
-        """Add what the answer under this sequence lends; return its size in bytes."""
+        """Attach a loan to the result with this sequence number, and return the loan's size in bytes."""
         self.loans[sequence] = loan
         self.payload_bytes[sequence] = self.payload_bytes.get(sequence, 0) + loan.size_bytes
         return loan.size_bytes
 
     def has_room_for(self, operation: Operation[Any]) -> bool:
-        """Whether this operation may be applied before the client confirms more answers.
+        """Whether the limit on unconfirmed results and waits allows this operation.
 
-        Operations that release something have as much room again: a session full of waits can cancel them.
+        Operations that release something get twice the limit, so that a full session can still cancel its
+        waits.
         """
         count = len(self.results) + len(self.waits)
         return count < OPEN_SEQUENCES_MAX or (operation.gives_back and count < 2 * OPEN_SEQUENCES_MAX)
 
     def fields(self) -> list[Any]:
-        """Return the session as plain values; its waits and holds are in the objects."""
+        """Return the snapshot fields. Waits and holds are stored with their objects instead."""
         return [
             self.id,
             self.nonce,
@@ -155,13 +163,13 @@ class Session:
             list(self.results.items()),
             sorted(self.registered),
             [[sequence, loan.kind.tag, loan.fields()] for sequence, loan in self.loans.items()],
-            # Before version 2 there is neither.
+            # Neither field exists before cluster version 2.
             *([self.token, True] if self.is_ending else [self.token] if self.token else []),
         ]
 
     @classmethod
     def decode(cls, fields: list[Any], mark: int, kinds: Mapping[str, Any]) -> Session:
-        """Return the session with these fields; `kinds` are those of objects, by their tags."""
+        """Rebuild a session from its snapshot fields. `kinds` maps tags to object kinds."""
         session_id, nonce, ttl_ms, client_name, floor, results, registered, loans, *rest = fields
         session = cls(session_id, nonce, ttl_ms, client_name, mark, *rest[:1])
         session.is_ending = len(rest) > 1

@@ -1,15 +1,15 @@
-"""The end of sessions: first their waits end, and then what they hold is released.
+"""Incremental cleanup of ended sessions: first cancels their waits, then releases their holds.
 
-To do much at once would hold up all other sessions. So it is done in parts, one with each batch.
+Doing everything at once would stall all other sessions, so each batch does a bounded amount of work.
 
 Invariants:
-  1. An ended session can do nothing any more. While it has waits, it stays in the table, and is `ending`: as
-     long as they stand in line, they are served like others, and it holds what they get. Only holds can be
-     left of a session that is not in the table.
-  2. What comes next follows from the state: the oldest waits of the oldest sessions, and the newest holds. So
-     items return to the head of a queue in their order, and a snapshot need not say how far this has come.
-  3. A batch does a part of what is left, and as much again for sessions that it ends itself. Before version 2
-     of the cluster, all is done at once.
+  1. An ended session accepts no commands. While it has waits, it stays in the table with `is_ending` set.
+     Those waits are served as usual until they are cancelled, and the session holds what they acquire. Once a
+     session has left the table, only its holds can remain.
+  2. The next step follows from the state: the oldest waits of the oldest sessions, and the newest holds.
+     Items therefore return to the head of a queue in their original order, and snapshots need no cursor.
+  3. A batch has one budget for leftover work, and another for the sessions that it ends itself. Before
+     cluster version 2, the budget is unlimited.
 """
 
 from __future__ import annotations
@@ -22,36 +22,38 @@ from raftcoord.machine.session import Hold, Session
 from raftcoord.machine.wait_queue import Kind
 from raftcoord.protocol.versions import BATCHED_CLEANUP_SINCE
 
-RELEASED_PER_BATCH_MAX: Final = 1000  # objects, and as many waits; more would hold up calls and heartbeats
+RELEASED_PER_BATCH_MAX: Final = 1000  # objects, and as many waits; more would delay calls and heartbeats
 _UNLIMITED: Final = 2**62
 
 
 class SessionCleanup:
-    """Ends sessions.
+    """Ends sessions and releases their resources.
 
     Args:
-        kinds: of objects, in the order in which they release.
+        kinds: the object kinds, in the order in which their holds are released.
     """
 
     __slots__ = ("_context", "_ending", "_fences", "_hold_budget", "_kinds", "_wait_budget")
 
     def __init__(self, context: Context, kinds: Sequence[Kind]) -> None:
         self._context, self._kinds = context, kinds
-        self._fences: list[int] = []  # of `Context.orphaned_holds`, and of what others took away since
-        # By session: which of its waits are left, the oldest last, and of some that were served since.
+        self._fences: list[int] = []  # keys of `Context.orphaned_holds`; some may be gone already
+        # The remaining waits of each ending session, oldest last. Some may have completed already.
         self._ending: dict[int, list[int]] = {}
         self._hold_budget = self._wait_budget = 0
 
     def __repr__(self) -> str:
-        return f"<SessionCleanup ending={len(self._ending)} unreleased={len(self._context.orphaned_holds)}>"
+        return (
+            f"<SessionCleanup ending={len(self._ending)} orphaned_holds={len(self._context.orphaned_holds)}>"
+        )
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing is left of ended sessions."""
+        """Whether no cleanup work is pending."""
         return not (self._ending or self._context.orphaned_holds)
 
     def begin_batch(self) -> None:
-        """End a part of the waits of ended sessions, and release a part of what they still hold."""
+        """Do one batch's share of the pending cleanup, and reset the budgets."""
         budget = RELEASED_PER_BATCH_MAX if self._context.version >= BATCHED_CLEANUP_SINCE else _UNLIMITED
         self._hold_budget = self._wait_budget = budget
         if self._context.orphaned_holds:
@@ -64,9 +66,9 @@ class SessionCleanup:
             self._hold_budget = self._wait_budget = budget
 
     def end(self, sessions: Sequence[Session]) -> None:
-        """Let sessions do nothing any more, and forget them with all that they have, or begin to do so."""
+        """Mark sessions as ended, and clean them up as far as this batch's budget allows."""
         for session in sessions:
-            self._context.touch(session)  # before the first change
+            self._context.touch(session)
             session.is_ending = True
             self._ending[session.id] = sorted(session.waits, reverse=True)
             self._context.applied.ended.append(session.id)
@@ -87,7 +89,7 @@ class SessionCleanup:
         self._remove_sessions([session for session in sessions if not session.waits], to_serve)
 
     def _remove_sessions(self, sessions: Sequence[Session], to_serve: list[tuple[Kind, bytes]]) -> None:
-        """Forget sessions without waits, and release what they hold, or a part of it; then serve others."""
+        """Remove sessions that have no waits, release their holds within the budget, and serve waiters."""
         context = self._context
         holds: dict[int, Hold] = {}
         for session in sessions:
@@ -102,26 +104,26 @@ class SessionCleanup:
         self._serve(to_serve + self._release(sessions, batch))
 
     def end_all(self) -> None:
-        """Forget all sessions, and release everything, however long that takes."""
+        """End all sessions and release everything, without a budget."""
         self._hold_budget = self._wait_budget = _UNLIMITED
         batch, _ = _take_newest(self._context.orphaned_holds, self._fences, _UNLIMITED)
         self._serve(self._release((), batch))
         self.end(list(self._context.sessions.values()))
 
     def on_restored(self) -> None:
-        """The state was restored from a snapshot: the objects have said what is not released yet.
+        """Rebuild the pending work after a snapshot has been loaded.
 
         Raises:
-            ValueError: before version 2 no ended session holds anything.
+            ValueError: the snapshot has orphaned holds, which is impossible before cluster version 2.
         """
         if self._context.orphaned_holds and self._context.version < BATCHED_CLEANUP_SINCE:
-            raise ValueError("an object is held by a session that is not there")
+            raise ValueError("an object is held by a session that does not exist")
         self._fences = list(self._context.orphaned_holds)
         ending = (session for session in self._context.sessions.values() if session.is_ending)
         self._ending = {session.id: sorted(session.waits, reverse=True) for session in ending}
 
     def _release(self, sessions: Sequence[Session], holds: dict[int, Hold]) -> list[tuple[Kind, bytes]]:
-        """Release these holds, and the loans of these sessions; return what is to be served then."""
+        """Release `holds` and the loans of `sessions`, and return the objects to serve afterwards."""
         holds_by_kind: dict[Kind, list[tuple[int, bytes]]] = {kind: [] for kind in self._kinds}
         for fence, (kind, name) in holds.items():
             holds_by_kind[kind].append((fence, name))
@@ -138,11 +140,11 @@ class SessionCleanup:
 
 
 def _take_newest(holds: dict[int, Hold], fences: list[int], budget: int) -> tuple[dict[int, Hold], int]:
-    """Remove the newest holds, and their fences, until there is no room for more objects.
+    """Pop the newest holds from `holds` and `fences` until the budget of objects is used up.
 
-    Returns them in the order of their fences, and the room that is left.
+    Returns the popped holds in ascending order of fencing token, and the remaining budget.
     """
-    fences.sort()  # quick, as most are in order: so once for each batch, and not when a session ends
+    fences.sort()  # cheap, since the list is mostly sorted already
     taken = []
     while holds and budget > 0:
         fence = fences.pop()

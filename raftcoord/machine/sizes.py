@@ -1,11 +1,11 @@
-"""How many bytes the store takes: about what its objects need in memory, and never less than in a snapshot.
+"""Size accounting for the quota: an estimate of memory use that is never below the size in a snapshot.
 
-The size of an object follows from its fields (`Stored.fields`), so that every kind of object has one. The
-context counts it when something changes, and does not look at all fields again.
+An object's size is derived from `SnapshotObject.fields`, so it is defined for every kind. `Context` updates
+the total incrementally instead of measuring objects again.
 
 Invariants:
-  1. `Context.store_bytes` is the sum of `size_of_stored` over all sessions and objects, after every command.
-  2. A number in a field of its own takes no more bytes when it changes.
+  1. After every command, `Context.store_bytes` is the sum of `size_of_stored` over all sessions and objects.
+  2. Changing a numeric field does not change the size.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import astuple
 
-SLOT_BYTES: Final = 48  # of a value in a list or table, beside its own bytes
-OBJECT_BYTES: Final = 256  # of an object with all its numbers, and its places in tables
-RESULT_BYTES: Final = 5 * SLOT_BYTES  # of a stored answer (sequence, (code, payload)) without its payload
+SLOT_BYTES: Final = 48  # overhead per element of a list or table
+OBJECT_BYTES: Final = 256  # overhead per object, including its numeric fields and table slots
+RESULT_BYTES: Final = 5 * SLOT_BYTES  # a cached (sequence, (code, payload)), excluding the payload's size
 FIXED_SIZE_TYPES: Final = frozenset(
     {int, bool, float, type(None)}
-)  # types of values that take no further bytes
+)  # types whose size is included in the overhead
 
 
 def size_of(value: Any) -> int:
-    """Return the bytes of a field, or of a value in one."""
+    """Return the size of a field, or of a value nested in a field."""
     kind = type(value)
     if kind is bytes or kind is str:
         return len(value)
     if kind in FIXED_SIZE_TYPES:
         return 0
-    if isinstance(value, Struct):  # is stored as a list, with its tag if it has one
+    if isinstance(value, Struct):  # encoded as a list, preceded by its tag if it has one
         value = astuple(value) if value.__struct_config__.tag is None else (None, *astuple(value))
     size_bytes = SLOT_BYTES * len(value)
     for part in value:
@@ -43,7 +43,7 @@ def size_of(value: Any) -> int:
 
 
 def size_of_stored(fields: list[Any]) -> int:
-    """Return the bytes of a session or an object."""
+    """Return the size of a session or object with these snapshot fields."""
     size_bytes = OBJECT_BYTES
     for field in fields:
         if field:  # most are 0, None or empty

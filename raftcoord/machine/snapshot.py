@@ -1,15 +1,15 @@
-"""Snapshots of a machine whose state changes while they are written.
+"""Incremental copy-on-write snapshots, which are written while the state machine keeps applying commands.
 
-A snapshot is a stream of msgpack values: a header, then every session and object in the order of its table,
-then a CRC-32 of all that (4 bytes, big-endian). It is cut into slices at any place.
+A snapshot is a stream of MessagePack values: a header, then every session and object in table order. A CRC-32
+of all that follows (4 bytes, big-endian). Slice boundaries can fall anywhere in the stream.
 
 Invariants:
-  1. The bytes depend only on the state at the beginning, not on commands that are applied between two slices:
-     if an object changes before it is written, its old fields are kept (`CopyOnWrite.touch`).
-  2. Equal state gives equal bytes.
-  3. A slice is small even if an object is large: long lists are packed element by element.
-  4. The header begins with the format, its version, and the first release that can read all of it. Later
-     formats keep that, and are written only once the cluster's version allows it.
+  1. The bytes depend only on the state when the snapshot started, not on commands applied between slices. If
+     an object changes before it is written, `CopyOnWrite.touch` saves its old fields.
+  2. Equal states produce identical bytes.
+  3. Slices are small even for large objects, because long lists are packed element by element.
+  4. The header starts with the format name, the format version and the oldest release that can read the whole
+     snapshot. Future formats keep this prefix, and are written only when the cluster version allows.
 """
 
 from __future__ import annotations
@@ -36,30 +36,30 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class IncompatibleSnapshot(ValueError):
-    """This release cannot read a snapshot; the text says which can."""
+    """This release cannot read the snapshot. The message names a release that can."""
 
 
 class SnapshotSuperseded(RuntimeError):
-    """Another snapshot was begun, which ends this one."""
+    """The snapshot was aborted because a newer one started."""
 
 
 class SnapshotObject(Protocol):
-    """Anything that a snapshot contains.
+    """A session or object that is stored in snapshots.
 
     Attributes:
-        mark: the last generation that has its state.
-        size_bytes: what it takes of the store, without the waits for it. Only the context changes that.
+        mark: the latest snapshot generation that has captured this object, or that predates it.
+        size_bytes: its size in the store, excluding its waiters. Only `Context` changes it.
     """
 
     mark: int
     size_bytes: int
 
     def fields(self) -> list[Any]:
-        """Return its state as plain values that no later change reaches."""
+        """Return the state as plain values that later changes do not affect."""
 
 
 class CopyOnWrite:
-    """Keeps the old fields of objects that change while a snapshot is under way."""
+    """Saves the old fields of objects that change while a snapshot is in progress."""
 
     __slots__ = ("_saved", "generation")
 
@@ -73,24 +73,24 @@ class CopyOnWrite:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether no old state is kept."""
+        """Whether no snapshot is in progress."""
         return self._saved is None
 
     def touch(self, item: SnapshotObject) -> None:
-        """Call before `item` is changed."""
+        """Save the fields of `item` if the snapshot still needs them. Call this before changing `item`."""
         if item.mark != self.generation:
             item.mark = self.generation
             if self._saved is not None:
                 self._saved[item] = item.fields()
 
     def begin(self) -> int:
-        """Begin a snapshot: from now on old states are kept. Returns its generation."""
+        """Start a snapshot and return its generation."""
         self.generation += 1
         self._saved = {}
         return self.generation
 
     def take(self, item: SnapshotObject) -> list[Any]:
-        """Return the fields of `item` as of the beginning, and keep them no longer."""
+        """Return the fields that `item` had when the snapshot started, and discard any saved copy."""
         if item.mark != self.generation:
             item.mark = self.generation
             return item.fields()
@@ -98,7 +98,7 @@ class CopyOnWrite:
         return self._saved.pop(item)
 
     def end(self, generation: int) -> None:
-        """The snapshot of this generation is written or abandoned."""
+        """Finish or abandon the snapshot with this generation."""
         if generation == self.generation:
             self._saved = None
 
@@ -108,7 +108,7 @@ def _array_header(length: int) -> bytes:
 
 
 def _pack(fields: list[Any]) -> Iterable[bytes]:
-    """Return the packed fields, in one part or, if there is a list among them, in several."""
+    """Encode an object's fields, in several parts if any field is a non-empty list."""
     for field in fields:
         if type(field) is list and field:
             return _pack_in_parts(fields)
@@ -128,9 +128,9 @@ def _pack_in_parts(fields: list[Any]) -> Iterator[bytes]:
 def write_slices(
     header: list[Any], items: Iterable[SnapshotObject], cow: CopyOnWrite, generation: int
 ) -> Generator[bytes]:
-    """Return a snapshot in slices; closing the iterator abandons the snapshot."""
+    """Return an iterator over the snapshot's slices. Closing it abandons the snapshot."""
     slices = _slices(header, items, cow, generation)
-    # Closing a generator that never started runs no `finally`: old states would be kept for ever.
+    # Prime the generator: closing an unstarted one skips `finally`, so saved fields would accumulate.
     next(slices)
     return slices
 
@@ -144,7 +144,7 @@ def _slices(
         size_bytes, crc = len(parts[0]), 0
         for item in items:
             if cow.generation != generation:
-                raise SnapshotSuperseded("another snapshot was begun")
+                raise SnapshotSuperseded("a newer snapshot has started")
             for part in _pack(cow.take(item)):
                 parts.append(part)
                 size_bytes += len(part)
@@ -160,11 +160,13 @@ def _slices(
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True):
-    """What a snapshot says about itself.
+    """The decoded header of a snapshot.
 
     Attributes:
-        release: the first one that can read all of it.
-        counts: the numbers of sessions and objects by tag, without those of which there are none.
+        release: the oldest release that can read the whole snapshot.
+        number: the global counter.
+        facts: the cluster metadata.
+        counts: the number of sessions or objects for each tag. Empty tables are omitted.
     """
 
     release: str
@@ -175,33 +177,33 @@ class SnapshotHeader(msgspec.Struct, frozen=True):
 
 
 def parse_header(header: Any) -> SnapshotHeader:
-    """Return what the first value of a snapshot says.
+    """Parse the first value of a snapshot.
 
     Raises:
-        WrongRelease: it is of another format.
-        ValueError: it says nothing that makes sense.
+        IncompatibleSnapshot: the snapshot has a different format.
+        ValueError: the header is invalid.
     """
     if type(header) is not list or len(header) < 3:
-        raise ValueError("it does not begin with a description")
+        raise ValueError("the snapshot has no header")
     name, version, release, *rest = header
     if name != FORMAT or version != FORMAT_VERSION:
         needs = f": install raftcoord {release} or newer" if type(release) is str else ""
         raise IncompatibleSnapshot(
-            f"the snapshot has the format {name!r} version {version}, and raftcoord {__version__} reads "
+            f"the snapshot has format {name!r} version {version}, but raftcoord {__version__} reads "
             f"{FORMAT!r} version {FORMAT_VERSION}{needs}"
         )
     try:
         checked_release, now_ms, number, facts, sections = msgspec.convert([release, *rest], _HeaderFields)
     except msgspec.ValidationError as error:
-        raise ValueError(f"its description makes no sense: {error}") from None
+        raise ValueError(f"invalid snapshot header: {error}") from None
     return SnapshotHeader(checked_release, now_ms, number, facts, dict(sections))
 
 
 def verify_snapshot(chunks: Iterable[bytes]) -> SnapshotHeader:
-    """Read a whole snapshot without restoring it, and return what it says about itself.
+    """Check a snapshot's checksum and object count without restoring it, and return its header.
 
     Raises:
-        ValueError: it is damaged or of another format.
+        ValueError: the snapshot is corrupt or has a different format.
     """
     values = read_values(chunks)
     try:
@@ -215,10 +217,10 @@ def verify_snapshot(chunks: Iterable[bytes]) -> SnapshotHeader:
 
 
 def read_values(chunks: Iterable[bytes]) -> Iterator[Any]:
-    """Yield the values of a snapshot. They are valid only if the iteration ends normally.
+    """Yield the values in a snapshot. The checksum comes last, so trust them only once iteration ends.
 
     Raises:
-        ValueError: the snapshot is damaged.
+        ValueError: the snapshot is corrupt.
     """
     unpacker = msgpack.Unpacker(raw=False, use_list=True, strict_map_key=False, max_buffer_size=2**31 - 1)
     tail, crc = b"", 0
@@ -230,6 +232,6 @@ def read_values(chunks: Iterable[bytes]) -> Iterator[Any]:
             unpacker.feed(body)
             yield from unpacker
         if unpacker.tell() == 0 or len(tail) != _CRC_BYTES or int.from_bytes(tail, "big") != crc:
-            raise ValueError("the checksum is wrong")
-    except (msgpack.UnpackException, TypeError) as error:  # the latter if the key of a map is a list
-        raise ValueError(f"not msgpack: {error}") from None
+            raise ValueError("checksum mismatch")
+    except (msgpack.UnpackException, TypeError) as error:  # TypeError: a map key is a list
+        raise ValueError(f"invalid MessagePack: {error}") from None

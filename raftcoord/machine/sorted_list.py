@@ -1,7 +1,7 @@
-"""Values in order, which come and go at any place.
+"""A sorted collection with cheap insertion and removal at any position.
 
 Invariants:
-  1. No step takes longer if there are more values: they are cut into short blocks.
+  1. Values are kept in short blocks, so that no step has to move all of them.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ BLOCK_VALUES_MAX: Final = 1000
 
 
 class SortedList(Generic[_T]):
-    """Values in order, each once, in blocks: one is found in the last block that does not begin behind it."""
+    """A sorted list of unique values. A value belongs in the last block whose lower bound is not above it."""
 
     __slots__ = ("_blocks", "_first_values", "_length")
 
     def __init__(self) -> None:
         self._blocks: list[list[_T]] = []
-        self._first_values: list[_T] = []  # of each block, or what was its first value
+        self._first_values: list[_T] = []  # each block's lower bound, which may have been removed
         self._length = 0
 
     def __repr__(self) -> str:
@@ -43,7 +43,7 @@ class SortedList(Generic[_T]):
         return max(0, bisect_right(self._first_values, value) - 1)
 
     def add(self, value: _T) -> None:
-        """Put a value in order, unless it is there."""
+        """Insert a value unless it is already present."""
         if not self._blocks:
             self._blocks.append([value])
             self._first_values.append(value)
@@ -65,7 +65,7 @@ class SortedList(Generic[_T]):
             del block[half:]
 
     def discard(self, value: _T) -> None:
-        """Remove a value if it is there."""
+        """Remove a value if it is present."""
         if not self._blocks:
             return
         block_index = self._block_index(value)
@@ -78,7 +78,7 @@ class SortedList(Generic[_T]):
             del self._blocks[block_index], self._first_values[block_index]
 
     def values_from(self, value: Any) -> Iterator[_T]:
-        """Yield the values from this one on, which need not be there; the run must not change meanwhile."""
+        """Yield the values >= `value` in order. The list must not change during the iteration."""
         if not self._blocks:
             return
         block_index = self._block_index(value)

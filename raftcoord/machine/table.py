@@ -1,14 +1,14 @@
-"""A table of objects that can also be read in the order of their names.
+"""The object table: a dict with a lazily built index for listing names in order.
 
-A packed name begins with its length. So names are in order only among those that are equally long, and there
-is a run for each length. Whoever wants another order merges runs (`objects/store/listing.py`).
+A packed name starts with its length, so byte order is meaningful only among names of equal length. The index
+therefore has one sorted run per length, and `objects/store/listing.py` merges the runs.
 
 Invariants:
-  1. The order is no state: it follows from the names in the table, and no snapshot contains it.
-  2. No step takes longer for a larger table: at most `SORTED_AT_ONCE_MAX` names are put in order at a time.
-  3. A name is new, or in the backlog, or in a run: the first two cost hardly anything. They are put in order
-     once somebody asks for that, or if the backlog has more names that are gone than others. Most locks are
-     gone while they are new.
+  1. The index is not replicated state. It is derived from the names, and snapshots do not contain it.
+  2. No step's cost grows with the table: at most `SORTED_AT_ONCE_MAX` names are indexed at a time.
+  3. A name is either new, in the backlog or in a run, and the first two are nearly free. Names are indexed
+     only once the table has been listed, or when most of the backlog is deleted names. Most locks are deleted
+     while still new.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ _Object = TypeVar("_Object")
 
 
 class Table(dict[bytes, _Object]):
-    """Objects by name. They come and go only as `table[name] = …`, `del table[name]` and `pop(name)`."""
+    """Objects by packed name. Modify it only with `table[name] = …`, `del table[name]` and `pop(name)`."""
 
     __slots__ = ("_backlog", "_is_listed", "_new", "_sorted_by_length")
 
     def __init__(self) -> None:
         super().__init__()
         self._new: set[bytes] = set()
-        self._backlog: list[bytes] = []  # also names that are gone, or there again
-        self._sorted_by_length: dict[int, SortedList[bytes]] = {}  # by the length of the packed names
-        self._is_listed = False  # whether somebody has asked for the order
+        self._backlog: list[bytes] = []  # may include deleted or re-created names
+        self._sorted_by_length: dict[int, SortedList[bytes]] = {}
+        self._is_listed = False  # whether `sorted_names` has ever been called
 
     def __setitem__(self, name: bytes, item: _Object) -> None:
         is_new = name not in self
@@ -43,10 +43,10 @@ class Table(dict[bytes, _Object]):
             if len(self._new) > NEW_NAMES_MAX:
                 self._flush_new_names()
 
-    load = dict.__setitem__  # as `table[name] = …`, for many objects; `loaded` must follow
+    load = dict.__setitem__  # bulk insertion that bypasses the index; call `finish_load` afterwards
 
     def finish_load(self) -> None:
-        """All objects are there that the table has in the beginning: put off the order of their names."""
+        """Finish a bulk load by putting every name in the backlog, to be indexed later."""
         self._new.clear()
         self._backlog = list(self)
 
@@ -55,7 +55,7 @@ class Table(dict[bytes, _Object]):
         self._unindex(name)
 
     def pop(self, name: bytes, *default: Any) -> Any:
-        """Remove an object and return it."""
+        """Remove and return an object."""
         if name in self:
             self._unindex(name)
         return super().pop(name, *default)
@@ -77,7 +77,7 @@ class Table(dict[bytes, _Object]):
             self._sort_backlog()
 
     def _sort_backlog(self) -> None:
-        """Put some names of the backlog in order."""
+        """Move up to `SORTED_AT_ONCE_MAX` names from the backlog to the index."""
         backlog = self._backlog
         for _ in range(min(len(backlog), SORTED_AT_ONCE_MAX)):
             name = backlog.pop()
@@ -88,7 +88,7 @@ class Table(dict[bytes, _Object]):
                 names.add(name)
 
     def sorted_names(self) -> dict[int, SortedList[bytes]] | None:
-        """Return all names in order, by the length of the packed names; None: ask again, some are not yet."""
+        """Return the sorted runs by name length, or None if indexing is incomplete and needs another call."""
         self._is_listed = True
         self._flush_new_names()
         return None if self._backlog else self._sorted_by_length

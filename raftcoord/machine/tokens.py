@@ -1,10 +1,11 @@
-"""The tokens of a cluster: what each permits, its sealed secrets, and whose sessions end.
+"""Replicated authentication state: access tokens, their permissions and sealed secrets, and the auth mode.
 
 Invariants:
-  1. Who loses a right loses his sessions with the same command. So a session has all rights that its token
-     had when any of its commands was judged, and every replica releases its locks at the same point.
-  2. A session is opened only for a token that exists, or for nobody while nobody needs one.
-  3. Another secret for a token ends no session.
+  1. The command that revokes a permission also ends the token's sessions. A live session therefore still has
+     every permission with which its commands were authorized, and all replicas release its locks at the same
+     log position.
+  2. A session is opened only for a token that exists, or anonymously while authentication is not enforced.
+  3. Rotating a token's secret ends no session.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _TOO_MANY: Final[Result] = (int(Code.LIMIT), None)
 
 
 class SealedKey:
-    """One secret of a token, as sealed for the log; `until_ms` is 0 for the newest one."""
+    """One sealed secret of a token. `until_ms` is when it expires, or 0 for the current secret."""
 
     __slots__ = ("seals", "until_ms")
 
@@ -56,7 +57,7 @@ class SealedKey:
 
 
 class StoredToken:
-    """A token, as the log has it. The newest key is the first one."""
+    """A token in the replicated state. `keys` is ordered newest first."""
 
     __slots__ = ("keys", "mark", "name", "rights", "size_bytes")
 
@@ -68,7 +69,7 @@ class StoredToken:
         return f"<StoredToken {self.name!r} {self.rights!r} keys={len(self.keys)}>"
 
     def fields(self) -> list[Any]:
-        """Return the token as plain values."""
+        """Return the snapshot fields."""
         rights = self.rights
         return [
             self.name,
@@ -78,15 +79,15 @@ class StoredToken:
 
 
 class Tokens:
-    """All tokens.
+    """The token table and the authentication mode.
 
     Args:
-        end_sessions: ends the sessions of the bearer of this token.
+        end_sessions: ends all sessions of a principal.
 
     Attributes:
-        changes: how often tokens, or who needs one, have changed in this process.
-        answers_on_access: how often the log has said who needs a token.
-        observing: when a closed cluster that lets everybody in closes again.
+        changes: counts the changes to tokens or to the mode that this process has applied.
+        access_updates: counts the times that the mode was set, even to the same value.
+        observe_mode: the time limit on permissive mode.
     """
 
     tag: Final = "tokens"
@@ -112,34 +113,34 @@ class Tokens:
 
     @property
     def access(self) -> Access:
-        """Who needs a token."""
+        """The authentication mode."""
         return Access(self._context.metadata.get(ACCESS_KEY, Access.OPEN))
 
     def needs_token(self, *, is_local: bool) -> bool:
-        """Whether a replica refuses who has no token; `is_local` if it listens on loopback only."""
+        """Whether a replica refuses anonymous clients. `is_local` means that it listens only on loopback."""
         if self.access is Access.CLOSED_BEYOND_LOOPBACK:
             return bool(self.table) or not is_local
         return self.access is Access.CLOSED
 
     def admits(self, principal: str) -> bool:
-        """Whether the log opens a session for the bearer of this token; the replica has judged it before."""
+        """Whether a session may be opened for `principal`, which the replica has already authenticated."""
         if principal == ANONYMOUS:
             return not self.needs_token(is_local=True)
         return principal == SECRET_PRINCIPAL or principal.encode() in self.table
 
     def permits(self, principal: str, operation: Operation[Any]) -> bool:
-        """Whether the log lets the bearer of a token have this done, though he does not ask for it now."""
+        """Whether `principal` may currently perform `operation`. Used to reauthorize deferred actions."""
         token = self.find(principal)
         if token is None:
             return principal in (ANONYMOUS, SECRET_PRINCIPAL) and self.admits(principal)
         return token.rights.missing_permission(operation) is None
 
     def find(self, name: str) -> StoredToken | None:
-        """Return a token."""
+        """Return the named token, or None if it does not exist."""
         return self.table.get(name.encode())
 
     def is_read_only(self, name: str) -> bool:
-        """Whether there is a token of this name that permits to read, and nothing else."""
+        """Whether the named token exists and has neither write nor admin permission."""
         token = self.find(name)
         return token is not None and not (token.rights.writes or token.rights.admin)
 
@@ -221,7 +222,7 @@ class Tokens:
         return OK, True
 
     def _set_access(self, access: Access) -> Result:
-        """From now on, these need a token."""
+        """Set the authentication mode, and evict anonymous clients if it now requires a token."""
         was_open = self.admits(ANONYMOUS)
         self.observe_mode.end()
         self._context.metadata[ACCESS_KEY] = access
@@ -239,7 +240,7 @@ class Tokens:
         return DONE
 
     def _invalidate(self, principal: str) -> None:
-        """What the bearer has proved does not count any more: end his sessions and connections."""
+        """End a principal's sessions, and tell the server to close its connections."""
         self._context.applied.invalidated_principals.append(principal)
         self._end_sessions(principal)
 
@@ -261,7 +262,7 @@ class Tokens:
             self._context.deadlines.clear(self, name)
 
     def expire(self, name: bytes) -> None:
-        """An older secret of this token does not count any more."""
+        """Drop a token's expired secrets, and make its connections authenticate again."""
         token, now_ms = self.table[name], self._context.now_ms
         self._context.touch(token)
         token.keys = tuple(key for key in token.keys if not 0 < key.until_ms <= now_ms)
@@ -272,11 +273,11 @@ class Tokens:
     # Snapshots and backups.
 
     def snapshot_objects(self) -> list[SnapshotObject]:
-        """Return the tokens for a snapshot."""
+        """Return the tokens to write to a snapshot."""
         return list(self.table.values())
 
     def decode(self, fields: list[Any]) -> StoredToken:
-        """Put a token with these fields into the table, and return it. The machine counts its bytes."""
+        """Rebuild a token from its snapshot fields, insert it and return it. The caller accounts for it."""
         name, rights, keys = fields
         token = StoredToken(
             name,
@@ -289,6 +290,6 @@ class Tokens:
         return token
 
     def remove_all(self) -> None:
-        """Remove all tokens, in a store of which a new cluster is made."""
+        """Remove all tokens from a store that is being restored as a new cluster."""
         for name in list(self.table):
             self._remove(RemoveToken(name.decode()))

@@ -1,4 +1,4 @@
-"""Waiters: the registered waits of one object, in the order in which the log saw them."""
+"""Wait queues: the blocked calls on one object, in log order."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from raftcoord.protocol.operation import Operation
 
 WAITERS_PER_OBJECT_MAX: Final = 100_000
 WAIT_QUEUE_LENGTH_MAX: Final = (
-    10_000  # so many wait at most since version 3: one command may serve all of them
+    10_000  # applies since cluster version 3, because one command may serve the whole queue
 )
-BROADCAST_EXEMPT_WAITERS: Final = 100  # waits of each object that do not count as a crowd
-BROADCAST_WAITERS_MAX: Final = 10_000  # waits behind those, at all objects whose changes answer a whole line
+BROADCAST_EXEMPT_WAITERS: Final = 100  # per object; these do not count towards the limit below
+BROADCAST_WAITERS_MAX: Final = 10_000  # store-wide, for kinds with `wakes_all_waiters`
 
 
 class Kind(Protocol):
-    """What sessions and waits need of the kind of an object: see `ObjectKind`."""
+    """The subset of `ObjectKind` that sessions and waiters depend on."""
 
     tag: ClassVar[str]
     wakes_all_waiters: ClassVar[bool]
@@ -35,11 +35,11 @@ class Kind(Protocol):
 
 
 class Waiter:
-    """One registered wait: its operation, its session, and the object at which it waits. It never changes.
+    """An immutable record of one registered wait: its operation, its session and the object it waits for.
 
     Attributes:
-        began_ms: when it was registered; 0 if that was before version 2 of the cluster.
-        stored: the wait as plain values. To make these in a snapshot would take long if many wait.
+        started_ms: the cluster time of registration; 0 if that was before cluster version 2.
+        encoded: the snapshot form, precomputed so that snapshots of long wait queues are fast.
     """
 
     __slots__ = ("encoded", "kind", "name", "operation", "sequence", "session", "size_bytes", "started_ms")
@@ -62,15 +62,15 @@ class Waiter:
         return f"<Waiter session={self.session} sequence={self.sequence} {self.operation!r:.80}>"
 
 
-# An OrderedDict, not a dict: finding the first key of a dict passes over all keys deleted before it.
+# An OrderedDict, because finding the first key of a plain dict scans all the deleted entries before it.
 Waiters: TypeAlias = "OrderedDict[tuple[int, int], Waiter]"
 
 
 def list_waiters(waiters: Waiters) -> list[Waiter]:
-    """Return a whole line. As a dict it has the same order, and a long line takes a tenth of the time."""
+    """Return all waiters in order. `dict.values` gives the same order here, and is ten times faster."""
     return list(dict.values(waiters))
 
 
 def encode_waiters(waiters: Waiters) -> list[Any]:
-    """Return waiters as plain values, in order."""
+    """Return the snapshot form of a wait queue."""
     return [waiter.encoded for waiter in list_waiters(waiters)]

@@ -1,4 +1,4 @@
-"""The kinds of objects that the store has. A new one is a folder beside this file, and an entry here."""
+"""The registry of object kinds. To add a kind, create a package next to this file and list it here."""
 
 from __future__ import annotations
 

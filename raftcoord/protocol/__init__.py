@@ -1,5 +1,5 @@
-"""The wire format: frames, values, names, operations and error codes.
+"""The client wire protocol: frames, value serialization, object names, operations and status codes.
 
-Pure: bytes in, values out. Nothing here opens a socket, reads a clock or logs. Client, server and
-machine share these definitions, so that each fact about the wire is stated once.
+The package is sans-I/O: it never opens a socket, reads a clock or logs. The client, the server and the state
+machine all share these definitions.
 """

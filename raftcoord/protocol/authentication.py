@@ -1,15 +1,16 @@
-"""How a client and a replica prove to each other that they know one secret, which never crosses the wire.
+"""Mutual challenge-response authentication of a client and a replica. The shared key is never sent.
 
     client   -> [magic, version, "prove", {"token": its name, "nonce": …, "cluster": …}]
     replica  -> [magic, version, OK, {"nonce": …, "proofs": […], "certificate": …, "leads": …}]
-    client   -> the hello of its kind, with "proof" among the options
+    client   -> its hello, with "proof" among the options
 
-A proof is an HMAC over both nonces, the name, the role, and the hash of the certificate that the client saw.
+A proof is an HMAC over the sender's role, the token name, both nonces and the hash of the TLS certificate
+that the client saw. That hash is the channel binding, which exposes a man in the middle.
 
 Invariants:
-  1. The replica proves itself first, and a client goes on only after that, whatever the other side claims.
-  2. A proof is good for one connection, one role and one kind of door: replicas have other labels among them.
-  3. While a token is rotated there are two keys. The replica proves that it knows each of them.
+  1. The replica authenticates first. The client continues only after that, whatever the server claims.
+  2. A proof is valid for one connection, one role and one protocol: the peer handshake uses different labels.
+  3. A token has several keys during a rotation. The replica sends a proof for each key.
 """
 
 from __future__ import annotations
@@ -25,19 +26,20 @@ from raftcoord.protocol.tokens import SECRET_PRINCIPAL
 
 PROVE: Final = "prove"
 NONCE_BYTES: Final = 32
-KEYS_MAX: Final = 8  # of one token at a time
+KEYS_MAX: Final = 8  # keys of one token that are valid at the same time
 _REPLICA_LABEL: Final = b"raftcoord client port: replica"
 _CLIENT_LABEL: Final = b"raftcoord client port: client"
-# What a client heeds of somebody who has proved nothing: not that its session is lost, or who leads.
+# The only statuses that a client accepts from an unauthenticated server. It must not trust such a server's
+# claim that the session is lost, or its redirect to a leader.
 _PRE_AUTH_CODES: Final = frozenset(
     {Code.UNAUTHENTICATED, Code.BUSY, Code.SHUTTING_DOWN, Code.UNSUPPORTED_VERSION, Code.OTHER_CLUSTER}
 )
 
 
 class ReplicaNotAuthenticated(Exception):
-    """The other side does not prove that it knows the token.
+    """The server failed to prove that it knows the client's token.
 
-    `code` is the status with which to fail; None if that was no answer of a replica.
+    `code` is the status to report, or None if the response did not come from a recognizable replica.
     """
 
     def __init__(self, code: int | None, text: str) -> None:
@@ -46,36 +48,36 @@ class ReplicaNotAuthenticated(Exception):
 
 
 def compute_proof(key: bytes, label: bytes, parts: Iterable[bytes]) -> bytes:
-    """Return the HMAC of a label and these parts under a key."""
+    """Return the HMAC-SHA256 of `label` and `parts`, each prefixed with its length."""
     text = b"".join(len(part).to_bytes(4, "big") + part for part in (label, *parts))
     return hmac.digest(key, text, "sha256")
 
 
 def contains_proof(proofs: Iterable[Any], expected: bytes) -> bool:
-    """Whether one of these proofs is the expected one; takes as long whatever differs."""
+    """Whether `proofs` contains `expected`. Each comparison takes constant time."""
     return any(type(candidate) is bytes and hmac.compare_digest(candidate, expected) for candidate in proofs)
 
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """What a client can prove: a name, and the key that belongs to it."""
+    """The name and key with which a client authenticates."""
 
     name: str
     key: bytes = field(repr=False)
 
     def __reduce__(self) -> Any:
-        raise TypeError("a credential is not pickled")
+        raise TypeError("cannot pickle a credential")
 
 
 @dataclass(frozen=True, slots=True)
 class ClientAuthExchange:
-    """The client's part.
+    """The client side of the exchange.
 
     Args:
-        nonce: random, for this connection only.
+        nonce: random bytes, used for this connection only.
         certificate: the hash of the certificate that the client saw.
-        cluster: the identity of the client's cluster, if it knows that. Another cluster then says that it is
-            another one, and not that it does not know the token.
+        cluster: the expected cluster identity, or "" if unknown. It lets a different cluster report the
+            mismatch instead of an unknown token.
     """
 
     credential: Credential
@@ -85,17 +87,17 @@ class ClientAuthExchange:
 
     @property
     def challenge(self) -> list[Any]:
-        """What to send first."""
+        """The client's first message."""
         options = {"token": self.credential.name, "nonce": self.nonce}
         if self.cluster:
             options["cluster"] = self.cluster
         return [MAGIC, PROTOCOL_VERSION, PROVE, options]
 
     def respond(self, message: Any) -> bytes:
-        """Check what the replica says, and return the client's own proof.
+        """Verify the replica's response and return the client's proof.
 
         Raises:
-            NotProven: the client must not go on.
+            ReplicaNotAuthenticated: the server refused the client or failed to authenticate.
         """
         name = self.credential.name
         subject = "the `secret`" if name == SECRET_PRINCIPAL else f"the token {name!r}"
@@ -105,30 +107,31 @@ class ClientAuthExchange:
             raise ReplicaNotAuthenticated(code, f"{body!s:.300}")
         proofs, nonce = (body.get("proofs"), body.get("nonce")) if type(body) is dict else (None, None)
         if type(proofs) is not list or len(proofs) > KEYS_MAX or type(nonce) is not bytes:
-            raise ReplicaNotAuthenticated(None, "its answer is no proof that it knows the token")
+            raise ReplicaNotAuthenticated(None, "the server's response is not a valid authentication proof")
         parts = (name.encode(), self.nonce, nonce, self.certificate)
         if contains_proof(proofs, compute_proof(self.credential.key, _REPLICA_LABEL, parts)):
             return compute_proof(self.credential.key, _CLIENT_LABEL, parts)
         assert type(body) is dict
         if body.get("certificate") != self.certificate:
-            raise ReplicaNotAuthenticated(None, "somebody in between has shown a certificate of their own")
+            raise ReplicaNotAuthenticated(None, "TLS certificate mismatch: possible man-in-the-middle attack")
         if body.get("leads"):
             raise ReplicaNotAuthenticated(
-                Code.UNAUTHENTICATED, f"{subject} is another one there: it was changed, so copy it again"
+                Code.UNAUTHENTICATED,
+                f"{subject} does not match the cluster's: it was changed, so copy the current value",
             )
         raise ReplicaNotAuthenticated(
-            Code.BUSY, f"this replica knows another version of {subject}, and may lag behind"
+            Code.BUSY, f"this replica has a different version of {subject} and may be lagging"
         )
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaAuthExchange:
-    """The replica's part.
+    """The replica side of the exchange.
 
     Args:
-        name: that the client says it can prove.
-        keys: those that belong to it.
-        certificate: the hash of the certificate that was shown on this connection.
+        name: the principal that the client claims to be.
+        keys: the valid keys of that principal.
+        certificate: the hash of the certificate that the replica presented on this connection.
     """
 
     name: str
@@ -142,7 +145,7 @@ class ReplicaAuthExchange:
         return self.name.encode(), self.client_nonce, self.nonce, self.certificate
 
     def respond(self, *, leads: bool) -> dict[str, Any]:
-        """Return what to say to the question. `leads` is whether this replica knows the newest tokens."""
+        """Return the response to the challenge. `leads` says whether this replica has the latest tokens."""
         return {
             "nonce": self.nonce,
             "proofs": [compute_proof(key, _REPLICA_LABEL, self._parts) for key in self.keys],
@@ -151,7 +154,7 @@ class ReplicaAuthExchange:
         }
 
     def verify_proof(self, client_proof: Any) -> bool:
-        """Whether this is the client's proof."""
+        """Whether `client_proof` is valid for any of the principal's keys."""
         return any(
             contains_proof([client_proof], compute_proof(key, _CLIENT_LABEL, self._parts))
             for key in self.keys

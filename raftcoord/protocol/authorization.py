@@ -1,6 +1,6 @@
-"""The leader's operations that are about tokens, and about who needs one.
+"""Leader operations that manage access tokens, their permissions and the authentication mode.
 
-All of them may be repeated: an operator's connection may break before the answer.
+All of them are idempotent, because an operator whose connection breaks before the response will retry.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from raftcoord.protocol.permissions import Permissions
 from raftcoord.protocol.sessions import CLIENT_NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN, Nonce
 from raftcoord.protocol.tokens import NAME_LENGTH_MAX, SEAL_BYTES
 
-ACCESS_KEY: Final = "access"  # its name among the facts of the cluster
-SECRETS_MAX: Final = 2  # of the replicas, while it changes
-KEYS_MAX: Final = 8  # of one token, while it is rotated
+ACCESS_KEY: Final = "access"  # key of the authentication mode in the cluster metadata
+SECRETS_MAX: Final = 2  # the old and the new cluster secret, during a rotation
+KEYS_MAX: Final = 8  # keys of one token, during rotations
 
 TokenName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=NAME_LENGTH_MAX)]
 Seal: TypeAlias = Annotated[bytes, Meta(min_length=SEAL_BYTES, max_length=SEAL_BYTES)]
@@ -25,19 +25,19 @@ Seals: TypeAlias = Annotated[list[Seal], Meta(min_length=1, max_length=SECRETS_M
 
 
 class Access(IntEnum):
-    """Who needs a token. The log says it, so that every leader goes by the same."""
+    """The authentication mode. It is replicated, so that every leader enforces the same mode."""
 
-    OPEN = 0  # nobody: only clusters that began with release 0.1.0
-    OBSERVED = 1  # nobody, but it is noted who would be refused
-    CLOSED = 2  # everybody
-    # Everybody, but for replicas that listen on loopback only while there are no tokens. So clusters begin.
+    OPEN = 0  # disabled: only in clusters bootstrapped by release 0.1.0
+    OBSERVED = 1  # permissive: requests that would be denied are audited, but allowed
+    CLOSED = 2  # enforced
+    # Enforced, except on loopback-only replicas while no token exists. New clusters start in this mode.
     CLOSED_BEYOND_LOOPBACK = 3
 
 
 class OpenTokenSession(LeaderOperation[int], tag=192):
-    """Open a session for a client that has proved a token; else as `OpenSession`.
+    """Like `OpenSession`, for a client that has authenticated with a token.
 
-    UNAUTHENTICATED if the token was removed meanwhile.
+    Fails with UNAUTHENTICATED if the token has since been removed.
     """
 
     label: ClassVar[str] = "authorization_open_token_session"
@@ -49,7 +49,7 @@ class OpenTokenSession(LeaderOperation[int], tag=192):
 
 
 class AddToken(LeaderOperation[None], tag=193):
-    """Add a token. CONFLICT if there is another one of this name."""
+    """Add a token. Fails with CONFLICT if a different token has this name."""
 
     label: ClassVar[str] = "authorization_add_token"
     since: ClassVar[int] = 2
@@ -59,7 +59,7 @@ class AddToken(LeaderOperation[None], tag=193):
 
 
 class GrantRights(LeaderOperation[None], tag=194):
-    """Let a token permit more. UNSET if there is none of this name."""
+    """Add permissions to a token. Fails with UNSET if there is no such token."""
 
     label: ClassVar[str] = "authorization_grant_rights"
     since: ClassVar[int] = 2
@@ -68,7 +68,10 @@ class GrantRights(LeaderOperation[None], tag=194):
 
 
 class RevokeRights(LeaderOperation[bool], tag=195):
-    """Take grants away from a token. If it had one of them, all its sessions end. UNSET."""
+    """Remove permissions from a token. Fails with UNSET if there is no such token.
+
+    Returns whether the token had any of them. If it did, all of its sessions end.
+    """
 
     label: ClassVar[str] = "authorization_revoke_rights"
     since: ClassVar[int] = 2
@@ -77,7 +80,10 @@ class RevokeRights(LeaderOperation[bool], tag=195):
 
 
 class RotateToken(LeaderOperation[None], tag=196):
-    """Give a token another secret. The ones before it count for `keep_ms` more. Its sessions stay. UNSET."""
+    """Give a token a new secret. Fails with UNSET if there is no such token.
+
+    Earlier secrets stay valid for at most `keep_ms`. Sessions are unaffected.
+    """
 
     label: ClassVar[str] = "authorization_rotate_token"
     since: ClassVar[int] = 2
@@ -87,7 +93,9 @@ class RotateToken(LeaderOperation[None], tag=196):
 
 
 class SealToken(LeaderOperation[None], tag=197):
-    """The `secret` of the replicas changes: replace the seals of a secret, which begin with `before`."""
+    """Reseal a token's secret while the cluster secret rotates: replace the seals that start with
+    `before`.
+    """
 
     label: ClassVar[str] = "authorization_seal_token"
     since: ClassVar[int] = 2
@@ -97,7 +105,7 @@ class SealToken(LeaderOperation[None], tag=197):
 
 
 class RemoveToken(LeaderOperation[bool], tag=198):
-    """Remove a token, and end its sessions. Answers whether it existed."""
+    """Remove a token and end its sessions. Returns whether it existed."""
 
     label: ClassVar[str] = "authorization_remove_token"
     since: ClassVar[int] = 2
@@ -105,7 +113,7 @@ class RemoveToken(LeaderOperation[bool], tag=198):
 
 
 class SetAccess(LeaderOperation[None], tag=199):
-    """State who needs a token from now on. If everybody does, the sessions of those without one end."""
+    """Set the authentication mode. Enforcing authentication ends all anonymous sessions."""
 
     label: ClassVar[str] = "authorization_set_access"
     since: ClassVar[int] = 2
@@ -113,7 +121,7 @@ class SetAccess(LeaderOperation[None], tag=199):
 
 
 class ObserveAccess(LeaderOperation[None], tag=200):
-    """Let everybody in, and note who would be refused. A cluster that was closed closes again in `for_ms`."""
+    """Switch to permissive mode. If authentication was enforced, it is enforced again after `for_ms`."""
 
     label: ClassVar[str] = "authorization_observe_access"
     since: ClassVar[int] = 3

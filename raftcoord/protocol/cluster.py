@@ -1,4 +1,4 @@
-"""The leader's operations that are about the whole cluster: its version, its numbers, and comparisons."""
+"""Cluster-wide leader operations: bootstrap, version upgrades, corruption checks and backup records."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ DIGEST_BYTES: Final = 32
 
 
 class RaiseVersion(LeaderOperation[int], tag=9):
-    """Raise the cluster's version. Answers with the version.
+    """Raise the cluster version. Returns the resulting version.
 
-    `release` is the first release that knows it. This form never changes: older releases must be able to read
-    what they lack.
+    `release` is the first release that supports `version`. This format never changes, so that an older
+    release can report which release it needs.
     """
 
     label: ClassVar[str] = "cluster_raise_version"
@@ -25,9 +25,10 @@ class RaiseVersion(LeaderOperation[int], tag=9):
 
 
 class BeginComparison(LeaderOperation[int], tag=11):
-    """Name this point of the log as the one at which replicas compare their states. Answers with its number.
+    """Start a corruption check: replicas hash their state at this log position. Returns the check's number.
 
-    `runs` names the processes that take part. So a replica that replays its log later does not compare again.
+    `runs` lists the run ids of the participating processes, so that a restarted replica does not repeat the
+    check when it replays its log.
     """
 
     label: ClassVar[str] = "cluster_begin_comparison"
@@ -35,7 +36,10 @@ class BeginComparison(LeaderOperation[int], tag=11):
 
 
 class EndComparison(LeaderOperation[None], tag=12):
-    """State the hash of a majority, and how many have another one. Each of these must stop."""
+    """Finish a corruption check with the quorum's state hash. A replica with a different hash must stop.
+
+    `different` is the number of such replicas.
+    """
 
     label: ClassVar[str] = "cluster_end_comparison"
     number: Counter
@@ -44,11 +48,11 @@ class EndComparison(LeaderOperation[None], tag=12):
 
 
 class BeginCluster(LeaderOperation[None], tag=13):
-    """Begin a new cluster: its log has this before the first session.
+    """Bootstrap a cluster. This command precedes the first session in the log.
 
-    `identity` tells its replicas from those of others, also after it was restored from a backup. If it is 0,
-    another cluster may take its place at the same addresses. Programs may still have fences and offsets of
-    the one before it: so all numbers are above `number`.
+    `identity` distinguishes the cluster from others and survives a restore. With an identity of 0, another
+    cluster may replace this one at the same addresses. Clients may still have fencing tokens and offsets from
+    a predecessor cluster, so the global counter starts above `number`.
     """
 
     label: ClassVar[str] = "cluster_begin_cluster"
@@ -57,7 +61,7 @@ class BeginCluster(LeaderOperation[None], tag=13):
 
 
 class NoteBackup(LeaderOperation[None], tag=15):
-    """Note that a backup was taken so long ago, and is good."""
+    """Record that a valid backup was taken `ago_ms` ago."""
 
     label: ClassVar[str] = "cluster_note_backup"
     since: ClassVar[int] = 2

@@ -1,7 +1,7 @@
-"""How operators tell clusters apart: by the identities of the replicas with which each one began.
+"""The cluster id shown to operators, derived from the identities of the initial members.
 
-A restored cluster may have the addresses, the names and the data of the old one, and it has the identity that
-clients check. Only its founders are others.
+A restored cluster may have the original's addresses, names and data, and it keeps the identity that clients
+check. Only the identities of its initial members (`founders`) differ.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 
 def cluster_id(founders: Mapping[str, str]) -> str:
-    """Return a short text by which people tell clusters apart; "unknown" without founders."""
+    """Return the short cluster id, or "unknown" if the initial members are not known."""
     if not founders:
         return "unknown"
     identities = "\n".join(sorted(founders.values()))
@@ -19,6 +19,6 @@ def cluster_id(founders: Mapping[str, str]) -> str:
 
 
 def describe_cluster(founders: Mapping[str, str]) -> str:
-    """Return a cluster's id, and the names with which it began."""
+    """Return the cluster id followed by the names of the initial members."""
     names = f" (began with {', '.join(sorted(founders))})" if founders else ""
     return cluster_id(founders) + names

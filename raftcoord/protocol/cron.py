@@ -1,12 +1,12 @@
-"""When something is due: at the times of a cron expression in a time zone, or every so often.
+"""Computes the run times of schedules: cron expressions in a time zone, and fixed intervals.
 
-Nothing here reads a clock. Time zones come from files, which may differ between hosts. So the machine must
-not use this: one program computes the next time, and the log has it.
+This module never reads a clock, but time zone databases differ between hosts, so the state machine must not
+use it. One process computes the next run time and puts it in the log. All times are Unix milliseconds.
 
 Invariants:
-  1. `next_ms` returns the first due time after a moment, so the times that it leads to do not depend on where
-     one begins.
-  2. A step costs the same on all days: the times of a day on which clocks change are computed once.
+  1. `next_ms` returns the first run time after a given instant, so the sequence of run times does not depend
+     on the starting point.
+  2. A step costs the same on every day: the run times of a day with a DST transition are computed once.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-_FIELDS_TEXT: Final = "it has five fields, as in '0 6 * * mon-fri', or is one of"
+_FIELDS_TEXT: Final = "expected five fields, as in '0 6 * * mon-fri', or one of"
 _MACROS: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -37,32 +37,32 @@ _DAYS: Final = tuple(name.lower() for name in (calendar.day_name[6], *calendar.d
 _ITEM: Final = re.compile(r"(\*|(\w+)(?:-(\w+))?)(?:/(\d{1,4}))?", re.ASCII)
 _NTH: Final = re.compile(r"(\w+)#([1-5])|(\w+)l", re.ASCII)
 _LAST, _LAST_WORKDAY = -1, -2
-_YEARS_MAX: Final = 41  # 29 February falls on a certain weekday once in 40 years at the least
+_YEARS_MAX: Final = 41  # 29 February falls on a given weekday at least once in 40 years
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _DAY: Final = datetime.timedelta(days=1)
-_DST_MARGIN: Final = datetime.timedelta(hours=26)  # no zone has skipped more than a day
+_DST_MARGIN: Final = datetime.timedelta(hours=26)  # no time zone has ever skipped more than a day
 _CACHED_DAYS_MAX: Final = 4
 _COUNTED_MAX: Final = 100
 _WINDOW_MS: Final = 120_000
 
 
 class Every(msgspec.Struct, frozen=True):
-    """Due at the multiples of a period since 1970."""
+    """A fixed interval, aligned to the Unix epoch."""
 
     period_ms: int
 
     def next_ms(self, after_ms: int) -> int:
-        """Return the first time after this one, in milliseconds since 1970."""
+        """Return the first run time after `after_ms`."""
         return (after_ms // self.period_ms + 1) * self.period_ms
 
     def newest_ms(self, due_ms: int, until_ms: int) -> tuple[int, int, int]:
-        """See `Cron.newest_ms`."""
+        """Return the last run time up to `until_ms`, the next one, and the runs skipped since `due_ms`."""
         newest_ms = until_ms // self.period_ms * self.period_ms
         return newest_ms, newest_ms + self.period_ms, (newest_ms - due_ms) // self.period_ms
 
 
 class Field(NamedTuple):
-    """A field of a cron expression; `words` are names for its numbers, from `low` on."""
+    """One field of a cron expression. `words` are the names of its values, starting at `low`."""
 
     name: str
     low: int
@@ -70,7 +70,7 @@ class Field(NamedTuple):
     words: tuple[str, ...] = ()
 
     def number(self, text: str) -> int | None:
-        """Return the number that a text stands for; None if it is none of this field."""
+        """Parse a number or name. Return None if it is not valid in this field."""
         if text.isdecimal():
             return int(text) if len(text) <= 4 and self.low <= int(text) <= self.high else None
         for number, word in enumerate(self.words, self.low):
@@ -87,40 +87,40 @@ _WEEKDAY: Final = Field("weekday", 0, 7, _DAYS)
 
 
 class Cron:
-    """Due at the times of a cron expression, such as "0 6 * * mon-fri" or "@daily".
+    """A cron expression in a time zone, such as "0 6 * * mon-fri" or "@daily".
 
-    A time that the clocks skip in spring comes later by as much as they skip. One that they repeat in autumn
-    counts once. But an expression for every hour, or for every so many minutes, counts both.
+    A time that a DST transition skips is shifted forward by the length of the gap. A time that occurs twice
+    runs once, unless the expression runs every hour or every N minutes, in which case it runs both times.
 
     Raises:
-        ValueError: the expression or the time zone cannot be read, or nothing is ever due.
+        ValueError: the expression is invalid or never matches, or the time zone is unknown.
     """
 
     def __init__(self, text: str, zone: str) -> None:
         fields = _MACROS.get(text.strip().lower(), text).split()
         if len(fields) != 5:
-            raise ValueError(f"{text!r:.80} is no cron expression: {_FIELDS_TEXT} {', '.join(_MACROS)}")
+            raise ValueError(f"invalid cron expression {text!r:.80}: {_FIELDS_TEXT} {', '.join(_MACROS)}")
         self._text, self._zone = text, load_zone(zone)
         minute, hour, day, month, weekday = fields
         self._minutes, self._hours = sorted(_parse_field(minute, _MINUTE)), sorted(_parse_field(hour, _HOUR))
         self._days, self._months = _parse_days_of_month(day), _parse_field(month, _MONTH)
         self._weekdays, self._weekdays_of_month = _parse_weekdays(weekday)
-        # As in other crons: if both are given, a day needs to match only one.
+        # As in standard cron: if both day fields are restricted, a day needs to match only one.
         self._matches_either_day = not day.startswith("*") and not weekday.startswith("*")
         self._repeats_in_dst_fold = "/" in minute or len(self._minutes) == 60 or len(self._hours) == 24
-        self._dst_day_times: dict[datetime.date, list[int]] = {}  # the times of such days
-        self._month: tuple[int, int, list[int]] = 0, 0, []  # the days that were computed last
+        self._dst_day_times: dict[datetime.date, list[int]] = {}  # cached run times near DST transitions
+        self._month: tuple[int, int, list[int]] = 0, 0, []  # cache: year, month, matching days
         self.next_ms(0)
 
     def __repr__(self) -> str:
         return f"<Cron {self._text!r} {self._zone}>"
 
     def next_ms(self, after_ms: int) -> int:
-        """Return the first time after this one, in milliseconds since 1970. Raises ValueError."""
+        """Return the first run time after `after_ms`. Raises ValueError if there is none."""
         try:
             after = (_EPOCH + datetime.timedelta(milliseconds=after_ms)).astimezone(self._zone)
             today = after.date()
-            # A time that was skipped yesterday may come today.
+            # A time that DST skipped yesterday may be shifted into today.
             start = today if self._offset_around(today) is not None else today - _DAY
             for day in self._matching_days(start):
                 offset = self._offset_around(day)
@@ -134,18 +134,18 @@ class Cron:
                     return (found - _EPOCH - offset) // datetime.timedelta(milliseconds=1)
         except OverflowError:  # beyond the year 9999
             pass
-        raise ValueError(f"the cron expression {self._text!r:.80} is never due")
+        raise ValueError(f"the cron expression {self._text!r:.80} never matches")
 
     def newest_ms(self, due_ms: int, until_ms: int) -> tuple[int, int, int]:
-        """Return the last due time until a moment, the one after it, and how many came before.
+        """Return the last run time up to `until_ms`, the next one, and the runs skipped since `due_ms`.
 
         Args:
-            due_ms: a due time, from which on to count. After a long time, the number is too low.
+            due_ms: a run time to count from. If it is far in the past, the count is only a lower bound.
         """
         count = 0
         while (next_ms := self.next_ms(due_ms)) <= until_ms:
             due_ms, count = next_ms, count + 1
-            if count == _COUNTED_MAX:  # go on close to the end, further and further back
+            if count == _COUNTED_MAX:  # jump ahead: search back from `until_ms` in growing windows
                 window_ms = _WINDOW_MS
                 while (found_ms := self.next_ms(until_ms - window_ms)) > until_ms:
                     window_ms *= 4
@@ -153,7 +153,7 @@ class Cron:
         return due_ms, next_ms, count
 
     def _matching_days(self, start: datetime.date) -> Iterator[datetime.date]:
-        """Yield the days that match, from this one on."""
+        """Yield the matching days from `start` on."""
         for number in range(start.year * 12 + start.month - 1, (start.year + _YEARS_MAX) * 12):
             year, month = number // 12, number % 12 + 1
             if year > datetime.MAXYEAR:
@@ -163,15 +163,15 @@ class Cron:
                     yield date
 
     def _days_in_month(self, year: int, month: int) -> list[int]:
-        """Return the days of a month that match."""
+        """Return the matching days of a month."""
         if self._month[:2] != (year, month):
-            first, last = calendar.monthrange(year, month)  # where Monday is 0
+            first, last = calendar.monthrange(year, month)  # Monday is 0 here
             matching = [day for day in range(1, last + 1) if self._matches(day, (first + day) % 7, last)]
             self._month = year, month, matching
         return self._month[2]
 
     def _matches(self, day: int, weekday: int, last: int) -> bool:
-        """Whether a day of a month matches; Sunday is weekday 0."""
+        """Whether a day matches. `weekday` is 0 for Sunday, and `last` is the last day of the month."""
         is_day = day in self._days or (_LAST in self._days and day == last)
         if _LAST_WORKDAY in self._days and not is_day:
             is_day = weekday not in (0, 6) and day + (3 if weekday == 5 else 1) > last
@@ -182,7 +182,9 @@ class Cron:
         return is_day or is_weekday if self._matches_either_day else is_day and is_weekday
 
     def _first_time_on(self, day: datetime.date, after: datetime.datetime | None) -> datetime.datetime | None:
-        """Return the first time of a day after another one of that day, as if it were in UTC."""
+        """Return the day's first local run time later than `after`, labelled as UTC; None if there is
+        none.
+        """
         hour, minute = self._hours[0], self._minutes[0]
         if after is not None:
             hour = after.hour
@@ -197,7 +199,7 @@ class Cron:
         return datetime.datetime(day.year, day.month, day.day, hour, minute, tzinfo=datetime.UTC)
 
     def _offset_around(self, day: datetime.date) -> datetime.timedelta | None:
-        """Return by how much clocks are ahead of UTC on a day; None if they change then, or close to it."""
+        """Return the UTC offset on `day`, or None if a DST transition is on or near that day."""
         if self._zone is datetime.UTC:
             return datetime.timedelta()
         start = datetime.datetime(day.year, day.month, day.day, tzinfo=self._zone)
@@ -205,7 +207,7 @@ class Cron:
         return before if before == (start + _DAY + _DST_MARGIN).utcoffset() else None
 
     def _first_time_near_dst(self, day: datetime.date, after_ms: int) -> int | None:
-        """Return the first time of a day near a change of the clocks; one of the next day may come sooner."""
+        """Return the first run time near a DST transition. The next day is included, as it may run sooner."""
         found = []
         for candidate_day in self._matching_days(day):
             if candidate_day > day + _DAY:
@@ -219,13 +221,13 @@ class Cron:
         return min(found, default=None)
 
     def _times_on(self, day: datetime.date) -> list[int]:
-        """Return all times of a day, in milliseconds since 1970."""
+        """Return all run times on `day`, sorted."""
         found: set[int] = set()
         for hour in self._hours:
             for minute in self._minutes:
                 time = datetime.datetime(day.year, day.month, day.day, hour, minute, tzinfo=self._zone)
                 first_ms, second_ms = _epoch_ms(time), _epoch_ms(time.replace(fold=1))
-                # Of a time that was skipped, the second is the earlier one.
+                # For a skipped time, fold=1 gives the earlier instant.
                 found.update(
                     (first_ms, max(first_ms, second_ms)) if self._repeats_in_dst_fold else (first_ms,)
                 )
@@ -234,28 +236,32 @@ class Cron:
 
 @functools.lru_cache(maxsize=4096)
 def parse_schedule(text: str) -> Every | Cron:
-    """Return the times that a definition names: "every 5000" (ms), or "cron Europe/Zurich 0 6 * * *".
+    """Parse a schedule definition: "every 5000" (milliseconds) or "cron Europe/Zurich 0 6 * * *".
 
     Raises:
-        ValueError: they cannot be read, or not on this machine.
+        ValueError: the definition is invalid, or this machine does not know its time zone.
     """
     kind, _, rest = text.partition(" ")
     if kind == "every" and rest.isdecimal() and 0 < len(rest) < 16 and int(rest):
         return Every(int(rest))
     zone, _, expression = rest.partition(" ")
     if kind != "cron":
-        raise ValueError(f"{text!r:.80} are no due times")
+        raise ValueError(f"invalid schedule definition {text!r:.80}")
     return Cron(expression, zone)
 
 
 def load_zone(name: str) -> datetime.tzinfo:
-    """Return a time zone. Raises ValueError if this machine does not know it."""
+    """Load a time zone. Raises ValueError if it is not in this machine's database."""
     if name.upper() == "UTC":
-        return datetime.UTC  # needs no files
+        return datetime.UTC  # works without a time zone database
     try:
         return zoneinfo.ZoneInfo(name)
     except (zoneinfo.ZoneInfoNotFoundError, OSError, ValueError):
-        hint = "" if zoneinfo.available_timezones() else ", nor any other: `pip install tzdata` installs them"
+        hint = (
+            ""
+            if zoneinfo.available_timezones()
+            else ", and it has no time zone database: run `pip install tzdata`"
+        )
         raise ValueError(f"this machine does not know the time zone {name!r:.80}{hint}") from None
 
 
@@ -264,7 +270,7 @@ def _epoch_ms(time: datetime.datetime) -> int:
 
 
 def _parse_field(text: str, field: Field) -> set[int]:
-    """Return what a field stands for. Raises ValueError."""
+    """Return the values that a field matches. Raises ValueError."""
     numbers: set[int] = set()
     for item in text.split(","):
         numbers.update(_parse_range(item, field))
@@ -272,7 +278,7 @@ def _parse_field(text: str, field: Field) -> set[int]:
 
 
 def _parse_range(item: str, field: Field) -> range:
-    """Return what an item such as "*/5", "8-17" or "mon" stands for. Raises ValueError."""
+    """Return the values that one item, such as "*/5", "8-17" or "mon", matches. Raises ValueError."""
     found = _ITEM.fullmatch(item.lower())
     if found is None:
         raise _field_error(item, field)
@@ -290,7 +296,7 @@ def _parse_range(item: str, field: Field) -> range:
             end = field.high
     if start > end:
         raise ValueError(
-            f"{item!r:.40} is no {field.name} of a cron expression: a range begins with the lower one"
+            f"invalid {field.name} {item!r:.40} in cron expression: a range must start with its lower value"
         )
     if step is not None and int(step) == 0:
         raise _field_error(item, field)
@@ -306,7 +312,7 @@ def _parse_days_of_month(text: str) -> set[int]:
 
 
 def _parse_weekdays(text: str) -> tuple[set[int], set[tuple[int, int]]]:
-    """Return the days of each week, and those such as the second Friday ("fri#2") or the last ("friL")."""
+    """Return the plain weekdays, and the (weekday, nth) pairs such as "fri#2" or "friL" (the last Friday)."""
     days: set[int] = set()
     of_month: set[tuple[int, int]] = set()
     for item in text.split(","):
@@ -322,5 +328,5 @@ def _parse_weekdays(text: str) -> tuple[set[int], set[tuple[int, int]]]:
 def _field_error(item: str, field: Field) -> ValueError:
     words = f", or {field.words[0][:3]} to {field.words[-1][:3]}" if field.words else ""
     return ValueError(
-        f"{item!r:.40} is no {field.name} of a cron expression: it is from {field.low} to {field.high}{words}"
+        f"invalid {field.name} {item!r:.40} in cron expression: expected {field.low} to {field.high}{words}"
     )

@@ -1,11 +1,10 @@
-"""Status codes of the wire and the exceptions that users see.
+"""Wire status codes and the public exception hierarchy.
 
 Invariants:
   1. Every code has exactly one meaning and is never reused by a later release.
-  2. The first level of the exception tree says what a caller must know after a failure:
-     `NotApplied` (the call had no effect; repeat it), `Indeterminate` (it may have taken effect),
-     `Rejected` (the store refused it, and will do so until something changes).
-  3. Texts of replicas, and of whoever pretends to be one, stand in errors only as `sanitize.py` says.
+  2. The top level of the hierarchy tells the caller what happened: `NotApplied` (no effect, safe to retry),
+     `Indeterminate` (may have taken effect) or `Rejected` (refused, and will be until something changes).
+  3. Text from a replica, or from an impostor, appears in an error only after `sanitize.py` has cleaned it.
 """
 
 from __future__ import annotations
@@ -19,50 +18,50 @@ from raftcoord.protocol.sanitize import sanitize_error
 
 
 class Code(IntEnum):
-    """Status of one answer on the wire."""
+    """The status code of a response."""
 
     OK = 0
-    WAITING = 1  # the wait is registered in the log; the answer follows under the same sequence
-    READ_AGAIN = 2  # the wait has ended, and its answer is large: repeat the request under a new sequence
+    WAITING = 1  # the wait is in the log; the final response follows with the same sequence number
+    READ_AGAIN = 2  # the wait is over, but its result is large: resend with a new sequence number
 
-    # The request was not applied; the client may send it again (elsewhere).
-    NOT_LEADER = 10  # payload: client address of the leader, or None
-    BUSY = 11  # back pressure: too much in flight
-    CANCELLED = 12  # the wait ended because its client cancelled it
+    # The request was not applied. The client may retry, possibly on another replica.
+    NOT_LEADER = 10  # payload: the leader's client address, or None
+    BUSY = 11  # backpressure: too many requests in flight
+    CANCELLED = 12  # the client cancelled the wait
     SHUTTING_DOWN = 13
-    OTHER_CLUSTER = 14  # the replica belongs to another cluster than the one that the client knows
+    OTHER_CLUSTER = 14  # the replica is not in the cluster that the client expects
 
-    # The session has ended: the replicas do not know any more which of its calls were applied.
+    # The session has ended, so the cluster no longer knows which of its calls were applied.
     SESSION_LOST = 20
 
-    # The store refuses the call.
-    UNSET = 30  # the variable has no value, the event is not set
-    # Variable: it is not as expected; payload: [value, revision] or None. Semaphore: it exists with another
-    # number of leases; payload: [max_leases].
+    # The call was rejected.
+    UNSET = 30  # the variable or event is not set
+    # For a variable, the condition failed; payload: [value, revision] or None. For a semaphore, it exists
+    # with a different number of leases; payload: [max_leases].
     CONFLICT = 31
-    FULL = 32  # queue is full, and the call does not wait
-    EMPTY = 33  # nothing (or too little) to read, and the call does not wait
-    HELD = 34  # another client holds it, or is in line, and the call does not wait
-    NOT_HOLDER = 35  # the session does not hold this
-    CLOSED = 36  # queue, semaphore or topic were closed or deleted while the call waited
-    WRONG_TYPE = 37  # e.g. add to a value that is not a number
-    OVERFLOW = 38  # the sum does not fit into 64 bits
-    TOO_LARGE = 39  # value, name, frame or batch over its bound
-    MALFORMED = 40  # arguments of the wrong number, type or range
+    FULL = 32  # non-blocking call: the queue is full
+    EMPTY = 33  # non-blocking call: nothing, or too little, to read
+    HELD = 34  # non-blocking call: another client holds the object or is ahead in the wait queue
+    NOT_HOLDER = 35  # the session does not hold the grant
+    CLOSED = 36  # the object was closed or deleted while the call waited
+    WRONG_TYPE = 37  # such as `add` on a value that is not a number
+    OVERFLOW = 38  # the sum does not fit in 64 bits
+    TOO_LARGE = 39  # a value, name, frame or batch exceeds its size limit
+    MALFORMED = 40  # wrong number, type or range of arguments
     UNKNOWN_OPERATION = 41
     UNSUPPORTED_VERSION = 42
-    STALE = 43  # the sequence was confirmed before: it is not applied again, and its answer is forgotten
-    LIMIT = 44  # a table bound (sessions, waiters, connections) is reached
+    STALE = 43  # a duplicate of a confirmed request: not applied again, and its result is gone
+    LIMIT = 44  # too many sessions, waiters, connections or other table entries
     UNAUTHENTICATED = 45
-    REFUSED = 46  # what an operator asks for would do harm, or is impossible now; payload: the reason
-    STORE_FULL = 47  # the operation would store more, and the log says that the store is full
-    UPGRADE_NEEDED = 48  # the cluster's version is too low for the operation; payload: what to do
-    DENIED = 49  # the token does not permit it; payload: the missing grant, and the command that gives it
+    REFUSED = 46  # an admin request is unsafe or currently impossible; payload: the reason
+    STORE_FULL = 47  # the store is over quota, and the operation would add to it
+    UPGRADE_NEEDED = 48  # the cluster version is too low for the operation; payload: what to do
+    DENIED = 49  # permission denied; payload: the missing permission and the command that grants it
 
 
 @public("raftcoord")
 class RaftcoordError(Exception):
-    """Root of every exception that raftcoord raises on purpose."""
+    """Base class of all raftcoord errors."""
 
     def __str__(self) -> str:
         return sanitize_error(super().__str__())
@@ -70,71 +69,70 @@ class RaftcoordError(Exception):
 
 @public("raftcoord")
 class NotApplied(RaftcoordError):
-    """Nothing was changed; repeating the call is safe."""
+    """The call had no effect, so it is safe to retry."""
 
 
 @public("raftcoord")
 class Indeterminate(RaftcoordError):
-    """The call may or may not have taken effect."""
+    """The outcome is unknown: the call may or may not have taken effect."""
 
 
 @public("raftcoord")
 class Rejected(RaftcoordError):
-    """The store refused the call; nothing was changed."""
+    """The call was refused and had no effect. A retry fails too until the cause is removed."""
 
 
 @public("raftcoord")
 class CallTimeout(NotApplied, TimeoutError):
-    """The call timed out, and had no effect.
+    """The call timed out and had no effect.
 
-    Cause: The value, item or lock that the call waited for did not come in time. If no leader answered, the
-    error is a `NoAnswer`.
+    Cause: The value, item or lock that the call was waiting for did not become available in time. If no
+    leader responded, the error is the subclass `NoAnswer`.
 
-    Cure: Repeat the call, or give it a longer `timeout`. If all calls time out, look at `raftcoord
-    status`.
+    Cure: Retry, or pass a longer `timeout`. If every call times out, check `raftcoord status`.
     """
 
 
 @public("raftcoord")
 class OutcomeUnknown(Indeterminate, TimeoutError):
-    """The call timed out after it was sent. It may still take effect.
+    """The call timed out after it was sent, and may still take effect.
 
-    Cause: The leader failed or became slow while the call was under way.
+    Cause: The leader failed or stalled while the request was in flight.
 
-    Cure: Read the present state, then decide. A repeated `set` does no harm; a repeated `put` may add the
-    item twice.
+    Cure: Read the current state before you retry, unless the call is idempotent. Calling `set` again is
+    harmless, but calling `put` again may add the item twice.
     """
 
 
 @public("raftcoord")
 class NotConnected(NotApplied, ConnectionError, TimeoutError):
-    """No leader could be reached, and the call was never sent.
+    """No leader was reachable, and the call was never sent.
 
     Cause: The address is wrong, the replicas are down, or a firewall blocks the connection.
 
-    Cure: Check the address with `raftcoord --address HOST:PORT status`. Then repeat the call.
+    Cure: Check the address with `raftcoord --address HOST:PORT status`, then retry.
     """
 
 
 @public("raftcoord")
 class NoAnswer(CallTimeout, NotConnected):
-    """No leader answered the call in time. It had no effect.
+    """No leader responded in time. The call had no effect.
 
-    Cause: The program cannot reach the replica that leads, or the replicas have no leader. The text names the
-    addresses that were not reached.
+    Cause: The client cannot reach the leader, or the cluster has no leader. The message lists the unreachable
+    addresses.
 
-    Cure: A program must reach the client port of every replica, 7400 by default. If it does, look at
-    `raftcoord status`. Then repeat the call.
+    Cure: Make sure that the client can reach the client port (7400 by default) of every replica. If it can,
+    check `raftcoord status`. Then retry.
     """
 
 
 @public("raftcoord")
 class Overloaded(NotApplied):
-    """The client or the replica has too much work.
+    """The client or the replica is overloaded and is applying backpressure.
 
-    Cause: The program makes calls faster than the replicas answer them, and too many are waiting.
+    Cause: The application makes calls faster than the cluster can serve them, and too many are pending.
 
-    Cure: Repeat the call later. Make fewer calls at a time, and use `put_many` for many items.
+    Cure: Retry after a delay. Reduce concurrency, and batch items with `put_many`.
     """
 
 
@@ -142,32 +140,32 @@ class Overloaded(NotApplied):
 class ClientClosed(NotApplied):
     """The client was closed before the call was sent.
 
-    Cause: The program used an object after `close`, or after the `with` block of its client.
+    Cause: An object was used after its client's `close`, or outside the client's `with` block.
 
-    Cure: Close the client later, or make a new one.
+    Cure: Keep the client open while its objects are in use, or create a new client.
     """
 
 
 @public("raftcoord")
 class SessionLost(Indeterminate):
-    """The session has ended: its locks are released. Unanswered calls may have taken effect.
+    """The session has ended and its locks are released. Calls in flight may have taken effect.
 
-    Cause: For longer than `session_ttl`, the process was paused, cut off from the replicas, or a call blocked
-    its event loop. The text of the error says which.
+    Cause: For longer than `session_ttl`, the process was paused, was partitioned from the cluster, or had its
+    event loop blocked. The message says which.
 
-    Cure: Acquire the locks again, and check what the unanswered calls did. If this happens often, use a
-    longer `session_ttl`.
+    Cure: Reacquire the locks, and check whether the interrupted calls took effect. If this happens often,
+    increase `session_ttl`.
     """
 
 
 @public("raftcoord")
 class LockLost(Indeterminate):
-    """The session that held this lock has ended: another client may hold it now.
+    """The session that held this lock has ended, so another client may hold it now.
 
-    Cause: As for `SessionLost`.
+    Cause: The same as for `SessionLost`: a pause or a network partition outlasted `session_ttl`.
 
-    Cure: Stop the work that the lock protects, and acquire the lock again. Send `fence` with each write, so
-    that the resource can refuse late ones.
+    Cure: Stop the work that the lock protects, then reacquire it. Send the fencing token (`fence`) with every
+    write, so that the protected resource can reject a stale holder.
     """
 
 
@@ -175,19 +173,19 @@ class LockLost(Indeterminate):
 class NotHolder(Rejected, RuntimeError):
     """The caller does not hold the lock.
 
-    Cause: It was released before, or another thread, task or handle acquired it.
+    Cause: The lock was already released, or was acquired by another thread, task or handle.
 
-    Cure: Release each lock once, where it was acquired. A `with` block does that by itself.
+    Cure: Release each lock exactly once, from the code that acquired it. A `with` block does this for you.
     """
 
 
 @public("raftcoord")
 class Conflict(Rejected):
-    """The present state does not allow the call.
+    """The call conflicts with the object's current state.
 
-    Cause: Another client has made or changed the object.
+    Cause: Another client created or changed the object.
 
-    Cure: Read the present state, then decide again.
+    Cure: Read the current state, and retry if the call still makes sense.
     """
 
 
@@ -195,123 +193,128 @@ class Conflict(Rejected):
 class QueueClosed(Rejected):
     """The queue was closed.
 
-    Cause: Another client called `close` while this call waited, or while an item was claimed.
+    Cause: Another client called `close` while this call was waiting or an item was claimed.
 
-    Cure: End the worker, or continue: the next call makes a new, empty queue.
+    Cure: Stop the worker, or carry on: the next call creates a new, empty queue.
     """
 
 
 @public("raftcoord")
 class WrongType(Rejected, TypeError):
-    """The stored value does not support the operation, or does not have the `type` of the object.
+    """The stored value does not support the operation, or does not match the object's `type`.
 
-    Cause: `add` was called for a value that is not a number. Or a program that names no type, or another one,
-    has stored the value. Or this machine lacks its time zone. Or an item of a queue has a type that only a
-    newer release knows.
+    Cause: `add` was called on a value that is not a number; the value was written by a client with a
+    different `type`, or none; this machine lacks the value's time zone; or a queue item has a type from a
+    newer release.
 
-    Cure: Use another name, or `set` a value of the right type. Items that a queue has already given out are
-    in the `value` of the error, as they were stored; packed as `bytes` if their type or zone is not known.
+    Cure: Use a different name, or `set` a value of the right type. Items that were already dequeued are in
+    the error's `value` attribute as they were stored, or as serialized `bytes` if their type or time zone is
+    unknown.
     """
 
     value: Any = None
 
 
 @public("raftcoord")
-class OverflowError(Rejected, builtins.OverflowError):  # noqa: A001  # so a program sees what Python raises, too
-    """The result of `add` does not fit into 64 bits.
+class OverflowError(Rejected, builtins.OverflowError):  # noqa: A001  # tracebacks show the familiar name
+    """The result of `add` does not fit in 64 bits.
 
-    Cause: `add` went beyond ±9.2 · 10¹⁸.
+    Cause: The sum is outside the range of about ±9.2 · 10¹⁸.
 
-    Cure: Start again at 0, or store a float.
+    Cure: Reset the counter, or store a float.
     """
 
 
-NumberOverflow: TypeAlias = OverflowError  # `from raftcoord import *` must not hide Python's
-OverflowError.__qualname__ = "NumberOverflow"  # the name under which pickle and Celery find it in `raftcoord`
+NumberOverflow: TypeAlias = OverflowError  # `from raftcoord import *` must not shadow the builtin
+OverflowError.__qualname__ = "NumberOverflow"  # pickle and Celery look it up in `raftcoord` by this name
 
 
 @public("raftcoord")
 class ValueTooLarge(Rejected, ValueError):
-    """A value, name or batch is over its size limit.
+    """A value, name or batch exceeds its size limit.
 
-    Cause: A value may have 1 MiB, a name 512 bytes, and a batch 10 000 items with 8 MiB, all packed.
+    Cause: After serialization, the limits are 1 MiB per value, 512 bytes per name, and 10,000 items or 8 MiB
+    per batch.
 
-    Cure: Store large data elsewhere, and its address here. Split the batch.
+    Cure: Keep large data elsewhere and store a reference to it, or split the batch.
     """
 
 
 @public("raftcoord")
 class BadRequest(Rejected, ValueError):
-    """The replica cannot handle the request.
+    """The replica cannot process the request.
 
-    Cause: The client is newer than the replica, or an argument is out of range.
+    Cause: An argument is out of range, or the client is newer than the replica.
 
-    Cure: Read the text of the error. If it names an unknown operation, upgrade the replicas.
+    Cure: The message names the problem. If it mentions an unknown operation, upgrade the replicas.
     """
 
 
 @public("raftcoord")
 class LimitReached(Rejected):
-    """There are too many sessions, objects or waiting calls, or one client holds too much.
+    """A limit on sessions, objects, waiters or holds was reached.
 
-    Cause: Many clients run, many objects exist, or many calls wait for the same object. Or one client holds
-    50,000 locks, leases and claims.
+    Cause: There are too many clients or objects, too many calls are waiting for one object, or one client
+    holds 50,000 locks, leases and claims.
 
-    Cure: Share one client among the threads of a process, and close clients that are not needed.
+    Cure: Share one client between the threads of a process, and close clients that you no longer need.
     """
 
 
 @public("raftcoord")
 class StoreFull(Rejected):
-    """The store is full, and refuses to store more. Reads, deletes and releases go on.
+    """The store is over its quota and refuses new data. Reads, deletes and releases still work.
 
-    Cause: The data has reached `store_bytes_max`, or the disks of a majority have no room for a snapshot.
+    Cause: The data has reached `store_bytes_max`, or a quorum of the replicas lacks the disk space for a
+    snapshot.
 
-    Cure: Delete variables, consume queues, or ask the operator to raise `store_bytes_max`.
+    Cure: Delete variables, drain queues, or ask an operator to raise `store_bytes_max`.
     """
 
 
 @public("raftcoord")
 class AuthenticationFailed(Rejected, PermissionError):
-    """The replica does not accept these credentials.
+    """The replica rejected the client's credentials.
 
-    Cause: The credentials are wrong or missing.
+    Cause: The token or secret is missing or wrong.
 
-    Cure: Give the client the credentials that the replicas know.
+    Cure: Pass a valid token as `token=`, or set `RAFTCOORD_TOKEN`.
     """
 
 
 @public("raftcoord")
 class AccessDenied(Rejected, PermissionError):
-    """The token of the client does not permit the call.
+    """Permission denied: the client's token does not allow the call.
 
-    Cause: The token has no grant for this object, or only one for reading. The text names what is missing.
+    Cause: The token has no permission for this object, or only read permission. The message names the missing
+    permission.
 
-    Cure: Ask an administrator to type the command in the text, or use another token.
+    Cure: Ask an administrator to run the command in the message, or use a different token.
     """
 
 
 @public("raftcoord")
 class RequestImpossible(Rejected):
-    """The cluster cannot do at present what an operator asked for.
+    """The cluster refused an administrative request.
 
-    Cause: The text of the error says why.
+    Cause: The request is unsafe or impossible in the cluster's current state. The message says why.
 
-    Cure: Do what the text says, then repeat the request.
+    Cure: Follow the advice in the message, then retry.
     """
 
 
 @public("raftcoord")
 class UnsupportedVersion(Rejected):
-    """The cluster does not know this call, or this client.
+    """The cluster does not support this call or this client.
 
     Cause: The client is newer than the cluster, or much older.
 
-    Cure: Install a newer release on the replicas, then run `raftcoord upgrade`. Or use an older client.
+    Cure: Install a newer release on the replicas and run `raftcoord upgrade`, or use a client that matches
+    the cluster.
     """
 
 
-# A replica that answers a hello so may lead soon: a connection that stands by there stays open.
+# A replica that refuses a hello with one of these may soon be the leader, so a standby connection stays open.
 STANDBY_CODES: frozenset[Code] = frozenset({Code.NOT_LEADER, Code.BUSY})
 
 EXCEPTION_BY_CODE: dict[Code, type[RaftcoordError]] = {
@@ -345,7 +348,7 @@ EXCEPTION_BY_CODE: dict[Code, type[RaftcoordError]] = {
 
 
 def exception_for(code: int, message: str) -> RaftcoordError:
-    """Return the exception that stands for an error code; unknown codes become `BadRequest`."""
+    """Return the exception for a status code. Unknown codes map to `BadRequest`."""
     try:
         kind = EXCEPTION_BY_CODE[Code(code)]
     except (ValueError, KeyError):

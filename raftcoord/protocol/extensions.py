@@ -1,14 +1,14 @@
-"""The single values that msgpack lacks: each is packed as a list of plain parts.
+"""MessagePack extension types for scalars such as datetime, Decimal and UUID, encoded as lists of parts.
 
-To add a type, give it the next free code, and as its `since` the version that its release brings
-(`versions.py`). Sets and tuples are in `values.py`, because they hold other values.
+To add a type, give it the next free code, and set `since` to the cluster version that its release introduces
+(`versions.py`). Sets and tuples contain other values, and are handled in `values.py`.
 
 Invariants:
-  1. A code has one meaning for ever.
-  2. A value has one form. So equal parts are equal values, and replicas on different releases of Python,
-     which read texts more or less generously, agree on what is valid.
-  3. Only clients look up time zones: their databases differ from machine to machine. Replicas never decode
-     what is newer than version 1.
+  1. A code is never reused.
+  2. The encoding is canonical. Equal parts therefore mean equal values, and replicas agree on what is valid
+     even if their Python versions parse strings more or less leniently.
+  3. Only clients look up time zones, because the zone database differs between machines. Replicas never
+     decode a type that is newer than cluster version 1.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-# Far beyond what Python's default context computes with, and far below what a 32-bit platform can hold.
+# Far above the range of Python's default decimal context, and far below the limit on 32-bit platforms.
 EXPONENT_MAX: Final = 10_000_000
 _SECOND: Final = datetime.timedelta(seconds=1)
 _UTC_NAMES: Final = ("UTC", "Etc/UTC")
-# As in RFC 8536: the numbers of what follows, then a single kind of time, without an offset, and its name.
+# A minimal TZif file (RFC 8536): the header counts, one local time type with offset 0, and its name.
 _UTC_FILE: Final = b"TZif" + bytes(32) + bytes([0, 0, 0, 1, 0, 0, 0, 4]) + bytes(6) + b"UTC\0"
 
 
 class Extension(msgspec.Struct, frozen=True):
-    """How values of a type are packed.
+    """The encoding of one type.
 
     Attributes:
-        code: of the msgpack extension.
-        parts: returns the list that stands for a value. Raises TypeError or ValueError.
-        value: returns the value, given the parts. Raises anything if they are wrong.
-        since: the version that a cluster must have before such a value can be stored.
+        code: the MessagePack extension code.
+        parts: converts a value to its list of parts. Raises TypeError or ValueError.
+        value: builds a value from its parts. May raise any exception if they are invalid.
+        since: the first cluster version that can store the type.
     """
 
     code: int
@@ -50,27 +50,28 @@ class Extension(msgspec.Struct, frozen=True):
 
 
 class UnknownZone(Exception):
-    """This machine does not know the time zone of a value; the text is its name."""
+    """A value's time zone is not in this machine's database. The message is the zone's name."""
 
 
 def _reject_zone(value: datetime.datetime | datetime.time, reason: str) -> NoReturn:
     kind = type(value).__name__
-    hint = "use .astimezone(datetime.UTC)" if kind == "datetime" else "store its name next to the time"
+    hint = "use .astimezone(datetime.UTC)" if kind == "datetime" else "store the zone's name separately"
     raise TypeError(f"cannot store a {kind} with {reason}: {hint}")
 
 
 def _time_parts(value: datetime.datetime | datetime.time) -> list[Any]:
     if value.tzinfo is not None:
-        if type(value.tzinfo) is not datetime.timezone:  # another class would come back as a fixed offset
+        # any other tzinfo would be read back as a fixed offset
+        if type(value.tzinfo) is not datetime.timezone:
             _reject_zone(value, f"a tzinfo of type {type(value.tzinfo).__qualname__}")
         offset = value.utcoffset()
-        if offset and abs(offset) < _SECOND:  # Python reads its text as UTC
+        if offset and abs(offset) < _SECOND:  # `fromisoformat` would parse it as UTC
             _reject_zone(value, "an offset of less than a second")
     return [value.isoformat(), value.fold]
 
 
 def _zoned_parts(value: datetime.datetime | datetime.time) -> list[Any]:
-    """Return the time on the clocks of the zone, and the name of the zone, as a pickle has them."""
+    """Return the local time, the fold and the zone name. Like pickle, this stores no UTC offset."""
     zone = value.tzinfo
     assert isinstance(zone, zoneinfo.ZoneInfo)
     if zone.key is None:
@@ -85,10 +86,10 @@ def _zoned_parts(value: datetime.datetime | datetime.time) -> list[Any]:
 
 
 def _load_zone(key: str) -> zoneinfo.ZoneInfo:
-    """Return a time zone. Raises UnknownZone; TypeError or ValueError if no zone can have this name."""
+    """Load a time zone. Raises UnknownZone, or TypeError or ValueError if `key` is not a valid name."""
     try:
         return zoneinfo.ZoneInfo(key)
-    except (zoneinfo.ZoneInfoNotFoundError, OSError):  # some releases of Python try to read a folder
+    except (zoneinfo.ZoneInfoNotFoundError, OSError):  # some Python versions try to open a directory
         if key in _UTC_NAMES:
             return _utc(key)
         raise UnknownZone(key) from None
@@ -96,7 +97,7 @@ def _load_zone(key: str) -> zoneinfo.ZoneInfo:
 
 @functools.cache
 def _utc(key: str) -> zoneinfo.ZoneInfo:
-    """Return UTC as a `ZoneInfo` without any files. `datetime.UTC` would be stored as another value."""
+    """Return UTC as a `ZoneInfo` without the zone database. `datetime.UTC` would be encoded differently."""
     return zoneinfo.ZoneInfo.from_file(io.BytesIO(_UTC_FILE), key)
 
 
@@ -105,7 +106,7 @@ def _decimal_parts(value: decimal.Decimal) -> list[Any]:
         raise ValueError("cannot store a signaling NaN: it cannot be compared")
     if abs(value.adjusted()) > EXPONENT_MAX:
         raise ValueError(f"cannot store a Decimal with an exponent beyond {EXPONENT_MAX}")
-    return [str(value).upper()]  # the context decides between "e" and "E"
+    return [str(value).upper()]  # "e" or "E" depends on the decimal context
 
 
 EXTENSIONS: Final[dict[type, Extension]] = {
@@ -122,7 +123,7 @@ EXTENSIONS: Final[dict[type, Extension]] = {
         9, _time_parts, lambda text, fold: datetime.time.fromisoformat(text).replace(fold=fold)
     ),
 }
-ZONED: Final[dict[type, Extension]] = {  # the same types with a `ZoneInfo`
+ZONED: Final[dict[type, Extension]] = {  # used when the tzinfo is a `ZoneInfo`
     datetime.datetime: Extension(
         10,
         _zoned_parts,
@@ -141,7 +142,7 @@ ZONED: Final[dict[type, Extension]] = {  # the same types with a `ZoneInfo`
 
 
 def extension_for(value: Any) -> Extension | None:
-    """Return how a value is packed; None if values of its type are not."""
+    """Return the extension that encodes `value`, or None if its type has none."""
     kind = type(value)
     if kind in ZONED and type(value.tzinfo) is zoneinfo.ZoneInfo:
         return ZONED[kind]
@@ -149,6 +150,6 @@ def extension_for(value: Any) -> Extension | None:
 
 
 def extension_for_code(code: int) -> Extension | None:
-    """Return how the values with this code are packed; None if this release does not know it."""
+    """Return the extension with this code, or None if this release does not know it."""
     known: Iterator[Extension] = chain(EXTENSIONS.values(), ZONED.values())
     return next((extension for extension in known if extension.code == code), None)

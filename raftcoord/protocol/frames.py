@@ -1,11 +1,11 @@
-"""Length-prefixed frames: a 4-byte big-endian length, then that many bytes of msgpack.
+"""Message framing: a 4-byte big-endian length, followed by that many bytes of MessagePack.
 
 Invariants:
-  1. A length over the bound is refused before anything is allocated for it.
-  2. A frame is msgpack of exactly one value; trailing bytes or other damage raise `FrameError`.
-  3. Decoding never creates anything but plain values: extension types are refused.
-  4. A megabyte has room for a million lists, each of which takes longer to make than to send. Whoever decodes
-     what others sent bounds its size, or the number of its parts (`PartCounter`).
+  1. An oversized length is rejected before any memory is allocated for it.
+  2. A frame holds exactly one MessagePack value. Trailing bytes or malformed data raise `FrameError`.
+  3. Decoding creates only plain values. Extension types are rejected.
+  4. A megabyte can hold a million empty lists, which cost far more to decode than to send. Code that decodes
+     untrusted input must bound its size or its number of parts (`PartCounter`).
 """
 
 from __future__ import annotations
@@ -30,29 +30,29 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class FrameError(BadRequest):
-    """The peer sent a malformed frame; its connection is closed."""
+    """The peer sent a malformed frame. Its connection is closed."""
 
 
 def encode_frame(message: Any) -> bytes:
-    """Return one message as a frame, length prefix included."""
+    """Encode a message as a frame, including the length prefix."""
     payload = _encode(message)
     return len(payload).to_bytes(HEADER_BYTES, "big") + payload
 
 
 def _reject_extension(code: int, data: bytes) -> Any:
-    raise ValueError(f"extension type {code} of {len(data)} bytes")
+    raise ValueError(f"unexpected extension type {code} ({len(data)} bytes)")
 
 
 class TooManyParts(Exception):
-    """A packed value has more parts than were allowed."""
+    """A value exceeded its decoding budget."""
 
 
 class PartCounter:
-    """Counts what a packed value consists of, while it is decoded: `count` is a hook for msgpack.
+    """A decoding budget that bounds the number of parts in a value. Pass `count` to msgpack as a hook.
 
     Attributes:
-        left: how many parts there may still be. A list or dict counts as two, as long as it takes; then come
-            its items.
+        remaining: the unused budget. A list or dict costs two, reflecting its decoding time, plus one per
+            item.
     """
 
     __slots__ = ("remaining",)
@@ -61,10 +61,10 @@ class PartCounter:
         self.remaining = parts_max
 
     def __repr__(self) -> str:
-        return f"<PartCounter left={self.remaining}>"
+        return f"<PartCounter remaining={self.remaining}>"
 
     def count(self, container: _Container) -> _Container:
-        """Count a list or dict, and return it. Raises `TooManyParts`."""
+        """Charge for a list or dict and return it. Raises `TooManyParts` if the budget is exceeded."""
         self.remaining -= 2 + len(container)
         if self.remaining < 0:
             raise TooManyParts
@@ -72,15 +72,15 @@ class PartCounter:
 
 
 def decode_payload(payload: bytes | memoryview, parts_max: int | None = None) -> Any:
-    """Return the value that a frame's payload carries.
+    """Decode the payload of a frame.
 
     Raises:
-        FrameError: the payload is not exactly one msgpack value.
-        TooManyParts: it has more than `parts_max`.
+        FrameError: the payload is not exactly one MessagePack value.
+        TooManyParts: the value has more than `parts_max` parts.
     """
     hook = None if parts_max is None else PartCounter(parts_max).count
-    # An array cannot have more items than the payload has bytes, whatever its header claims. The decoder
-    # would allocate room for the claimed number at once, in each of up to 1024 levels.
+    # An array cannot have more items than the payload has bytes, whatever its header claims. Without this
+    # cap, the decoder would preallocate the claimed length at each of up to 1024 nesting levels.
     items_max = len(payload)
     if items_max > _ITEMS_MAX:
         items_max = _ITEMS_MAX
@@ -90,7 +90,7 @@ def decode_payload(payload: bytes | memoryview, parts_max: int | None = None) ->
             raw=False,
             use_list=True,
             strict_map_key=False,
-            timestamp=1,  # a float: the one extension that the decoder interprets without asking the hook
+            timestamp=1,  # as a float: this is the only extension that bypasses `ext_hook`
             ext_hook=_reject_extension,
             max_array_len=items_max,
             max_map_len=items_max,
@@ -102,16 +102,16 @@ def decode_payload(payload: bytes | memoryview, parts_max: int | None = None) ->
 
 
 class FrameDecoder:
-    """Cuts a byte stream into decoded frames; holds at most one incomplete frame.
+    """An incremental decoder that splits a byte stream into messages. It buffers at most one partial frame.
 
     Args:
-        frame_bytes_max: bound on the payload of one frame.
-        decode: makes a message of a payload, or raises `FrameError`.
+        frame_bytes_max: the maximum payload size.
+        decode: converts a payload to a message, or raises `FrameError`.
 
-    Both may be replaced later, e.g. after a handshake.
+    Both may be reassigned later, for example after the handshake.
 
     Attributes:
-        buffered_bytes: how many bytes of an incomplete frame are held.
+        buffered_bytes: the size of the buffered partial frame.
     """
 
     __slots__ = ("_buffer", "buffered_bytes", "decode", "frame_bytes_max")
@@ -128,28 +128,28 @@ class FrameDecoder:
         return f"<FrameDecoder buffered={self.buffered_bytes} max={self.frame_bytes_max}>"
 
     def feed(self, data: bytes) -> list[Any]:
-        """Add bytes from the wire and return the messages that are now complete, in order.
+        """Consume received bytes and return the messages that they complete, in order.
 
         Raises:
-            FrameError: a frame is over the bound or malformed; the stream cannot be continued.
+            FrameError: a frame is oversized or malformed. The stream is unusable afterwards.
         """
         buffer = self._buffer
         if (
             not buffer
             and int.from_bytes(data[:HEADER_BYTES], "big") == len(data) - HEADER_BYTES <= self.frame_bytes_max
         ):
-            return [self.decode(data[HEADER_BYTES:])]  # the usual case: one whole frame
+            return [self.decode(data[HEADER_BYTES:])]  # fast path: exactly one frame
         if buffer:
             buffer += data
             source: bytes | bytearray = buffer
         else:
-            source = data  # the common case: whole frames, no copy
+            source = data  # nothing is buffered, so avoid a copy
         messages, decode = [], self.decode
         position, end, length_max, length_at = 0, len(source), self.frame_bytes_max, _LENGTH.unpack_from
         while (start := position + HEADER_BYTES) <= end:
             stop = start + length_at(source, position)[0]
             if stop - start > length_max:
-                raise FrameError(f"frame of {stop - start} bytes is over the limit of {length_max}")
+                raise FrameError(f"frame of {stop - start} bytes exceeds the limit of {length_max} bytes")
             if stop > end:
                 break
             payload = source[start:stop]

@@ -1,17 +1,17 @@
-"""What an operation of the store is: a typed message.
+"""Base classes of operations: the typed messages that clients send to the state machine.
 
-Its fields, with their types and bounds, are the wire format, the validation and the signature at once.
-Class attributes tell the client how to treat an operation. The operations themselves are in
-`raftcoord/objects/KIND/operations.py`; those that are about the session alone are in `sessions.py`.
+An operation's fields, with their types and bounds, define its wire format, its validation and its signature.
+Its class attributes tell the client and the server how to handle it. The concrete operations are in
+`raftcoord/objects/KIND/operations.py`, and session operations are in `sessions.py`.
 
 Invariants:
-  1. A tag has one meaning, and no later release uses it for another operation. Its fields never change: an
-     older release refuses an entry with another field, and stops. What needs one is a new operation.
-  2. Bounds may only ever widen: a replica that replays its log checks old entries again. A wider one needs a
-     new version of the cluster, as `versions.py` says: older releases refuse what is beyond their own bound.
-  3. If an operation decodes, every replica can apply it without an exception.
-  4. Each operation that clients may ask for states what their tokens need (`Needs`). The objects that it is
-     about are in fields of the type `Name`, at any depth, and such a field has nothing else.
+  1. A tag is never reused, and an operation's fields never change, because an older release stops at a log
+     entry with an unknown field. To add a field, define a new operation.
+  2. Bounds may only widen, because a replica validates old entries again when it replays its log. Widening a
+     bound needs a new cluster version (see `versions.py`), because older releases reject the new range.
+  3. If an operation decodes, every replica can apply it without raising an exception.
+  4. Every client operation declares the permission that it requires (`Needs`). The objects that it touches
+     are named in fields of type `Name`, at any depth, and such fields hold only object names.
 """
 
 from __future__ import annotations
@@ -25,61 +25,64 @@ from msgspec import Meta, Struct
 from raftcoord.protocol.values import NAME_BYTES_MAX, VALUE_BYTES_MAX
 
 SEQUENCE_MAX: Final = 2**62
-BATCH_ITEMS_MAX: Final = 10_000  # values, or numbers, in one operation
-RESULT_BYTES_MAX: Final = 4 * 1024 * 1024  # an answer of "all there is" ends with the value that passes this
-HOLDERS_MAX: Final = 100_000  # of one object at a time
+BATCH_ITEMS_MAX: Final = 10_000  # values or numbers per operation
+RESULT_BYTES_MAX: Final = 4 * 1024 * 1024  # an open-ended result stops at the first value that crosses this
+HOLDERS_MAX: Final = 100_000  # concurrent holders of one object
 TTL_MS_MAX: Final = 10 * 365 * 24 * 3_600_000
 
 ResultT = TypeVar("ResultT")
 
 Counter: TypeAlias = Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)]
 OBJECT_NAME_MARKER: Final = "of an object"
-# Tokens are judged by all fields of this type (`permissions.py`).
+# Authorization checks every field of this type (`permissions.py`).
 Name: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX), OBJECT_NAME_MARKER]
-Key: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX)]  # names no object
+# like `Name`, but not an object name
+Key: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 Blob: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=VALUE_BYTES_MAX)]
 Blobs: TypeAlias = Annotated[list[Blob], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
-Duration: TypeAlias = Annotated[int, Meta(ge=0, le=TTL_MS_MAX)]  # milliseconds; 0 for none
+Duration: TypeAlias = Annotated[int, Meta(ge=0, le=TTL_MS_MAX)]  # milliseconds; 0 means none
 
 
 class Stores(IntEnum):
-    """What an operation leaves in the store."""
+    """How much an operation adds to the store. The quota uses this to decide what to refuse."""
 
-    NOTHING = 0  # it reads, consumes, releases or deletes
-    LITTLE = 1  # a name and numbers: a lock, a wait, an event that is set
+    NOTHING = 0  # reads, consumes, releases or deletes
+    LITTLE = 1  # a name and a few numbers: a lock, a waiter, a set event
     DATA = 2
 
 
 class Needs(IntEnum):
-    """What the token of a caller must permit. `permissions.py` has the rules.
+    """The permission that an operation requires. `permissions.py` has the rules.
 
-    READ and WRITE are about every object that the operation names, also in structures and lists, and in
-    other operations that it contains. If it names none, it is about all objects: it needs a grant for `*`.
+    READ and WRITE apply to every object that the operation names, including names in nested structs, lists
+    and operations. An operation that names no object applies to all objects, and requires the pattern `*`.
     """
 
-    OWN_SESSION = 0  # any token: it concerns the caller's session, and what that holds or waits for
-    READ = 1  # it changes nothing that others notice
-    WRITE = 2  # includes reading, because writes answer with values
+    OWN_SESSION = 0  # any token: touches only the caller's session, holds and waits
+    READ = 1  # has no effect that other clients can observe
+    WRITE = 2  # implies READ, because writes can return values
     ADMIN = 3
 
 
 class Operation(Struct, Generic[ResultT], array_like=True, forbid_unknown_fields=True, gc=False):
-    """A request to the store, which is answered with an `ResultT`. The subclasses say whether it is logged.
+    """A request to the state machine that returns a `ResultT`. Subclasses decide whether it is logged.
 
     Attributes:
         label: the name in metrics, the audit log and errors, as KIND_ACTION. It is public and never changes.
-        needs: what the token of the caller must permit. There is no default: a class without it is refused.
-        is_read: the leader first tries to answer it from its state, behind a read barrier.
-        is_logged: it always goes through the log.
-        grants: its answer grants a lock, a lease or items. If the caller has gone, `undo` returns the grant.
-        lends: its answer lends items, which return at the end of the session unless the answer is confirmed.
-        waits: whether it waits if it cannot succeed at once.
-        gives_back: it releases a grant. The client repeats it until it is answered, even if its caller has
-            gone: else the grant would stay held for as long as the session lives.
-        hint: what the client logs if an endless wait lasts: for one that may wait for nothing by mistake.
-        since: the version of the cluster from which on it may be logged (`versions.py`). Only the leader
-            checks that, before the log: if each replica judged for itself, their states could differ.
-        stores: decides whether a full store refuses it (see `quota.py`).
+        needs: the required permission. It has no default: defining a subclass without it is an error.
+        is_read: the leader first tries to serve the operation from its state, after a read barrier.
+        is_logged: the operation always goes through the log.
+        grants: the result grants a lock, a lease or items. If the caller is gone, `undo` releases the grant.
+        lends: the result carries a loan: items that are requeued when the session ends, unless the client has
+            confirmed the result.
+        waits: the operation blocks if it cannot succeed immediately.
+        gives_back: the operation releases a grant. The client retries it until it gets a response, even if
+            the caller is gone, because the grant would otherwise be held until the session ends.
+        hint: what the client logs when a wait without a timeout lasts long, for waits that are often a
+            mistake.
+        since: the first cluster version in which the operation may be logged (`versions.py`). Only the leader
+            checks this, before proposing it. If each replica decided for itself, their states could diverge.
+        stores: decides whether the operation is refused when the store is over quota (`quota.py`).
     """
 
     label: ClassVar[str] = "operation"
@@ -97,76 +100,79 @@ class Operation(Struct, Generic[ResultT], array_like=True, forbid_unknown_fields
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         if not hasattr(cls, "needs") and cls.__module__ != __name__:
-            raise TypeError(f"{cls.__name__} does not state what it `needs`: choose one of `Needs`")
+            raise TypeError(
+                f"{cls.__name__} must declare its required permission: set `needs` to a member of `Needs`"
+            )
 
     @property
     def name_prefix(self) -> str | None:
-        """All objects whose names begin so, if it is about them without naming each.
+        """The path prefix of the objects that the operation covers without naming them, or None.
 
-        `grants.prefix_path(namespace, prefix)` returns it. The namespace is a `Key`: it is the name of no object.
+        Build it with `permissions.prefix_path`. Declare the namespace as a `Key`, since it is not an object
+        name.
         """
         return None
 
     @property
     def compared_bytes(self) -> int:
-        """How many bytes of values each replica must look into to apply it."""
+        """The number of value bytes that each replica must compare to apply the operation."""
         return 0
 
     def undo(self, sequence: int, result: ResultT) -> Operation[Any]:
-        """Return the operation that releases the grant of this one."""
+        """Return the operation that releases the grant in `result`."""
         raise NotImplementedError(f"{type(self).__name__} grants nothing")
 
     def abandon(self, sequence: int) -> Operation[Any] | None:
-        """Return what tells the others that the caller of this one has gone, and ends it as a `Cancel` does.
+        """Return an operation to send instead of `Cancel` when the caller gives up, to notify other clients.
 
-        None if nobody needs to know: a plain `Cancel` ends it, if it was sent at all.
+        None means that a plain `Cancel` is enough, and only if the operation was sent.
 
         Args:
-            sequence: of this operation; 0 if it was never sent.
+            sequence: this operation's sequence number, or 0 if it was never sent.
         """
         return None
 
 
 class ReadOperation(Operation[ResultT]):
-    """Never logged."""
+    """An operation that is never logged."""
 
     is_read: ClassVar[bool] = True
 
 
 class WriteOperation(Operation[ResultT]):
-    """Always logged."""
+    """An operation that is always logged."""
 
     is_logged: ClassVar[bool] = True
 
 
 class WaitOperation(Operation[ResultT], kw_only=True):
-    """Always logged; its answer may come much later."""
+    """A blocking operation: it is always logged, and its result may come much later."""
 
     is_logged: ClassVar[bool] = True
     stores: ClassVar[Stores] = Stores.LITTLE
     wait: bool = True
 
     @property
-    def waits(self) -> bool:  # type: ignore[override]  # one of these may wait, and another one not
+    def waits(self) -> bool:  # type: ignore[override]  # varies per instance
         return self.wait
 
 
 class ReadOrWaitOperation(WaitOperation[ResultT], kw_only=True):
-    """Answered from the state if possible, else logged as a wait."""
+    """A blocking read: served from the current state if possible, otherwise logged as a wait."""
 
     is_read: ClassVar[bool] = True
     is_logged: ClassVar[bool] = False
 
 
 class LeaderOperation(Operation[ResultT]):
-    """Only the leader itself may log it."""
+    """An internal operation that only the leader may propose."""
 
     needs: ClassVar[Needs] = Needs.ADMIN
     is_logged: ClassVar[bool] = True
 
 
 def without_waiting(operation: Operation[ResultT]) -> Operation[ResultT]:
-    """Return the same operation, but one that fails at once instead of waiting."""
+    """Return the non-blocking variant of `operation`."""
     return msgspec.structs.replace(operation, wait=False) if operation.waits else operation
 
 

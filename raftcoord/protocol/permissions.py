@@ -1,14 +1,14 @@
-"""What a token permits, and whether that is enough for an operation.
+"""Token permissions, and the rules for authorizing an operation against them.
 
-A grant is `*`, a prefix of names that ends with `/`, or a whole name. It permits to read or to write; writing
-includes reading. `admin` permits what is about the cluster itself, and no object.
+A permission is a pattern with read or write access, and write implies read. A pattern is `*`, a prefix that
+ends with `/`, or an exact name. `admin` allows cluster administration, but no access to objects.
 
-Grants are judged by the *path* of a name, as people write it: of a tuple, the parts with a `/` between them.
-A namespace is the first part of a tuple, so `jobs/` covers the namespace `jobs`, too.
+Patterns match the *path* of a name: its text form, with the parts of a tuple joined by `/`. A namespace is
+the first part of a tuple, so `jobs/` also covers the namespace `jobs`.
 
 Invariants:
-  1. Every name counts that an operation has, at any depth, and every operation that it contains.
-  2. What cannot be judged by a name is only covered by `*`: a name that no client packs so, and an operation
+  1. Every name in an operation is checked, at any depth, and so is every nested operation.
+  2. Only `*` covers what cannot be matched by path: a name that is not canonically encoded, or an operation
      that names no object.
 """
 
@@ -28,7 +28,7 @@ from raftcoord.protocol.tokens import ANONYMOUS
 from raftcoord.protocol.values import NAME_BYTES_MAX, pack_name, unpack_for_replica
 
 WILDCARD: Final = "*"
-PATTERNS_MAX: Final = 1000  # of one token, of each sort
+PATTERNS_MAX: Final = 1000  # per token, for reads and for writes
 _DISPLAY_LENGTH_MAX: Final = 120
 _PATH_CACHE_SIZE: Final = 10_000
 
@@ -36,15 +36,16 @@ Pattern: TypeAlias = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX
 Patterns: TypeAlias = Annotated[tuple[Pattern, ...], Meta(max_length=PATTERNS_MAX)]
 
 _FIRST_TOKEN_HINT: Final = (
-    ". `raftcoord token add NAME --admin --config FILE` makes the first one, with the settings of a replica"
+    ". Create the first token with `raftcoord token add NAME --admin --config FILE`, where FILE is "
+    "a replica's configuration file"
 )
 
 
 class MissingPermission(NamedTuple):
-    """What an operation needs, and a token does not permit.
+    """A permission that an operation requires, and that a token may lack.
 
     Attributes:
-        grant: for reading or writing; the smallest one that is enough.
+        pattern: the narrowest pattern that is sufficient. Empty for admin permission.
     """
 
     needs: Needs
@@ -52,44 +53,47 @@ class MissingPermission(NamedTuple):
 
     @property
     def option(self) -> str:
-        """The option of `raftcoord token grant` that permits it."""
+        """The `raftcoord token grant` option that grants this permission."""
         if self.needs is Needs.ADMIN:
             return "--admin"
         return f"--{self.needs.name.lower()} {shlex.quote(self.pattern)}"
 
     def message(self, principal: str) -> str:
-        """Return why the bearer of this token is refused, and the command that permits it."""
+        """Return the denial message for `principal`, including the command that grants the permission."""
         what = "administer the cluster"
         if self.needs is not Needs.ADMIN:
             target = "all objects" if self.pattern == WILDCARD else repr(self.pattern)
             what = f"{self.needs.name.lower()} {target}"
         if principal == ANONYMOUS:
             first = _FIRST_TOKEN_HINT if self.needs is Needs.ADMIN else ""
-            return f"a token is needed to {what:.{_DISPLAY_LENGTH_MAX}}: set RAFTCOORD_TOKEN, or pass token={first}"
-        if len(self.option) > _DISPLAY_LENGTH_MAX:  # a command that was cut off would permit something else
+            return (
+                f"a token is required to {what:.{_DISPLAY_LENGTH_MAX}}: set RAFTCOORD_TOKEN or pass "
+                f"token={first}"
+            )
+        if len(self.option) > _DISPLAY_LENGTH_MAX:  # a truncated command would grant the wrong permission
             return f"the token {principal!r} may not {what:.{_DISPLAY_LENGTH_MAX}}…"
         return (
-            f"the token {principal!r} may not {what}; an administrator permits it with "
-            f"`raftcoord token grant {principal} {self.option}`"
+            f"the token {principal!r} may not {what}; an administrator can allow it with `raftcoord "
+            f"token grant {principal} {self.option}`"
         )
 
 
 class Permissions(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    """What a token permits."""
+    """The permissions of one token."""
 
     reads: Patterns = ()
     writes: Patterns = ()
     admin: bool = False
 
     def missing_permission(self, operation: Operation[Any]) -> MissingPermission | None:
-        """Return the first thing that an operation needs, and this does not permit; None if it permits it."""
+        """Return the first permission that `operation` requires and is missing, or None if it is allowed."""
         for required in required_permissions(operation):
             if not self.permits(required):
                 return required
         return None
 
     def permits(self, needed: MissingPermission) -> bool:
-        """Whether this is enough."""
+        """Whether these permissions include `needed`."""
         if needed.needs is Needs.ADMIN:
             return self.admin
         if _covers(self.writes, needed.pattern):
@@ -97,14 +101,14 @@ class Permissions(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
         return needed.needs is Needs.READ and _covers(self.reads, needed.pattern)
 
     def union(self, other: Permissions) -> Permissions:
-        """Return what either of the two permits."""
+        """Return the union of both sets of permissions."""
         reads, writes = (
             dict.fromkeys(a + b) for a, b in ((self.reads, other.reads), (self.writes, other.writes))
         )
         return Permissions(tuple(reads), tuple(writes), self.admin or other.admin)
 
     def without(self, other: Permissions) -> Permissions:
-        """Return this without the grants of the other."""
+        """Return these permissions minus `other`. Patterns are compared exactly."""
         reads = tuple(pattern for pattern in self.reads if pattern not in other.reads)
         writes = tuple(pattern for pattern in self.writes if pattern not in other.writes)
         return Permissions(reads, writes, self.admin and not other.admin)
@@ -114,33 +118,35 @@ ALL_PERMISSIONS: Final = Permissions(writes=(WILDCARD,), admin=True)
 
 
 def check_pattern(text: str) -> str:
-    """Return a grant. Raises ValueError for what cannot be one."""
+    """Validate and return a permission pattern. Raises ValueError if it is invalid."""
     if not text or text != text.strip():
-        raise ValueError(f"{text!r:.80} is not a grant: write a prefix such as jobs/, a whole name, or '*'")
+        raise ValueError(
+            f"invalid permission pattern {text!r:.80}: use a prefix such as jobs/, an exact name, or '*'"
+        )
     if WILDCARD in text[:-1] or (text != WILDCARD and text.endswith(WILDCARD)):
         prefix = text.partition(WILDCARD)[0]
         hint = (
-            f"write {prefix!r:.80} for all names that begin so"
+            f"use {prefix!r:.80} to match all names with that prefix"
             if prefix.endswith("/")
-            else "'*' stands alone"
+            else "'*' is only valid on its own"
         )
-        raise ValueError(f"{text!r:.80} is not a grant: {hint}")
+        raise ValueError(f"invalid permission pattern {text!r:.80}: {hint}")
     return text
 
 
 def _covers(patterns: tuple[str, ...], wanted: str) -> bool:
-    """Whether one of the grants permits all that another one permits."""
+    """Whether any of `patterns` matches every name that `wanted` matches."""
     for pattern in patterns:
         if pattern in (wanted, WILDCARD) or (pattern.endswith("/") and wanted.startswith(pattern)):
             return True
     return False
 
 
-# What operations need.
+# Required permissions.
 
 
 def required_permissions(operation: Operation[Any]) -> Iterator[MissingPermission]:
-    """Yield all that the token of the caller must permit."""
+    """Yield every permission that `operation` requires."""
     needs, fields = operation.needs, _fields_with_names(type(operation))
     found = False
     for name in fields:
@@ -151,12 +157,12 @@ def required_permissions(operation: Operation[Any]) -> Iterator[MissingPermissio
     if needs is Needs.ADMIN:
         yield MissingPermission(needs)
     elif needs is not Needs.OWN_SESSION and (name_prefix is not None or not found):
-        # Of "jobs/a" all after the last "/" does not count: a grant for the name "jobs/a" covers only that.
+        # Round the prefix down to its last "/": the pattern "jobs/a" covers only that exact name.
         yield MissingPermission(needs, (name_prefix or "")[: (name_prefix or "").rfind("/") + 1] or WILDCARD)
 
 
 def _required_for_field(value: Any, needs: Needs) -> Iterator[MissingPermission]:
-    """Yield what is needed for a field that has names, or for a part of it."""
+    """Yield the permissions required by the names and nested operations in a field value."""
     if type(value) is bytes:
         if needs is not Needs.OWN_SESSION:
             yield MissingPermission(needs, path_of(value) or WILDCARD)
@@ -172,7 +178,7 @@ def _required_for_field(value: Any, needs: Needs) -> Iterator[MissingPermission]
 
 @functools.cache
 def _fields_with_names(kind: type[Struct]) -> tuple[str, ...]:
-    """Return the fields of a structure that have names of objects, or other operations."""
+    """Return the fields of a struct that contain object names or nested operations."""
     return tuple(field.name for field in msgspec.structs.fields(kind) if _has_names(field.type))
 
 
@@ -185,12 +191,12 @@ def _has_names(kind: Any) -> bool:
     return any(map(_has_names, get_args(kind)))
 
 
-# Names as people write them.
+# Paths.
 
 
 @functools.lru_cache(_PATH_CACHE_SIZE)
 def path_of(name: bytes) -> str | None:
-    """Return the path of a packed name; None if no client packs a name so."""
+    """Return the path of a packed name, or None if the name is not canonically encoded."""
     try:
         value = unpack_for_replica(name)
         if pack_name(value) != name:
@@ -207,11 +213,11 @@ def _path(name: Any) -> str:
 
 
 def prefix_path(namespace: bytes | None, prefix: str) -> str:
-    """Return the `Operation.name_prefix` of all names in a namespace that begin with this prefix.
+    """Return the `Operation.name_prefix` for the names with `prefix` in a namespace.
 
     Args:
-        namespace: its packed name; None for names that are in none.
-        prefix: "jobs/", or "" for all names.
+        namespace: the packed namespace, or None for names outside any namespace.
+        prefix: such as "jobs/", or "" for all names.
     """
     if namespace is None:
         return prefix

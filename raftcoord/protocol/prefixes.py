@@ -1,6 +1,6 @@
-"""Folders: a name such as "workers/1" is in the folder "workers/" of its namespace.
+"""Key prefixes: the name "workers/1" is under the prefix "workers/" of its namespace.
 
-A folder is named by a key that is the name of no object.
+Each prefix has a key that cannot collide with a packed object name.
 """
 
 from __future__ import annotations
@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-_TUPLE: Final = 1  # as in `protocol/values.py`
+_TUPLE: Final = 1  # the tuple extension code in `protocol/values.py`
 _PAIR: Final = 0x92
-_NO_NAMESPACE: Final = b"\xc1"  # no packed name begins so
+_NO_NAMESPACE: Final = b"\xc1"  # no packed name starts with this byte
 
 
 def prefix_key(namespace: bytes | None, prefix: str) -> bytes:
-    """Return the key of a folder; the namespace is packed."""
+    """Return the key of `prefix` in a packed namespace."""
     return (namespace or _NO_NAMESPACE) + b"\0" + prefix.encode()
 
 
 def prefix_keys_of(name: bytes) -> Iterator[bytes]:
-    """Yield the keys of the folders that a packed name is in; none if it is no text."""
+    """Yield the key of every prefix of a packed name that ends with "/". Only str names have prefixes."""
     namespace, text = _split_name(name)
     end = text.find(b"/") + 1
     while end:
@@ -28,7 +28,7 @@ def prefix_keys_of(name: bytes) -> Iterator[bytes]:
 
 
 def _split_name(name: bytes) -> tuple[bytes, bytes]:
-    """Return the packed namespace and the text of a name; the text is empty if it has none."""
+    """Split a packed name into its packed namespace and its text. The text is empty if it is not a str."""
     if name[0] in (0xC7, 0xC8) or 0xD4 <= name[0] <= 0xD8:
         skipped = {0xC7: 3, 0xC8: 4}.get(name[0], 2)
         if len(name) < skipped + 2 or name[skipped - 1] != _TUPLE or name[skipped] != _PAIR:
@@ -40,12 +40,12 @@ def _split_name(name: bytes) -> tuple[bytes, bytes]:
 
 
 def _header_bytes(name: bytes, offset: int) -> int:
-    """Return how many bytes precede the text that begins here."""
+    """Return the header size of the MessagePack string at `offset`."""
     return {0xD9: 2, 0xDA: 3}.get(name[offset], 1) if offset < len(name) else 0
 
 
 def _text_bytes(name: bytes, offset: int) -> int:
-    """Return the length of the text that begins here; 0 if it is none."""
+    """Return the length of the MessagePack string at `offset`, or 0 if there is no string there."""
     head = name[offset : offset + 3]
     if not head:
         return 0

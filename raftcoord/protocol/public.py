@@ -1,7 +1,7 @@
 """Gives public classes their documented module name.
 
-Pickles, Celery's stored errors and tracebacks name a class by its `__module__`. With the documented name there,
-stored data does not depend on the layout of the package.
+Pickles, Celery's stored errors and tracebacks name a class by its `__module__`. With the documented name
+there, stored data does not depend on the layout of the package.
 """
 
 from __future__ import annotations

@@ -1,16 +1,17 @@
-"""How operations are sent: by a client as requests, and in the log as batches of commands.
+"""Encoding and validation of client requests, and of the command batches in the log.
 
-A request is `[sequence, acked, operation]`. A command is `[session, sequence, acked, operation]`; an entry of
-the log is `[now_ms, [command, …]]`.
-  session    the number that the log gave when the session was opened; 0 is the leader itself.
-  sequence   above 0, chosen by the client, unique in its session. 0 for commands of session 0.
-  acked      N, or [N, c1, c2, …]: the client has the answers of all sequences <= N, except those of waits
-             for which it got `Code.WAITING`. c1, c2, … are such waits whose final answers it has as well.
+A request is `[sequence, acked, operation]`, a command is `[session, sequence, acked, operation]`, and a log
+entry is `[now_ms, [command, …]]`. The first three fields of a command drive request deduplication:
+
+  - session: the session id, which the state machine assigns. 0 is the leader itself.
+  - sequence: a positive number that the client chooses, unique in its session. It is 0 in session 0.
+  - acked: N or [N, c1, c2, …]. The client has the results of all sequence numbers <= N, except for waits that
+    returned `Code.WAITING`. c1, c2, … are such waits whose final results it has also received.
 
 Invariants:
-  1. A list is refused by its length before room is made for it.
-  2. What is no valid request costs a replica no more than a valid one: only if it is small, or has few parts,
-     are plain values made of it.
+  1. An overlong list is rejected before memory is allocated for it.
+  2. An invalid request costs a replica no more than a valid one: it is decoded to plain values only if it is
+     small or has few parts.
 """
 
 from __future__ import annotations
@@ -29,12 +30,10 @@ from raftcoord.protocol.operation import BATCH_ITEMS_MAX, SEQUENCE_MAX, Blob, Co
 from raftcoord.protocol.values import VALUE_BYTES_MAX, version_of
 
 TIME_MS_MAX: Final = 2**62
-LONG_POLL_S: Final = 5.0  # how long a request "follow" may wait at a replica
-PLAIN_BYTES_MAX: Final = 16 * 1024  # of a message of any form
-CONTROL_REQUEST_BYTES_MAX: Final = (
-    1280 * 1024
-)  # of a request about a replica: two lists of 1000 grants fit in
-CONTROL_REQUEST_PARTS_MAX: Final = 20_000  # of the same
+LONG_POLL_S: Final = 5.0  # how long a replica may hold a "follow" request
+PLAIN_BYTES_MAX: Final = 16 * 1024  # messages up to this size may have any shape
+CONTROL_REQUEST_BYTES_MAX: Final = 1280 * 1024  # fits two lists of 1000 permission patterns
+CONTROL_REQUEST_PARTS_MAX: Final = 20_000  # decoding budget: see `PartCounter`
 
 Acked: TypeAlias = Counter | Annotated[list[Counter], Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
 Operations: TypeAlias = frozenset[type[Operation[Any]]]
@@ -42,16 +41,16 @@ Operations: TypeAlias = frozenset[type[Operation[Any]]]
 _O = TypeVar("_O")
 _encode: Final = msgspec.msgpack.Encoder().encode
 _ARRAY_OF_3: Final = b"\x93"
-_HEAD_BYTES: Final = 14  # of a list, with the number that it begins with
+_HEAD_BYTES: Final = 14  # an array header and a leading integer
 _ACKED_BYTES_MAX: Final = 128 * 1024
-_TOO_LARGE: Final = f"length <= {VALUE_BYTES_MAX}"  # in the decoder's words
+_TOO_LARGE: Final = f"length <= {VALUE_BYTES_MAX}"  # matches msgspec's error message
 
-# All that a decoder of this library raises on bad input.
+# Everything that a msgspec decoder raises on bad input.
 DECODE_ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, RecursionError)
 
 
 class Request(Struct, Generic[_O], array_like=True, forbid_unknown_fields=True, gc=False):
-    """What a client sends."""
+    """An operation as a client sends it."""
 
     sequence: Annotated[int, Meta(ge=1, le=SEQUENCE_MAX)]
     acked: Acked
@@ -59,13 +58,15 @@ class Request(Struct, Generic[_O], array_like=True, forbid_unknown_fields=True, 
 
 
 class ReceivedRequest(Request[_O], Generic[_O]):
-    """A request with all of it as it came, behind the shortest head; that is no part of it."""
+    """A decoded request. `packed` is not a wire field: it keeps the raw bytes, with a minimal array
+    header.
+    """
 
     packed: bytes = b""
 
 
 class Command(Struct, Generic[_O], array_like=True, forbid_unknown_fields=True, gc=False):
-    """A request with its session, as the log has it."""
+    """A request together with its session id, as stored in the log."""
 
     session: Counter
     sequence: Counter
@@ -78,21 +79,21 @@ def _union_of(operations: Iterable[type[Operation[Any]]]) -> Any:
 
 
 def tag_of(operation: type[Operation[Any]]) -> int:
-    """Return the number of an operation on the wire."""
+    """Return the operation's numeric tag on the wire."""
     tag = operation.__struct_config__.tag
     assert isinstance(tag, int)
     return tag
 
 
 class Rejection(NamedTuple):
-    """Why an operation is refused."""
+    """The status code and reason with which an operation is rejected."""
 
     code: Code
     text: str
 
 
 class UndecodedRequest(NamedTuple):
-    """A large message that was not decoded, with the number under which its sender waits for an answer."""
+    """A large message that was rejected without being decoded. `number` is the request number to reply to."""
 
     number: int
     rejection: Rejection
@@ -100,10 +101,10 @@ class UndecodedRequest(NamedTuple):
 
 @functools.cache
 def request_decoder(operations: Operations) -> Callable[[bytes], Any]:
-    """Return a decoder for what a client with a session sends.
+    """Return a decoder for the messages that a client sends after opening a session.
 
-    It returns a `ReceivedRequest` with one of these operations, the plain values of any other message, or
-    `UndecodedRequest`. It may raise `FrameError`.
+    The decoder returns a `ReceivedRequest` for one of `operations`, plain values for any other message, or an
+    `UndecodedRequest` if that message is too large. It may raise `FrameError`.
     """
     decode = msgspec.msgpack.Decoder(ReceivedRequest[_union_of(operations)]).decode  # type: ignore[misc]
 
@@ -122,12 +123,12 @@ def request_decoder(operations: Operations) -> Callable[[bytes], Any]:
 
 
 def _normalize_header(request: bytes) -> bytes:
-    """Return a request with the shortest head. Raises one of `DECODE_ERRORS` if it has not three parts."""
+    """Re-encode a request with a minimal array header. Raises `DECODE_ERRORS` unless it has three items."""
     return _encode(msgspec.msgpack.decode(request, type=tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw]))
 
 
 def _decode_large(payload: bytes, operations: Operations, reason: str) -> Any:
-    """Return the plain values of a request about a replica; of anything else, why it is refused."""
+    """Decode a large control request to plain values. Return an `UndecodedRequest` for anything else."""
     number = _peek_number(payload)
     if number is None or number > SEQUENCE_MAX:
         raise FrameError(f"malformed frame: {reason}")
@@ -137,9 +138,7 @@ def _decode_large(payload: bytes, operations: Operations, reason: str) -> Any:
                 return decode_payload(payload, CONTROL_REQUEST_PARTS_MAX)
         except TooManyParts:
             pass
-        return UndecodedRequest(
-            number, Rejection(Code.MALFORMED, "a request about a replica is not that large")
-        )
+        return UndecodedRequest(number, Rejection(Code.MALFORMED, "the control request is too large"))
     tag = _peek_number(_peek_operation(payload))
     operation = None if tag is None else _by_tag(operations).get(tag)
     if operation is None:
@@ -149,7 +148,7 @@ def _decode_large(payload: bytes, operations: Operations, reason: str) -> Any:
 
 
 def _peek_number(packed: bytes) -> int | None:
-    """Return the number that a packed list begins with; None if there is none."""
+    """Return the first item of a packed list, or None if that is not an integer."""
     head = msgpack.Unpacker()
     head.feed(packed[:_HEAD_BYTES])
     try:
@@ -161,7 +160,7 @@ def _peek_number(packed: bytes) -> int | None:
 
 
 def _peek_operation(request: bytes) -> bytes:
-    """Return the beginning of the operation in a request; empty if it has none."""
+    """Return the first bytes of the operation in a packed request, or b"" if there is none."""
     head = msgpack.Unpacker()
     head.feed(request[:_ACKED_BYTES_MAX])
     try:
@@ -177,23 +176,23 @@ def _peek_operation(request: bytes) -> bytes:
 def entry_decoder(
     operations: Operations,
 ) -> Callable[[bytes | memoryview], tuple[int, list[Command[Operation[Any]]]]]:
-    """Return a decoder for entries of the log with these operations; it raises one of `DECODE_ERRORS`."""
+    """Return a decoder for log entries with these operations. It raises one of `DECODE_ERRORS`."""
     now_ms = Annotated[int, Meta(ge=0, le=TIME_MS_MAX)]
     return msgspec.msgpack.Decoder(tuple[now_ms, list[Command[_union_of(operations)]]]).decode  # type: ignore[misc]
 
 
 @functools.cache
 def operation_converter(operations: Operations) -> Callable[[Any], Operation[Any]]:
-    """Return a function that makes an operation of its plain values; it raises one of `DECODE_ERRORS`."""
+    """Return a function that converts plain values to an operation. It raises one of `DECODE_ERRORS`."""
     decode = msgspec.msgpack.Decoder(_union_of(operations)).decode
-    # Not `msgspec.convert`: that inspects the types each time, which takes ten times as long.
+    # `msgspec.convert` inspects the types on every call, which is ten times slower.
     return lambda plain: decode(_encode(plain))
 
 
 def version_needed(operation: Operation[Any]) -> int:
-    """Return the version that the cluster needs before this operation, with its values, may be logged.
+    """Return the lowest cluster version in which this operation and its values may be logged.
 
-    If what will be logged lacks the byte `VERSION_MARKER`, that is the version of the operation alone.
+    If the encoded request contains no `VERSION_MARKER` byte, the result is simply `operation.since`.
     """
     return max(operation.since, _max_value_version(operation))
 
@@ -205,14 +204,14 @@ def _max_value_version(part: Struct) -> int:
         for value in field if type(field) is list else (field,):
             if type(value) is bytes:
                 newest = max(newest, version_of(value))
-            elif isinstance(value, Struct):  # a part of a transaction
+            elif isinstance(value, Struct):  # nested in a transaction
                 newest = max(newest, _max_value_version(value))
     return newest
 
 
 @functools.cache
 def _value_fields(part: type[Struct]) -> tuple[str, ...]:
-    """Return the names of the fields that may have values of users."""
+    """Return the names of the fields that can contain user values."""
     return tuple(field.name for field in msgspec.structs.fields(part) if _has_values(field.type))
 
 
@@ -223,7 +222,7 @@ def _has_values(kind: Any) -> bool:
 
 
 def validate_operation(plain: Any, operations: Operations) -> Rejection | None:
-    """Return what is wrong with an operation that was decoded as plain values; None if it is valid."""
+    """Validate an operation given as plain values. Return the rejection, or None if it is valid."""
     try:
         operation_converter(operations)(plain)
     except DECODE_ERRORS as error:
@@ -231,13 +230,13 @@ def validate_operation(plain: Any, operations: Operations) -> Rejection | None:
         operation = _by_tag(operations).get(tag) if type(tag) is int else None
         if operation is not None:
             return _validate_fields(operation, plain[1:]) or _rejection(operation, str(error))
-        # Only an int is shown: repr fails on values that are nested too deep.
+        # Show only an int, because repr fails on deeply nested values.
         return _unknown_operation(tag if type(tag) is int else type(tag).__name__)
     return None
 
 
 def _unknown_operation(shown: int | str) -> Rejection:
-    return Rejection(Code.UNKNOWN_OPERATION, f"unknown operation {shown}: this release does not have it")
+    return Rejection(Code.UNKNOWN_OPERATION, f"unknown operation {shown}: not supported by this release")
 
 
 def _rejection(operation: type[Operation[Any]], text: str, code: Code = Code.MALFORMED) -> Rejection:
@@ -245,7 +244,7 @@ def _rejection(operation: type[Operation[Any]], text: str, code: Code = Code.MAL
 
 
 def _validate_fields(operation: type[Operation[Any]], values: list[Any]) -> Rejection | None:
-    """Return what is wrong with the first bad field."""
+    """Return the rejection for the first invalid field, or None if each field is valid by itself."""
     for (name, decode), value in zip(_field_decoders(operation), values, strict=False):
         try:
             decode(_encode(value))

@@ -1,4 +1,4 @@
-"""The operations that are about a session, and not about an object."""
+"""Operations that manage client sessions."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ Sessions: TypeAlias = Annotated[list[Counter], Meta(max_length=BATCH_ITEMS_MAX)]
 
 
 class ExpireSessions(LeaderOperation[None], tag=1):
-    """End these sessions, whose clients were silent for their time to live."""
+    """End sessions whose clients have been silent for their TTL."""
 
     label: ClassVar[str] = "session_expire_sessions"
     sessions: Sessions
 
 
 class OpenSession(LeaderOperation[int], tag=2):
-    """Open a session, on a client's hello. Answers with its number; a repeated nonce opens only one."""
+    """Open a session for a client's hello and return its id. A retry with the same nonce gets the same id."""
 
     label: ClassVar[str] = "session_open_session"
     nonce: Nonce
@@ -41,7 +41,7 @@ class OpenSession(LeaderOperation[int], tag=2):
 
 
 class CloseSession(WriteOperation[None], tag=3):
-    """End the client's session, and release all its holds."""
+    """End the client's session and release everything that it holds."""
 
     label: ClassVar[str] = "session_close_session"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
@@ -49,7 +49,7 @@ class CloseSession(WriteOperation[None], tag=3):
 
 
 class Confirm(WriteOperation[None], tag=4):
-    """Carry nothing but the confirmations of its command."""
+    """Do nothing. The client sends this only to deliver the command's `acked` field."""
 
     label: ClassVar[str] = "session_confirm"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
@@ -57,7 +57,7 @@ class Confirm(WriteOperation[None], tag=4):
 
 
 class Cancel(WriteOperation[list[Any]], tag=5):
-    """End the wait under this sequence. Answers with its final [code, payload]."""
+    """Cancel the wait with sequence number `target`. Returns the wait's final [code, payload]."""
 
     label: ClassVar[str] = "session_cancel"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
@@ -66,7 +66,7 @@ class Cancel(WriteOperation[list[Any]], tag=5):
 
 
 class Return(WriteOperation[int], tag=6):
-    """Return the items that were delivered under this sequence. Answers with their number."""
+    """Requeue the items that were delivered for sequence number `target`. Returns how many there were."""
 
     label: ClassVar[str] = "session_return"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
@@ -75,7 +75,7 @@ class Return(WriteOperation[int], tag=6):
 
 
 class ClientNames(ReadOperation[list[str]], tag=8):
-    """Return the names of the clients of these sessions, "" for each session that has ended."""
+    """Return the client name of each session, or "" for a session that has ended."""
 
     label: ClassVar[str] = "session_client_names"
     needs: ClassVar[Needs] = Needs.READ

@@ -1,12 +1,12 @@
-"""Tokens: with one, a program proves to the replicas who it is, and they prove themselves to it.
+"""Access tokens, with which a client and the replicas authenticate each other.
 
-A token has a name and a secret. The name may be told to anybody. The log has the secret sealed: with a key
-that is made from the `secret` of the replicas, which is in no log and no backup.
+A token has a public name and a secret. The log stores the secret sealed: encrypted and authenticated with a
+key derived from the cluster secret (the `secret` setting), which is never in a log or a backup.
 
 Invariants:
-  1. No repr, pickle, log message or text of an error has the secret. Only `Token.text` has it. Where the name
-     of a token ends is known only if its checksum fits: before that, no part of it is shown.
-  2. A seal that was made with another `secret`, or for another name, does not open.
+  1. Only `Token.text` exposes the secret; no repr, pickle, log message or error does. Until the checksum is
+     verified it is unknown where the name ends, so no part of an unverified token is shown.
+  2. A seal does not open with a different cluster secret or under a different token name.
 """
 
 from __future__ import annotations
@@ -28,34 +28,34 @@ NAME_LENGTH_MAX: Final = 64
 SECRET_BYTES: Final = 32
 SEAL_BYTES: Final = 2 * SECRET_BYTES
 
-# Who has proved something on a connection (`connection.bearer`) is the name of a token, or one of these.
+# A connection's principal is a token name or one of these two.
 ANONYMOUS: Final = ""
-SECRET_PRINCIPAL: Final = "(secret)"  # proved the `secret` of the replicas; no token can have this name
+SECRET_PRINCIPAL: Final = "(secret)"  # authenticated with the cluster secret; not a valid token name
 
 _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_LENGTH_MAX - 1}}}")
-_CHECKSUM_BYTES: Final = 3  # with it, the text ends without padding
+_CHECKSUM_BYTES: Final = 3  # makes the base32 text come out without padding
 _UNSEAL_CACHE_SIZE: Final = 1024
-_PBKDF2_ITERATIONS: Final = 10_000  # so that a `secret` that people chose is harder to guess from a backup
+_PBKDF2_ITERATIONS: Final = 10_000  # slows down guessing a weak cluster secret from a backup
 
 
 def check_token_name(name: str) -> str:
-    """Return a name that a token can have. Raises ValueError for others."""
+    """Validate and return a token name. Raises ValueError if it is invalid."""
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"{redact_tokens(repr(name)):.80} cannot be the name of a token: use 1 to {NAME_LENGTH_MAX} "
-            "letters, digits, '.', '_' and '-'"
+            f"invalid token name {redact_tokens(repr(name)):.80}: use 1 to {NAME_LENGTH_MAX} "
+            "letters, digits, '.', '_' or '-', starting with a letter or digit"
         )
     return name
 
 
 def is_principal(name: str) -> bool:
-    """Whether somebody can prove what has this name: a token, or the `secret` of the replicas."""
+    """Whether a client may authenticate as `name`: a valid token name, or `SECRET_PRINCIPAL`."""
     return name == SECRET_PRINCIPAL or _NAME.fullmatch(name) is not None
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A token. Make one of the text that a user copied with `parse`."""
+    """An access token. Use `parse` to create one from its text form."""
 
     name: str
     secret: bytes = field(repr=False)
@@ -63,34 +63,36 @@ class Token:
     def __post_init__(self) -> None:
         check_token_name(self.name)
         if len(self.secret) != SECRET_BYTES:
-            raise ValueError(f"the secret of a token has {SECRET_BYTES} bytes, not {len(self.secret)}")
+            raise ValueError(f"a token's secret must be {SECRET_BYTES} bytes long, not {len(self.secret)}")
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a token is not pickled: give each program its own, for example in RAFTCOORD_TOKEN")
+        raise TypeError(
+            "cannot pickle a token: pass it to each process separately, for example in RAFTCOORD_TOKEN"
+        )
 
     @property
     def text(self) -> str:
-        """What users copy: "raftcoord_NAME_" with 56 letters and digits, whose last ones are a checksum."""
+        """The text form: "raftcoord_NAME_" and 56 base32 characters that encode the secret and a checksum."""
         tail = base64.b32encode(self.secret + _checksum(self.name, self.secret))
         return f"{PREFIX}{self.name}_{tail.decode().lower()}"
 
     @classmethod
     def parse(cls, text: str) -> Token:
-        """Return the token that has this text; spaces and line ends around it do not count.
+        """Parse the text form of a token, ignoring surrounding whitespace.
 
         Raises:
-            ValueError: it is no token, or was not copied correctly. The message does not repeat the text.
+            ValueError: the text is not a token, or its checksum is wrong. The message never quotes the text.
         """
         name, _, tail = text.strip().removeprefix(PREFIX).rpartition("_")
         if not text.strip().startswith(PREFIX) or not _NAME.fullmatch(name):
-            raise ValueError(f"this is not a token: a token begins with {PREFIX!r} and its name")
+            raise ValueError(f"invalid token: it must start with {PREFIX!r} followed by the token's name")
         try:
             data = base64.b32decode(tail.upper())
         except (binascii.Error, ValueError):
             data = b""
         secret, checksum = data[:SECRET_BYTES], data[SECRET_BYTES:]
         if len(data) != SECRET_BYTES + _CHECKSUM_BYTES or checksum != _checksum(name, secret):
-            raise ValueError("the token has a typing error, or a part of it is missing: copy it again")
+            raise ValueError("invalid token: it is mistyped or truncated, so copy it again")
         return cls(name, secret)
 
 
@@ -99,12 +101,12 @@ def _checksum(name: str, secret: bytes) -> bytes:
 
 
 class Sealer:
-    """Seals the secrets of tokens for the log, and opens them.
+    """Seals (encrypts) token secrets for the log, and unseals them.
 
-    Equal tokens have equal seals: the nonce of each is a hash of what it seals (as in RFC 5297).
+    Sealing is deterministic: the nonce is an HMAC of the plaintext, as in SIV mode (RFC 5297).
 
     Args:
-        secrets: that of the replicas, and the one before it while some replicas know only that.
+        secrets: the cluster secret and, during a rotation, the previous one, which some replicas still use.
     """
 
     def __init__(self, secrets: Iterable[bytes]) -> None:
@@ -114,19 +116,19 @@ class Sealer:
         return f"<Sealer secrets={len(self._secrets)}>"
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a secret is not pickled")
+        raise TypeError("cannot pickle a secret")
 
     @property
     def can_seal(self) -> bool:
-        """Whether the replicas have a `secret`: without one there are no tokens."""
+        """Whether a cluster secret is configured. Tokens cannot exist without one."""
         return bool(self._secrets)
 
     def seal(self, name: str, secret: bytes) -> list[bytes]:
-        """Return the sealed secret of a token: once for each `secret` of the replicas."""
+        """Seal a token's secret once with each cluster secret."""
         return [_seal(*_derive_keys(cluster_secret), name, secret) for cluster_secret in self._secrets]
 
     def unseal(self, name: str, seals: Iterable[bytes]) -> bytes | None:
-        """Return the secret of a token; None if all seals were made with other secrets."""
+        """Return a token's secret, or None if no known cluster secret opens any of the seals."""
         for seal in seals:
             for cluster_secret in self._secrets:
                 secret = _unseal(*_derive_keys(cluster_secret), name, seal)
@@ -137,7 +139,7 @@ class Sealer:
 
 @functools.cache
 def _derive_keys(secret: bytes) -> tuple[bytes, bytes]:
-    """Return the keys for the nonces and for the pads."""
+    """Derive the nonce key and the encryption key from a cluster secret."""
     data = hashlib.pbkdf2_hmac("sha256", secret, b"raftcoord tokens", _PBKDF2_ITERATIONS, 64)
     return data[:32], data[32:]
 
@@ -153,7 +155,7 @@ def _seal(nonce_key: bytes, pad_key: bytes, name: str, secret: bytes) -> bytes:
 
 @functools.lru_cache(
     _UNSEAL_CACHE_SIZE
-)  # each connection asks, and whoever reads this memory has the keys as well
+)  # runs for every connection; caching exposes nothing, since the keys are in memory too
 def _unseal(nonce_key: bytes, pad_key: bytes, name: str, seal: bytes) -> bytes | None:
     if len(seal) != SEAL_BYTES:
         return None

@@ -1,10 +1,10 @@
-"""What to do about a value that cannot be stored.
+"""Error messages that suggest an alternative for a value that cannot be serialized.
 
-This looks at the names of types only, so that it imports no other library.
+Types are matched by name, to avoid importing third-party libraries.
 
 Invariants:
-  1. What an error tells to store can be stored, and means the same. `tests/unit/protocol/test_value_hints.py` does
-     what the errors say.
+  1. Every suggested expression can be stored and preserves the meaning of the value.
+     `tests/unit/protocol/test_value_hints.py` evaluates the suggestions.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import msgspec
 
-_CALLABLE_HINT: Final = "store its name and its arguments, and call it where you read them"
-_HINTS_BY_TYPE: Final = {  # the first one that fits, of the classes of a value, most special first
-    "pandas.Timestamp": "store value.isoformat()",  # it has nanoseconds
+_CALLABLE_HINT: Final = "store its name and arguments, and call it in the process that reads them"
+_HINTS_BY_TYPE: Final = {  # the first match in the value's MRO wins
+    "pandas.Timestamp": "store value.isoformat()",  # keeps the nanoseconds
     "pandas.Timedelta": "store value.isoformat()",
     "pandas.NaTType": "store None",
     "pandas.NAType": "store None",
@@ -27,7 +27,7 @@ _HINTS_BY_TYPE: Final = {  # the first one that fits, of the classes of a value,
     "raftcoord.Acquired": "store bool(value)",
     "raftcoord.Handle": "store value.name",
     "raftcoord.SyncHandle": "store value.name",
-    "raftcoord.Unset": "to take the value away, call delete()",
+    "raftcoord.Unset": "call delete() to unset a variable",
     "torch.Tensor": "store value.tolist()",
     "pydantic.BaseModel": "store value.model_dump()",
     "_io._IOBase": "store its path, or its content",
@@ -50,7 +50,8 @@ _HINTS_BY_TYPE: Final = {  # the first one that fits, of the classes of a value,
     "datetime.datetime": "store datetime.fromisoformat(value.isoformat())",
     "datetime.date": "store date.fromisoformat(value.isoformat())",
 }
-# Of arrays and their elements, for which `tolist` and `item` return plain numbers, or what cannot be stored.
+# (array hint, scalar hint) for NumPy dtypes whose `tolist` and `item` return bare numbers or unsupported
+# types.
 _HINTS_BY_DTYPE: Final = {
     "M": ('value.astype("datetime64[us]").tolist()', 'value.astype("datetime64[us]").item()'),
     "m": ('value.astype("timedelta64[us]").tolist()', 'value.astype("timedelta64[us]").item()'),
@@ -61,10 +62,10 @@ _PLAIN: Final = (str, bytes, int, float, dict, list, tuple, set, frozenset)
 
 
 def unsupported_type_message(value: Any, is_storable: Callable[[Any], bool]) -> str:
-    """Return why a value of this type cannot be stored, and what to store instead.
+    """Return an error message that names the unsupported type and suggests what to store instead.
 
     Args:
-        is_storable: whether another value can be stored.
+        is_storable: tests whether a suggested replacement can be stored.
     """
     kind = type(value)
     hint = _array_hint(value, kind, is_storable) or _hint(value, kind)
@@ -72,7 +73,7 @@ def unsupported_type_message(value: Any, is_storable: Callable[[Any], bool]) -> 
 
 
 def _array_hint(value: Any, kind: type, is_storable: Callable[[Any], bool]) -> str | None:
-    """Return what to do about arrays and tables, for which that depends on what they hold."""
+    """Return a hint for a NumPy or pandas value, based on its contents; None for any other value."""
     names = {f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in kind.__mro__}
     if names & {"numpy.ndarray", "numpy.generic"}:
         is_array = "numpy.ndarray" in names
@@ -95,17 +96,17 @@ def _hint(value: Any, kind: type) -> str:
         if hint is not None:
             return hint
     if isinstance(value, enum.Enum | msgspec.Struct) or hasattr(kind, "__dataclass_fields__"):
-        return f"name the type where you make the object, such as Queue(name, type={kind.__name__})"
+        return f"pass the type when you create the object, as in Queue(name, type={kind.__name__})"
     for plain in _PLAIN:
         if isinstance(value, plain):
             return f"store {plain.__name__}(value)"
-    if hasattr(kind, "keys") and hasattr(kind, "__getitem__"):  # a list would have the keys only
+    if hasattr(kind, "keys") and hasattr(kind, "__getitem__"):  # `list(value)` would keep only the keys
         return "store dict(value)"
     if hasattr(kind, "__iter__"):
         return "store list(value)"
     if getattr(value, "__dict__", None):
         return (
-            "store vars(value), or make the type a dataclass and name it where you make the object, "
-            f"such as Queue(name, type={kind.__name__})"
+            "store vars(value), or make the type a dataclass and pass it when you create the "
+            f"object, as in Queue(name, type={kind.__name__})"
         )
     return "store the parts that you need, for example as a dict"

@@ -1,8 +1,8 @@
-"""What values of subclasses are stored as: a `StrEnum` as a `str`, a named tuple as a `tuple`.
+"""Converts instances of subclasses to their base type: a `StrEnum` to `str`, a named tuple to `tuple`.
 
 Invariants:
-  1. The plain value is equal to the given one, and has exactly the type that this is a kind of.
-  2. If the given one has more than that, such as attributes of its own or nanoseconds, there is none.
+  1. The converted value equals the original, and its type is exactly the base type.
+  2. A value is not converted if that would lose state, such as instance attributes or nanoseconds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def _time(value: datetime.time) -> datetime.time:
     return datetime.time(*clock, tzinfo=value.tzinfo, fold=value.fold)
 
 
-# The methods of the base classes: a subclass may have others, as `str` of an enum shows.
+# Call the base class's methods, because a subclass may override them, as enums do with `__str__`.
 _SCALARS: Final[dict[type, Callable[[Any], Any]]] = {
     str: str.__str__,
     int: int.__int__,
@@ -46,15 +46,15 @@ _CONVERTERS: Final[dict[type, Callable[[Any], Any]]] = {
     set: set,
     frozenset: frozenset,
 }
-# pandas has kinds of these with nanoseconds.
+# pandas subclasses these with nanosecond precision, so check that the conversion is lossless.
 _COMPARED: Final = frozenset({datetime.datetime, datetime.date, datetime.timedelta})
 
 
 def to_base_type(value: Any, *, is_key: bool = False) -> Any:
-    """Return a value of a subclass as what it is a kind of; the same object if there is no such value.
+    """Convert `value` to its base type. Return the same object if it needs no conversion or has none.
 
     Args:
-        is_key: it is the key of a dict, or a name: a `str`, `int`, `float` or `bytes`.
+        is_key: the value is a dict key or a name, so convert only to `str`, `int`, `float` or `bytes`.
     """
     kinds = _SCALARS if is_key else _CONVERTERS
     kind = next((base for base in kinds if isinstance(value, base)), None)
@@ -64,16 +64,16 @@ def to_base_type(value: Any, *, is_key: bool = False) -> Any:
         return value
     try:
         plain = kinds[kind](value)
-    except (TypeError, ValueError, ArithmeticError):  # pandas' NaT is a datetime without a time
+    except (TypeError, ValueError, ArithmeticError):  # pandas' NaT is a datetime with invalid fields
         return value
     return value if kind in _COMPARED and plain != value else plain
 
 
 def _has_extra_state(value: Any, kind: type) -> bool:
-    """Whether a value has something that a plain one of this kind cannot have."""
+    """Whether `value` has state that the base type `kind` cannot represent."""
     if getattr(value, "__dict__", None):
         return True
-    if kind is tuple and getattr(type(value), "n_fields", 0) > len(value):  # as `os.stat_result`
+    if kind is tuple and getattr(type(value), "n_fields", 0) > len(value):  # such as `os.stat_result`
         return True
     classes = type(value).__mro__
     for base in classes[: classes.index(kind)]:

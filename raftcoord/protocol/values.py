@@ -1,19 +1,19 @@
-"""User values as bytes, and names as keys.
+"""Serialization of user values and object names, based on MessagePack.
 
-A value crosses the wire, the log and the snapshot as one opaque blob that the client packed; replicas
-look inside only where an operation says so (`add`, `compare_and_set` by value).
+The client packs a value into a blob, which stays opaque on the wire, in the log and in snapshots. Replicas
+decode it only for operations that need to: `add`, and `compare_and_set` by value.
 
-If a value holds a type that is newer than version 1, its blob begins with a mark and the version that the
-cluster needs. So the leader can refuse it without looking inside.
+A blob that contains a type newer than cluster version 1 starts with `VERSION_MARKER` and the required
+version, so that the leader can reject it without decoding it.
 
 Invariants:
-  1. A packed value unpacks equal and of the same type; one of a subclass as what it is a kind of
-     (`value_subclasses.py`). If it could not, packing raises `TypeError` before anything is sent.
-  2. Unpacking never runs code, takes no more of the stack for a deeper value, and never puts more than
-     `_HASH_COLLISIONS_MAX` values with the same hash into a set or dict, whoever made the blob.
-  3. Two names of different types never share a key.
-  4. Sets with the same elements have one blob, whatever the order in which they iterate.
-  5. Replicas of all releases see the same in a blob (`unpack_for_replica`).
+  1. A value round-trips to an equal value of the same type, or of the base type for a subclass
+     (`value_subclasses.py`). Otherwise packing raises `TypeError` before anything is sent.
+  2. Even for a malicious blob, unpacking never executes code, uses constant stack depth, and never puts more
+     than `_HASH_COLLISIONS_MAX` values with the same hash into a set or dict.
+  3. Names of different types never share a key.
+  4. Equal sets have the same blob, regardless of iteration order.
+  5. Replicas of every release decode a blob identically (`unpack_for_replica`).
 """
 
 from __future__ import annotations
@@ -37,31 +37,29 @@ Name: TypeAlias = str | int | bytes | tuple[Any, ...]
 VALUE_BYTES_MAX: Final = 1024 * 1024
 NAME_BYTES_MAX: Final = 512
 DEPTH_MAX: Final = 64
-VERSION_MARKER: Final = 0xC1  # the mark of values with newer types; no msgpack begins with this byte
+VERSION_MARKER: Final = 0xC1  # prefixes values with newer types; MessagePack never uses this byte
 
 TUPLE, _SET, _FROZENSET = 1, 4, 5
 _CODES: Final[dict[type, int]] = {tuple: TUPLE, set: _SET, frozenset: _FROZENSET}
 _CONTAINERS: Final = frozenset({list, dict, *_CODES})
-_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})  # these are the keys of dicts, too
-_encode_scalar: Final = (
-    msgspec.msgpack.Encoder().encode
-)  # the same bytes as msgpack, in a quarter of the time
+_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})  # also the allowed dict key types
+_encode_scalar: Final = msgspec.msgpack.Encoder().encode  # same output as msgpack, four times faster
 _SORTABLE: Final = ({str}, {int}, {bytes})
 _HASH_COLLISIONS_MAX: Final = 100
-_SMALL_BYTES: Final = 1000  # fewer than 100 extensions with the same hash fit in
-_BAD_KEY: Final = "a dict key is of a type that cannot be stored"
-_BAD_TYPE: Final = "of a type that cannot be stored"
-UNPACK_ERRORS: Final = (  # what decoding raises for bytes that no client packs
+_SMALL_BYTES: Final = 1000  # too small to hold 100 extensions with colliding hashes
+_BAD_KEY: Final = "unsupported dict key type"
+_BAD_TYPE: Final = "unsupported type"
+UNPACK_ERRORS: Final = (  # everything that decoding raises for an invalid blob
     *(ValueError, TypeError, LookupError, ArithmeticError, AttributeError),
     msgpack.UnpackException,
 )
 
 
 def _packable(value: Any, depth: int, versions: list[int]) -> Any:
-    """Return `value` in the form that msgpack packs. Raises TypeError or ValueError.
+    """Convert `value` to a form that msgpack can pack. Raises TypeError or ValueError.
 
     Args:
-        versions: gets the versions that newer types in the value need.
+        versions: collects the cluster versions that newer types in the value require.
     """
     kind = type(value)
     if kind in _SCALARS:
@@ -90,13 +88,13 @@ def _packable(value: Any, depth: int, versions: list[int]) -> Any:
     if kind is not tuple:
         _reject_hash_collisions(value)
         if not _SCALARS.issuperset(map(type, value)) and len(set(items)) < len(items):
-            raise ValueError("elements of the set are equal once they are stored as what they are a kind of")
+            raise ValueError("set elements would be duplicates after conversion to their base types")
         items.sort(key=None if set(map(type, items)) in _SORTABLE else msgpack.packb)
     return msgpack.ExtType(_CODES[kind], msgpack.packb(items))
 
 
 def _is_storable(value: Any) -> bool:
-    """Whether a value, of which an error is to tell, can be stored."""
+    """Whether `value` can be stored. Used to choose the suggestion in an error message."""
     try:
         pack_value(value)
     except (TypeError, ValueError):
@@ -105,12 +103,12 @@ def _is_storable(value: Any) -> bool:
 
 
 def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
-    """Return a dict whose keys can be stored. Raises TypeError or ValueError."""
+    """Return the dict with its keys converted to their base types. Raises TypeError or ValueError."""
     if _SCALARS.issuperset(map(type, value)):
         return value
     plain = {to_base_type(key, is_key=True): item for key, item in value.items()}
     if len(plain) < len(value):
-        raise ValueError("keys of the dict are equal once they are stored as what they are a kind of")
+        raise ValueError("dict keys would be duplicates after conversion to their base types")
     for key in plain:
         if type(key) not in _SCALARS:
             raise TypeError(
@@ -121,10 +119,11 @@ def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def _reject_hash_collisions(items: Collection[Any]) -> None:
-    """Raise ValueError if Python would need minutes to make a set of these.
+    """Guard against hash flooding: raise ValueError if too many of `items` have the same hash.
 
-    The hashes of texts depend on a secret of the process, those of tuples and UUIDs do not: a megabyte has
-    room for 50,000 with the same one. Only clients come here: what replicas do must not depend on hashes.
+    String hashes are randomized per process, but tuple and UUID hashes are not. A megabyte can hold 50,000
+    colliding values, and building their set takes minutes. Only clients call this, because a replica's
+    behaviour must not depend on hashes.
     """
     if len(items) > _HASH_COLLISIONS_MAX and set(map(type, items)) not in _SORTABLE:
         _, count = Counter(map(hash, items)).most_common(1)[0]
@@ -133,12 +132,12 @@ def _reject_hash_collisions(items: Collection[Any]) -> None:
 
 
 def _decode(data: bytes) -> Any:
-    """Decode a blob, but not the extensions in it: each becomes a tuple of its code and its data.
+    """Decode a blob, leaving each extension as a (code, data) tuple.
 
-    A hook that decoded them would run inside of the decoder, and each level would take some 50 KB of the C
-    stack. How many levels fit differs from one platform to the next, and replicas must not differ.
+    Decoding extensions in a hook would re-enter the decoder, at about 50 KB of C stack per level. The maximum
+    depth would then depend on the platform, and replicas could diverge.
     """
-    # Only in a small blob, a dict may still have keys that cannot be stored.
+    # A small blob cannot cause hash flooding, so its dict keys are checked later.
     pairs_hook = None if len(data) <= _SMALL_BYTES else _checked_dict
     return msgpack.unpackb(
         data, strict_map_key=False, ext_hook=_defer_extension, object_pairs_hook=pairs_hook
@@ -150,7 +149,7 @@ def _defer_extension(code: int, data: bytes) -> tuple[int, bytes]:
 
 
 def _checked_dict(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-    """Return a dict. Its keys are checked before they are hashed: see `_reject_hash_collisions`."""
+    """Build a dict, checking the key types before hashing them (see `_reject_hash_collisions`)."""
     for key, _ in pairs:
         if type(key) not in _SCALARS:
             raise ValueError(_BAD_KEY)
@@ -158,14 +157,14 @@ def _checked_dict(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def _decode_nested(value: Any, for_replica: bool) -> Any:
-    """Return what `_decode` returned, with all extensions in it decoded, level by level.
+    """Decode the extensions in a result of `_decode`, breadth first and without recursion.
 
-    Raises one of `UNPACK_ERRORS` if it is too deep, or has a type that cannot be stored.
+    Raises one of `UNPACK_ERRORS` if the value is nested too deeply or contains an unsupported type.
     """
     if type(value) is msgpack.Timestamp:
         raise ValueError(_BAD_TYPE)
     root = [value]
-    pending: list[tuple[Any, Any, int]] = []  # lists that become tuples or sets: container, place, code
+    pending: list[tuple[Any, Any, int]] = []  # lists to convert to tuples or sets: container, slot, code
     level = _decode_extensions([root], pending, for_replica) if type(value) is tuple else [value]
     for _ in range(DEPTH_MAX):
         children: list[Any] = []
@@ -188,13 +187,13 @@ def _decode_nested(value: Any, for_replica: bool) -> Any:
     else:
         if level:
             raise ValueError(f"nested deeper than {DEPTH_MAX} levels")
-    for container, slot, code in reversed(pending):  # the innermost ones first
+    for container, slot, code in reversed(pending):  # innermost first
         container[slot] = _CONTAINER_BY_CODE[code](container[slot])
     return root[0]
 
 
 def _decode_extensions(level: list[Any], pending: list[tuple[Any, Any, int]], for_replica: bool) -> list[Any]:
-    """Decode the extensions in these containers; return the containers of the next level."""
+    """Decode the extensions directly inside `level`, and return the containers of the next level."""
     inner = []
     for container in level:
         for slot, item in container.items() if type(container) is dict else enumerate(container):
@@ -219,7 +218,7 @@ def _decode_list(code: int, data: bytes) -> list[Any]:
 
 
 def decode_scalar_extension(code: int, data: bytes, for_replica: bool) -> Any:
-    """Return the value of an extension that holds no others, or that stays packed for replicas."""
+    """Decode a scalar extension. With `for_replica`, sets and newer or unknown types stay packed."""
     extension = extension_for_code(code)
     if for_replica and (extension is None or extension.since > 1):
         return msgpack.ExtType(code, data)
@@ -228,7 +227,7 @@ def decode_scalar_extension(code: int, data: bytes, for_replica: bool) -> Any:
     parts = _decode_list(code, data)
     value = extension.value(*parts)
     if extension.parts(value) != parts:
-        raise ValueError(f"{value!r:.100} has another form")
+        raise ValueError(f"{value!r:.100} is not canonically encoded")
     return value
 
 
@@ -236,7 +235,7 @@ def _set_of(kind: type[Any], items: list[Any]) -> Any:
     _reject_hash_collisions(items)
     elements = kind(items)
     if len(elements) != len(items):
-        raise ValueError("a set has an element twice")
+        raise ValueError("duplicate set element")
     return elements
 
 
@@ -248,12 +247,12 @@ _CONTAINER_BY_CODE: Final[dict[int, Callable[[list[Any]], Any]]] = {
 
 
 def pack_value(value: Any, bytes_max: int = VALUE_BYTES_MAX) -> bytes:
-    """Return a user value as a blob.
+    """Serialize a user value.
 
     Raises:
-        TypeError: the value, or something inside it, is of a type that cannot be stored.
-        ValueError: an int does not fit into 64 bits, or the nesting is too deep.
-        ValueTooLarge: the blob is over `bytes_max`.
+        TypeError: the value is, or contains, an unsupported type.
+        ValueError: an int does not fit in 64 bits, or the value is nested too deeply.
+        ValueTooLarge: the result exceeds `bytes_max`.
     """
     versions: list[int] = []
     try:
@@ -265,90 +264,90 @@ def pack_value(value: Any, bytes_max: int = VALUE_BYTES_MAX) -> bytes:
     except UnicodeEncodeError as error:
         raise ValueError(f"cannot store a str that is not valid Unicode: {error.reason}") from None
     except OverflowError:
-        raise ValueError("an int must fit into 64 bits: store a larger one as text") from None
+        raise ValueError("an int must fit in 64 bits: store larger numbers as strings") from None
     if versions:
         blob = bytes((VERSION_MARKER, max(versions))) + blob
     if len(blob) > bytes_max:
-        raise ValueTooLarge(f"value of {len(blob)} bytes is over the limit of {bytes_max}")
+        raise ValueTooLarge(f"value of {len(blob)} bytes exceeds the limit of {bytes_max} bytes")
     return blob
 
 
 def unpack_value(blob: bytes) -> Any:
-    """Return the user value in a blob.
+    """Deserialize a user value.
 
     Raises:
-        BadRequest: the blob is damaged or nested too deep.
-        UnsupportedVersion: it has a type that this release does not know.
-        WrongType: it has a time zone that this machine does not know; its `value` is the blob.
+        BadRequest: the blob is corrupt or nested too deeply.
+        UnsupportedVersion: the blob contains a type from a newer release.
+        WrongType: this machine does not know the value's time zone. The error's `value` is the blob.
     """
     try:
         value = _decode(blob[2:] if blob[0] == VERSION_MARKER else blob)
         return value if type(value) in _SCALARS else _decode_nested(value, for_replica=False)
     except UnknownZone as unknown:
         wrong_type = WrongType(
-            f"the value has the time zone {str(unknown)!r:.100}, which this machine does not know: install "
-            "the time zones, for example with `pip install tzdata`"
+            f"the value uses the time zone {str(unknown)!r:.100}, which this machine does not know: "
+            "install the time zone database, for example with `pip install tzdata`"
         )
         wrong_type.value = blob
         raise wrong_type from None
-    except (*UNPACK_ERRORS, RecursionError) as error:  # the program's own stack may be almost full
+    except (*UNPACK_ERRORS, RecursionError) as error:  # the caller's stack may already be nearly full
         if version_of(blob) > THIS_RELEASE.max_version:
             raise UnsupportedVersion(
-                f"the value has a type that raftcoord {THIS_RELEASE.name} does not know: install a newer "
-                "release in this program's environment"
+                f"the value has a type that raftcoord {THIS_RELEASE.name} does not support: install "
+                "a newer release in this client's environment"
             ) from None
-        raise BadRequest(f"damaged value: {type(error).__name__}: {error}") from None
+        raise BadRequest(f"corrupt value: {type(error).__name__}: {error}") from None
 
 
 def unpack_for_replica(blob: bytes) -> Any:
-    """Return the value in a blob, for the few operations that look inside.
+    """Deserialize a value deterministically, for the few operations that inspect values on a replica.
 
-    Sets, and all types that are newer than version 1, stay packed: as `msgpack.ExtType`. So replicas of all
-    releases see the same, and hash nothing but the keys of dicts.
+    Sets, and all types newer than cluster version 1, stay packed as `msgpack.ExtType`. Replicas of every
+    release therefore see the same value, and hash only dict keys.
 
     Raises:
-        BadRequest: the blob is damaged or nested too deep. If the replica lacks memory, or room on its stack,
-            that is another error, which stops it: the other replicas can read the value.
+        BadRequest: the blob is corrupt or nested too deeply. Running out of memory or stack is deliberately
+            not caught: it must stop this replica, because the other replicas can read the value.
     """
     try:
         value = _decode(blob[2:] if blob[0] == VERSION_MARKER else blob)
         return value if type(value) in _SCALARS else _decode_nested(value, for_replica=True)
     except UNPACK_ERRORS as error:
-        raise BadRequest(f"damaged value: {type(error).__name__}: {error}") from None
+        raise BadRequest(f"corrupt value: {type(error).__name__}: {error}") from None
 
 
 def version_of(blob: bytes) -> int:
-    """Return the version that the cluster needs before it can store this blob."""
+    """Return the lowest cluster version that can store this blob."""
     return blob[1] if len(blob) > 1 and blob[0] == VERSION_MARKER else 1
 
 
 def pack_name(name: Name) -> bytes:
-    """Return the key of a name: a str, an int, bytes, or a tuple of these.
+    """Serialize an object name (a str, int, bytes, or a tuple of these) to its key.
 
     Raises:
-        TypeError: the name is of another type.
+        TypeError: the name has an unsupported type.
         ValueError: the name is empty.
-        ValueTooLarge: the key is over `NAME_BYTES_MAX` bytes.
+        ValueTooLarge: the key exceeds `NAME_BYTES_MAX`.
     """
     key = pack_value(_checked_name(name, 0))
     if len(key) > NAME_BYTES_MAX:
-        raise ValueTooLarge(f"name of {len(key)} bytes is over the limit of {NAME_BYTES_MAX}")
+        raise ValueTooLarge(f"name of {len(key)} bytes exceeds the limit of {NAME_BYTES_MAX} bytes")
     return key
 
 
 def _checked_name(name: Any, depth: int) -> Any:
-    """Return a name in plain types: that of a `StrEnum` is a `str`. Raises TypeError or ValueError."""
+    """Validate a name and convert it to base types. Raises TypeError or ValueError."""
     if type(name) is not tuple:
         name = to_base_type(name, is_key=True)
     if type(name) not in (str, int, bytes, tuple):
         plain = "tuple" if type(name) is list else "str"
         raise TypeError(
-            f"a name is a str, int, bytes or tuple, not {type(name).__qualname__}: write {plain}(name)"
+            f"a name must be a str, int, bytes or tuple, not {type(name).__qualname__}: use {plain}(name)"
         )
     if type(name) is not int and len(name) == 0:
         raise ValueError("a name must not be empty")
     if type(name) is not tuple:
         return name
     if depth >= 8:
-        raise ValueError("a name is nested too deep")
+        raise ValueError("a name must not be nested deeper than 8 levels")
     return tuple(_checked_name(part, depth + 1) for part in name)

@@ -1,28 +1,28 @@
-"""The versions that a cluster can have, and what this release knows of them.
+"""Cluster versions and version gates, which keep replicas of different releases compatible.
 
-A cluster's version is a number in its log. It decides what replicas may write for each other: entries of the
-log, snapshots, messages. `raftcoord upgrade` raises it once every replica runs a release that knows the next
-one. Until then every replica can go back to its old release.
+The cluster version is a number in the log. It determines what replicas may write for each other: log entries,
+snapshots and messages. `raftcoord upgrade` raises it once every replica runs a release that supports the next
+version. Until then, any replica can be rolled back to its previous release.
 
-How to change something that replicas share:
-  1. Add the name of the coming release to `THIS_RELEASE.brought`. That makes a new version.
-  2. A new operation states it as its `since`. No field of an existing operation changes: make a new one.
-  3. Where an existing operation has another effect, or a snapshot another form, code asks for
-     `Context.version`, and does what it always did in clusters of an older version. Add a named version
-     gate below for the comparison.
-  4. A new type of values states it as its `since` (`extensions.py`).
-  5. All that the machine answers is state, since sessions store their answers. So its texts never change
-     either: `tests/unit/machine/test_machine_answer_texts.py` lists them. Write better words into the client.
-  6. A wider bound needs a new version: an older release refuses an entry that is beyond its own bound, and
-     stops. Write the new bound into the field, and let the leader keep to the old one until the cluster's
-     version rose (`requests.version_needed`). Bounds never get narrower: replicas read old entries again.
-  7. The machine's own limits, such as `SESSIONS_MAX` or `WAITERS_PER_OBJECT_MAX`, decide what it answers. To
-     change one, up or down, do as in 3.
-  8. Files in the data folder and messages between replicas have versions of their own. If one changes, a
-     release must know both forms, and write the old one until the cluster's version rose.
+How to change anything that replicas share:
+  1. Append the upcoming release to `THIS_RELEASE.first_releases`. This creates a new version.
+  2. Set `since` on a new operation. Never change the fields of an existing operation: add a new one.
+  3. To change an operation's effect or the snapshot format, add a named version gate below and compare it
+     with `Context.version`. Keep the old behaviour for older versions.
+  4. Set `since` on a new value type (`extensions.py`).
+  5. Sessions cache results, so every result is replicated state, including its error text. These texts never
+     change, and `tests/unit/machine/test_machine_answer_texts.py` pins them. Improve the wording in the
+     client instead.
+  6. Widening a bound needs a new version, because an older release stops at an entry beyond its own bound.
+     Put the new bound on the field, and have the leader enforce the old bound until the version is raised
+     (`requests.version_needed`). Never narrow a bound, because replicas replay old entries.
+  7. The state machine's own limits, such as `SESSIONS_MAX` and `WAITERS_PER_OBJECT_MAX`, affect results. To
+     raise or lower one, follow step 3.
+  8. Files in the data directory and peer messages have their own format versions. After a change, a release
+     must read both formats, and write the old one until the cluster version is raised.
 
 Invariants:
-  1. A version has one meaning for ever, and a release knows all versions up to its newest one.
+  1. The meaning of a version never changes, and a release supports every version up to its newest.
 """
 
 from __future__ import annotations
@@ -61,11 +61,11 @@ STANDBY_SINCE: Final = 3  # replicas accept standby connections from clients
 
 
 class Release(msgspec.Struct, frozen=True):
-    """A release, as far as other releases are concerned.
+    """A raftcoord release and the cluster versions that it supports.
 
     Attributes:
         name: such as "0.1.0".
-        brought: the first release that knew each version, from version 1 on.
+        first_releases: the release that introduced each cluster version, starting with version 1.
     """
 
     name: str
@@ -73,14 +73,15 @@ class Release(msgspec.Struct, frozen=True):
 
     @property
     def max_version(self) -> int:
-        """The newest version that this release knows."""
+        """The highest cluster version that this release supports."""
         return len(self.first_releases)
 
     def upgrade_message(self, release: str, version: int) -> str:
-        """Return what to do if the cluster has a version that this release does not know."""
+        """Return the error message for an unsupported cluster `version`, which `release` introduced."""
         return (
-            f"the cluster has version {version}, and raftcoord {self.name} knows versions up to "
-            f"{self.max_version}: install raftcoord {release} or newer on this host, and start the replica again"
+            f"the cluster is at version {version}, but raftcoord {self.name} supports versions up to "
+            f"{self.max_version}: install raftcoord {release} or newer on this host, and start the "
+            "replica again"
         )
 
 

@@ -1,4 +1,4 @@
-"""The operations of a barrier."""
+"""Barrier operations."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ Parties: TypeAlias = Annotated[int, Meta(ge=1, le=HOLDERS_MAX)]
 
 
 class Arrive(WaitOperation[int], tag=160):
-    """Wait until all parties have arrived. Answers with how many arrived before. CLOSED if it is broken.
+    """Wait until all parties have arrived. Returns the arrival index.
 
-    CONFLICT with [parties] if other parties wait there, for another number of parties.
+    Fails with CLOSED if the barrier is broken, or with CONFLICT and [parties] if the waiting parties expect a
+    different number.
     """
 
     label: ClassVar[str] = "barrier_arrive"
@@ -36,7 +37,7 @@ class Arrive(WaitOperation[int], tag=160):
 
 
 class Break(WriteOperation[bool], tag=161):
-    """Break the barrier. Answers whether it was not broken before."""
+    """Break the barrier. Returns whether it was intact."""
 
     label: ClassVar[str] = "barrier_break"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -44,7 +45,7 @@ class Break(WriteOperation[bool], tag=161):
 
 
 class Reset(WriteOperation[bool], tag=162):
-    """Repair and empty the barrier; waits end with CLOSED. Answers whether anything changed."""
+    """Empty and repair the barrier. Waits fail with CLOSED. Returns whether anything changed."""
 
     label: ClassVar[str] = "barrier_reset"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -52,7 +53,7 @@ class Reset(WriteOperation[bool], tag=162):
 
 
 class Status(ReadOperation[tuple[int, bool]], tag=163):
-    """Return [parties that wait, whether it is broken]."""
+    """Return [waiting parties, is broken]."""
 
     label: ClassVar[str] = "barrier_status"
     needs: ClassVar[Needs] = Needs.READ
@@ -60,13 +61,13 @@ class Status(ReadOperation[tuple[int, bool]], tag=163):
 
 
 class Leave(WriteOperation[list[Any]], tag=164):
-    """End the `Arrive` under this sequence, and answer, as `Cancel` does.
+    """Cancel the `Arrive` with sequence number `target`. The result is the same as for `Cancel`.
 
-    Unless the `Arrive` was answered before, that breaks the barrier, even if the log never had it.
+    This breaks the barrier unless the `Arrive` has already completed, even if it never reached the log.
     """
 
     label: ClassVar[str] = "barrier_leave"
-    needs: ClassVar[Needs] = Needs.WRITE  # it breaks the barrier, even if the caller never arrived
+    needs: ClassVar[Needs] = Needs.WRITE  # can break the barrier even if the caller never arrived
     gives_back: ClassVar[bool] = True
     name: Name
     target: Counter

@@ -1,10 +1,10 @@
-"""Barriers: parties that wait for each other.
+"""Replicated state of barriers.
 
 Invariants:
-  1. Fewer parties wait than the barrier is for: the last party to arrive ends all waits.
-  2. No party waits at a barrier that is broken.
-  3. If a wait ends before the last party has arrived, or before it has begun, the barrier is broken for all.
-  4. A barrier is in the table while parties wait, and while it is broken.
+  1. Fewer than `parties` calls are waiting: the last arrival completes all waits.
+  2. A broken barrier has no waiters.
+  3. A wait that ends before the last party arrives, or before it is even registered, breaks the barrier.
+  4. A barrier is in the table while it has waiters or is broken.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _BROKEN: Result = (int(Code.CLOSED), None)
 
 
 class Barrier(Struct, eq=False):
-    """A named barrier; `parties` is how many the present round is for."""
+    """One barrier. `parties` applies to the current round."""
 
     name: bytes
     parties: int
@@ -36,12 +36,12 @@ class Barrier(Struct, eq=False):
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the barrier as plain values."""
+        """Return the snapshot fields."""
         return [self.name, self.parties, self.is_broken, encode_waiters(self.waiters)]
 
 
 class Barriers(ObjectKind[Barrier]):
-    """All barriers."""
+    """The table of barriers, and their operation handlers."""
 
     tag = "barriers"
 
@@ -54,7 +54,7 @@ class Barriers(ObjectKind[Barrier]):
         self.on_read(Status, self._status)
 
     def _open(self, name: bytes, parties: int) -> Barrier | None:
-        """Return the barrier, ready to be changed; None if the table is full."""
+        """Get or create the barrier, ready to modify. Return None if the table is full."""
         return self.get_or_create(name, lambda name, mark: Barrier(name, parties, mark))
 
     def _arrive(self, session: Session, sequence: int, operation: Arrive) -> Result:
@@ -85,7 +85,8 @@ class Barriers(ObjectKind[Barrier]):
         return OK, was_intact
 
     def _leave(self, session: Session, sequence: int, operation: Leave) -> Result:
-        # Not a `Cancel` and then a `Break`: between them others may reset the barrier, and meet anew.
+        # Cancel and break atomically. With a separate `Cancel` and `Break`, other clients could reset the
+        # barrier and start a new round in between, and the `Break` would hit that round.
         was_lost = not session.is_duplicate(operation.target)
         result = self.context.cancel(session, sequence, operation.target)
         if was_lost:
@@ -95,7 +96,7 @@ class Barriers(ObjectKind[Barrier]):
         return result
 
     def _mark_broken(self, barrier: Barrier) -> None:
-        """Break a barrier that is ready to be changed."""
+        """Break a barrier and fail its waiters. The caller has already touched it."""
         barrier.is_broken = True
         self.end_waits(barrier.waiters, _BROKEN)
 

@@ -1,4 +1,4 @@
-"""An event that all clients see, for asyncio."""
+"""A distributed event for asyncio."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ from raftcoord.protocol.public import public
 
 @public("raftcoord.aio")
 class Event(Handle):
-    """A flag that is clear until a client sets it, and that any number of clients wait for.
+    """A distributed event: a shared flag that any number of clients can wait for.
 
-    It stays set even if that client ends. `set` ends all waits, even if `clear` follows at once.
+    The event starts out clear. Once set, it stays set even if the client that set it exits. `set` wakes all
+    waiters, even if `clear` follows immediately.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
     """
 
     KIND: ClassVar[str] = "event"
 
     async def wait(self, timeout: Timeout = None) -> bool:
-        """Wait until the event is set; return False if that times out.
+        """Block until the event is set. Return True, or False on timeout.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
         """
         if parse_timeout(timeout) == 0:
             return await self._call(IsSet(self._key), None)
@@ -39,19 +40,19 @@ class Event(Handle):
         return True
 
     async def set(self, timeout: Timeout = None) -> bool:
-        """Set the event; return whether it was clear.
+        """Set the event and wake all waiters. Return whether it was previously clear.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
+            timeout: the time limit for the call; None uses the client's default timeout.
 
         Raises:
-            CallTimeout: the call timed out, and had no effect.
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         return await self._call(Set(self._key), timeout)
 
     async def clear(self, timeout: Timeout = None) -> bool:
-        """Clear the event; return whether it was set. Raises: as `set`."""
+        """Clear the event. Return whether it was previously set. Raises the same errors as `set`."""
         return await self._call(Clear(self._key), timeout)
 
     async def is_set(self, timeout: Timeout = None) -> bool:

@@ -1,4 +1,4 @@
-"""The operations of an event."""
+"""Event operations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftcoord.protocol.operation import (
 
 
 class Set(WriteOperation[bool], tag=64):
-    """Set the event. Answers whether it was clear."""
+    """Set the event. Returns whether it was clear."""
 
     label: ClassVar[str] = "event_set"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -24,7 +24,7 @@ class Set(WriteOperation[bool], tag=64):
 
 
 class Clear(WriteOperation[bool], tag=65):
-    """Clear the event. Answers whether it was set."""
+    """Clear the event. Returns whether it was set."""
 
     label: ClassVar[str] = "event_clear"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -32,7 +32,7 @@ class Clear(WriteOperation[bool], tag=65):
 
 
 class Wait(ReadOrWaitOperation[None], tag=66):
-    """Answer once the event is set, even if a `Clear` follows at once. UNSET if it does not wait."""
+    """Wait until the event is set, even if `Clear` follows at once. A non-blocking call fails with UNSET."""
 
     label: ClassVar[str] = "event_wait"
     needs: ClassVar[Needs] = Needs.READ

@@ -1,8 +1,8 @@
-"""Events: a flag, and the calls that wait until it is set.
+"""Replicated state of events.
 
 Invariants:
-  1. No call waits for an event that is set.
-  2. An event is in the table while it is set or calls wait for it.
+  1. A set event has no waiters.
+  2. An event is in the table while it is set or has waiters.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _UNSET: Result = (int(Code.UNSET), None)
 
 
 class Event(Struct, eq=False):
-    """A named flag."""
+    """One event and its waiters."""
 
     name: bytes
     mark: int
@@ -33,12 +33,12 @@ class Event(Struct, eq=False):
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the event as plain values."""
+        """Return the snapshot fields."""
         return [self.name, self.is_set, encode_waiters(self.waiters)]
 
 
 class Events(ObjectKind[Event]):
-    """All events."""
+    """The table of events, and their operation handlers."""
 
     tag = "events"
     wakes_all_waiters = True

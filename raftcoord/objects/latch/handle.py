@@ -1,4 +1,4 @@
-"""A latch that all clients see, for asyncio."""
+"""A distributed countdown latch for asyncio."""
 
 from __future__ import annotations
 
@@ -15,42 +15,42 @@ from raftcoord.protocol.values import Name
 
 @public("raftcoord")
 class InconsistentCount(Conflict, ValueError):
-    """The latch began with another count.
+    """The latch exists with a different initial count.
 
-    Cause: Programs disagree about `count`, or the latch of an earlier run was not deleted.
+    Cause: Clients disagree about `count`, or a latch from an earlier run was never deleted.
 
-    Cure: Use the same count everywhere. Delete a latch after use, or take a new name.
+    Cure: Pass the same count everywhere. Delete each latch after use, or use a new name.
     """
 
 
 @public("raftcoord")
 class LatchDeleted(Rejected, RuntimeError):
-    """The latch was deleted while the call waited.
+    """The latch was deleted while the call was waiting.
 
     Cause: Another client called `delete`.
 
-    Cure: Delete a latch only after all waits for it have ended.
+    Cure: Delete a latch only after all of its waiters have returned.
     """
 
 
 @public("raftcoord.aio")
 class Latch(Handle):
-    """A count that some clients reduce to 0, while any number of clients wait for that.
+    """A distributed countdown latch, which releases its waiters when its count reaches zero.
 
-    Once the count is 0, it stays so: later calls of `wait` return at once, until the latch is deleted.
+    The latch then stays open: `wait` returns immediately until the latch is deleted.
 
     Args:
-        count: the count at the beginning. All handles of one latch must agree.
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
+        count: the initial count. All handles for the latch must use the same count.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
     """
 
     KIND: ClassVar[str] = "latch"
     ERRORS: ClassVar[Errors] = {
         Code.CONFLICT: (
             InconsistentCount,
-            "began with a count of {answer[0]}, not {handle._begins_at}. Give the same count everywhere, "
-            "`delete` the latch first, or take a new name",
+            "has an initial count of {answer[0]}, not {handle._begins_at}: pass the same count "
+            "everywhere, `delete` the latch first, or use a new name",
         ),
         Code.CLOSED: (LatchDeleted, "was deleted"),
     }
@@ -63,28 +63,28 @@ class Latch(Handle):
         return {**super()._options(), "count": self._begins_at}
 
     async def count_down(self, n: int = 1, timeout: Timeout = None) -> int:
-        """Subtract `n` from the count, and return the new count. It does not go below 0.
+        """Decrease the count by `n`, stopping at zero, and return the new count.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
+            timeout: the time limit for the call; None uses the client's default timeout.
 
         Raises:
-            InconsistentCount: the latch began with another count (a ValueError).
-            CallTimeout: the call timed out, and had no effect.
+            InconsistentCount: the latch has a different initial count (a ValueError).
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         n = checked_count(n, COUNT_MAX, "n")
         return await self._call(CountDown(self._key, self._begins_at, n), timeout)
 
     async def wait(self, timeout: Timeout = None) -> bool:
-        """Wait until the count is 0; return False if that times out.
+        """Block until the count reaches zero. Return True, or False on timeout.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            InconsistentCount: the latch began with another count (a ValueError).
-            LatchDeleted: the latch was deleted while the call waited (a RuntimeError).
+            InconsistentCount: the latch has a different initial count (a ValueError).
+            LatchDeleted: the latch was deleted during the wait (a RuntimeError).
         """
         if parse_timeout(timeout) == 0:
             return await self._call(Left(self._key, self._begins_at), None) == 0
@@ -95,12 +95,12 @@ class Latch(Handle):
         return True
 
     async def count(self, timeout: Timeout = None) -> int:
-        """Return the count. Raises: as `count_down`."""
+        """Return the current count. Raises `InconsistentCount` if the initial count differs."""
         return await self._call(Left(self._key, self._begins_at), timeout)
 
     async def delete(self, timeout: Timeout = None) -> bool:
-        """Remove the latch, so that its name can be used for a new one; return whether it existed.
+        """Delete the latch so that its name can be reused. Return whether it existed.
 
-        Calls that wait for it raise `LatchDeleted`. A latch stays in the store until it is deleted.
+        Blocked `wait` calls raise `LatchDeleted`. A latch stays in the store until you delete it.
         """
         return await self._call(Delete(self._key), timeout)

@@ -1,6 +1,6 @@
-"""The operations of a latch.
+"""Countdown latch operations.
 
-Each operation names the count at which the latch begins. CONFLICT with [count] if it began at another one.
+`begins_at` is the latch's initial count. An operation fails with CONFLICT and [initial count] if it differs.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Count: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 
 
 class CountDown(WriteOperation[int], tag=144):
-    """Subtract from the count, which ends at 0. Answers with the new count."""
+    """Decrease the count, stopping at 0. Returns the new count."""
 
     label: ClassVar[str] = "latch_count_down"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -35,16 +35,16 @@ class CountDown(WriteOperation[int], tag=144):
 
 
 class Wait(ReadOrWaitOperation[None], tag=145):
-    """Answer once the count is 0. UNSET if it is not and the call does not wait."""
+    """Wait until the count is 0. A non-blocking call fails with UNSET."""
 
     label: ClassVar[str] = "latch_wait"
-    needs: ClassVar[Needs] = Needs.WRITE  # it may set the count at which the latch begins
+    needs: ClassVar[Needs] = Needs.WRITE  # may create the latch, which fixes its initial count
     name: Name
     begins_at: Count
 
 
 class Left(ReadOperation[int], tag=146):
-    """Return the count."""
+    """Return the current count."""
 
     label: ClassVar[str] = "latch_left"
     needs: ClassVar[Needs] = Needs.READ
@@ -53,7 +53,7 @@ class Left(ReadOperation[int], tag=146):
 
 
 class Delete(WriteOperation[bool], tag=147):
-    """Remove the latch; waits end with CLOSED. Answers whether it existed."""
+    """Delete the latch. Waits fail with CLOSED. Returns whether it existed."""
 
     label: ClassVar[str] = "latch_delete"
     needs: ClassVar[Needs] = Needs.WRITE

@@ -1,8 +1,8 @@
-"""Latches: a count that only goes down, and the calls that wait until it is 0.
+"""Replicated state of countdown latches.
 
 Invariants:
-  1. No call waits for a latch whose count is 0.
-  2. A latch is in the table from its first count-down until it is deleted, and before that while calls wait.
+  1. A latch whose count is 0 has no waiters.
+  2. A latch is in the table from its first countdown until it is deleted, and earlier while it has waiters.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _UNSET: Result = (int(Code.UNSET), None)
 
 
 class Latch(Struct, eq=False):
-    """A named count."""
+    """One latch and its waiters."""
 
     name: bytes
     initial_count: int
@@ -35,12 +35,12 @@ class Latch(Struct, eq=False):
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the latch as plain values."""
+        """Return the snapshot fields."""
         return [self.name, self.initial_count, self.remaining, encode_waiters(self.waiters)]
 
 
 class Latches(ObjectKind[Latch]):
-    """All latches."""
+    """The table of latches, and their operation handlers."""
 
     tag = "latches"
 
@@ -53,7 +53,7 @@ class Latches(ObjectKind[Latch]):
         self.on_read(Left, self._left)
 
     def _conflict(self, operation: CountDown | Wait | Left) -> Result | None:
-        """Return the refusal of an operation that names another count than the latch began with."""
+        """Return CONFLICT if the operation's initial count differs from the latch's, otherwise None."""
         latch = self.table.get(operation.name)
         if latch is None or latch.initial_count == operation.begins_at:
             return None

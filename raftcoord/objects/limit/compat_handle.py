@@ -1,6 +1,7 @@
-"""How programs share a rate limit in a cluster of version 2: each reserves its turn, and waits by itself.
+"""Legacy rate limiting for cluster version 2: the client reserves permits, then sleeps until they are due.
 
-This file can go once no cluster has that version. A reserved turn is used, also if its caller gives up.
+Reserved permits are consumed even if the caller gives up. This module can be removed once no cluster runs
+version 2.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from raftcoord.protocol.operation import TTL_MS_MAX
 
 
 async def acquire(limit: Handle, permits: int, per_ms: int, cost: int, deadline: Deadline) -> bool:
-    """Do what `RateLimit.acquire` does."""
+    """Implement `RateLimit.acquire` with `Reserve`."""
     left_s = deadline.left_s()
     wait_ms_max = TTL_MS_MAX if left_s is None else min(int(left_s * 1000), TTL_MS_MAX)
     operation = Reserve(limit._key, permits, per_ms, cost, wait_ms_max)
-    # It never waits in the log: so the answer comes soon, or there is no leader.
+    # `Reserve` never blocks, so it is slow only if there is no leader.
     code, payload = await limit._client.request(operation, left_s + CANCEL_GRACE_S if left_s else None)
     if code == Code.HELD:
         return False
@@ -30,7 +31,7 @@ async def acquire(limit: Handle, permits: int, per_ms: int, cost: int, deadline:
 
 
 async def retry_after(limit: Handle, permits: int, per_ms: int, cost: int, timeout_s: float | None) -> float:
-    """Do what `RateLimit.retry_after` does."""
+    """Implement `RateLimit.retry_after` with a `Reserve` of zero permits."""
     operation = Reserve(limit._key, permits, per_ms, 0, TTL_MS_MAX)
     code, payload = await limit._client.request(operation, timeout_s or None)
     _check(limit, code, payload)
@@ -39,6 +40,6 @@ async def retry_after(limit: Handle, permits: int, per_ms: int, cost: int, timeo
 
 def _check(limit: Handle, code: int, payload: object) -> None:
     if code == Code.WRONG_TYPE:
-        payload = WrongType(f"{limit._what} uses a variable that has another value")
+        payload = WrongType(f"{limit._what} conflicts with a variable of the same name")
     if code:
         limit._raise_for_code(code, payload)

@@ -1,4 +1,4 @@
-"""A limit on how often all clients together do something, for asyncio."""
+"""A distributed token bucket rate limiter for asyncio."""
 
 from __future__ import annotations
 
@@ -16,23 +16,26 @@ from raftcoord.protocol.operation import TTL_MS_MAX
 from raftcoord.protocol.public import public
 from raftcoord.protocol.values import Name
 
-# The replicas promised a turn in time, and its answer may take a moment: so much of the timeout, and so long.
+# The cluster queues a call only if its permits are due within the timeout, but the response needs time to
+# arrive. Extend the timeout by this fraction, up to the maximum.
 _GRACE_FRACTION: Final = 0.2
 _GRACE_S_MAX: Final = 1.0
 
 
 @public("raftcoord.aio")
 class RateLimit(Handle):
-    """Lets all clients together do something `limit` times in each `per`, such as 100 calls a minute.
+    """A distributed rate limiter: a token bucket that allows `limit` permits every `per` across all clients.
 
-    After a pause, up to `limit` may come at once; then they come evenly. Calls stand in line, and get their
-    turns by the clock of the cluster. A call that is cancelled, times out or loses its client takes nothing.
+    The bucket starts full and refills evenly, so an idle period allows a burst of up to `limit` permits.
+    Waiters are served in arrival order, using cluster time. A call that is cancelled, times out or loses its
+    client while waiting consumes no permits.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        limit: how often. If programs give different limits, that of the newest call counts for all.
-        per: the time for that.
-        client: the client to use; None takes the current one.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        limit: the number of permits per period, which is also the burst size. If clients pass different
+            limits, the limit of the latest call applies to all of them.
+        per: the period, such as "1m".
+        client: the client to use; defaults to the current client.
     """
 
     KIND: ClassVar[str] = "rate limit"
@@ -48,14 +51,16 @@ class RateLimit(Handle):
         return {**super()._options(), "limit": self._limit, "per": self._per}
 
     async def acquire(self, cost: int = 1, timeout: Timeout = None) -> bool:
-        """Wait for a turn; return False at once if it would come too late. Then nothing is taken.
+        """Block until `cost` permits are available, take them and return True.
+
+        If they would not be available within the timeout, return False immediately and take nothing.
 
         Args:
-            cost: how much of the limit this takes.
-            timeout: how long to wait for the turn; None for ever, 0 does not wait.
+            cost: the number of permits to take, at most `limit`.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            OutcomeUnknown: no replica answered; the turn may be taken.
+            OutcomeUnknown: no replica responded, and the permits may have been taken.
             UnsupportedVersion: the cluster needs `raftcoord upgrade` first.
         """
         cost, deadline = checked_count(cost, self._limit, "cost"), self._deadline(timeout)
@@ -79,7 +84,7 @@ class RateLimit(Handle):
         return self._client.request(operation, left_s + grace_s if left_s else None)
 
     async def retry_after(self, cost: int = 1, timeout: Timeout = None) -> float:
-        """Return in how many seconds `acquire` would have its turn. Takes nothing."""
+        """Return how many seconds `acquire` would have to wait, without taking any permits."""
         cost, timeout_s = checked_count(cost, self._limit, "cost"), self._seconds(timeout)
         if not self._client._is_unsupported(Take):
             operation = Until(self._key, self._limit, self._per_ms, cost)

@@ -1,10 +1,10 @@
-"""The operations of a rate limit.
+"""Rate limit operations.
 
-Up to the whole limit may be taken at once. What is taken flows off evenly: of a limit of 5 in 10 s, one turn
-in 2 s. Calls that find too little room wait in line, and get their turns in the order of the log.
+A rate limit is a token bucket that holds `limit` permits and refills evenly: a limit of 5 per 10 s gains one
+permit every 2 s. Calls that find too few permits wait, and are served in log order.
 
-The options of the newest call count at once, also for the calls that wait. What was taken before counts as so
-many turns of the new limit.
+The `limit` and `per_ms` of the latest call take effect immediately, also for waiting calls. Permits that were
+already taken count as the same number of permits under the new limit.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ Period: TypeAlias = Annotated[int, Meta(ge=1, le=TTL_MS_MAX)]  # milliseconds
 
 
 class Take(WaitOperation[int], tag=208):
-    """Take turns of a limit once it is their turn. HELD, with the milliseconds, if that is too late.
+    """Wait for `cost` permits and take them. A wait that ends early takes nothing.
 
-    Answers with the time of the cluster, in microseconds, at which all that is taken by then will have flowed
-    off. A call that ends without its turn takes nothing.
+    Returns the cluster time, in microseconds, at which the bucket will be full again. Fails with HELD and the
+    required wait in milliseconds if that exceeds `wait_ms_max`.
     """
 
     label: ClassVar[str] = "limit_take"
@@ -49,14 +49,14 @@ class Take(WaitOperation[int], tag=208):
 
     def __post_init__(self) -> None:
         if self.cost > self.limit:
-            raise ValueError("the cost is above the limit: no turn would ever come")
+            raise ValueError("cost must not exceed limit, or the call could never succeed")
 
     def undo(self, sequence: int, result: int) -> Operation[Any]:
         return GiveBack(self.name, self.cost, result)
 
 
 class GiveBack(WriteOperation[None], tag=209):
-    """Give back turns that were taken and not used, as far as they have not flowed off yet."""
+    """Return unused permits to the bucket, unless they have already been refilled."""
 
     label: ClassVar[str] = "limit_give_back"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -64,11 +64,11 @@ class GiveBack(WriteOperation[None], tag=209):
     since: ClassVar[int] = 3
     name: Name
     cost: Permits
-    taken_until_us: Counter  # the answer of `limit_take`
+    taken_until_us: Counter  # the result of `limit_take`
 
 
 class Until(ReadOperation[int], tag=210):
-    """Return in how many milliseconds a call would have its turn, if it came now."""
+    """Return how many milliseconds a call made now would wait for its permits."""
 
     label: ClassVar[str] = "limit_until"
     needs: ClassVar[Needs] = Needs.READ

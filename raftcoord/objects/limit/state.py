@@ -1,18 +1,18 @@
-"""Rate limits: how much is taken of each, and a line of calls that wait for their turn.
+"""Replicated state of rate limits: token buckets with wait queues.
 
-What is taken flows off evenly. It is stored as the time at which nothing will be taken any more, so nothing
-has to change while it flows.
+As in the generic cell rate algorithm (GCRA), a bucket is stored as the time at which it will be full again,
+so refilling needs no state changes.
 
 Invariants:
-  1. In any time, no more turns are taken than the limit allows for that time, and once the limit at once. A
-     turn that comes late counts from when it was due, but at most `_LATE_US` ago.
-  2. The first call in line gets its turn when there is room for it, and a call behind it never earlier.
-  3. A call that ends without its turn takes nothing.
-  4. A limit is in the table while something is taken, and a little longer, or while a call waits.
+  1. In any interval, the permits taken are at most the refill for that interval plus one full bucket. A
+     permit that is granted late counts from when it was due, but at most `_LATENESS_TOLERANCE_US` ago.
+  2. The first waiter is served as soon as enough permits are available, and no later waiter overtakes it.
+  3. A wait that ends early takes no permits.
+  4. A limit is in the table while it has waiters or its bucket is not full, and briefly afterwards.
 
-Programs of release 0.2.0 wait by themselves: `variable_reserve` tells them at once for how long. In clusters
-of version 3, their places are in the same line, so they get as many turns as others. If calls ahead of them
-give up, such a program still goes when it was told to.
+Clients of release 0.2.0 wait locally: `variable_reserve` immediately tells them how long to sleep. Since
+cluster version 3, their reservations share the wait queue, so they get a fair share. If waiters ahead of a
+reservation give up, its client still sleeps for the time that it was told.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from raftcoord.protocol.errors import Code
 from raftcoord.protocol.operation import SEQUENCE_MAX
 
 _LATENESS_TOLERANCE_US: Final = 100_000
-_IDLE_SWEEP_INTERVAL_MS: Final = 5000  # so many limits that are not used any more end in one batch
+_IDLE_SWEEP_INTERVAL_MS: Final = 5000  # idle limits expire together, in one batch per interval
 
 _Options: TypeAlias = Take | Reserve | Until
 
 
 class RateLimit(Struct, eq=False):
-    """A limit; times are in microseconds of the cluster's time.
+    """One token bucket. Times are in microseconds of cluster time.
 
     Attributes:
-        free_us: when nothing will be taken any more.
-        wanted: the turns for which the calls in line wait.
-        told: how many of them were told how long they wait; they need no answer.
+        full_at_us: when the bucket will be full again.
+        queued_permits: the total cost of all waiters.
+        reservations: how many waiters are legacy reservations, which have already had their response.
     """
 
     name: bytes
@@ -58,31 +58,31 @@ class RateLimit(Struct, eq=False):
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the limit as plain values."""
+        """Return the snapshot fields."""
         return [self.name, self.limit, self.per_ms, self.full_at_us, encode_waiters(self.waiters)]
 
     def refill_us(self, permits: int) -> int:
-        """Return how long it takes until so many turns flow off."""
+        """Return how long it takes to refill this many permits."""
         return permits * self.per_ms * 1000 // self.limit
 
     def available_at_us(self, cost: int) -> int:
-        """Return when there is room for a call, if none is in line before it."""
+        """Return when `cost` permits are available to the first waiter."""
         return self.full_at_us + self.refill_us(min(cost, self.limit)) - self.per_ms * 1000
 
     def wait_ms(self, cost: int, now_us: int) -> int:
-        """Return in how many milliseconds a call has its turn if all in line get theirs."""
+        """Return how many milliseconds a new call would wait behind all current waiters."""
         available_at_us = (
             max(now_us, self.full_at_us) + self.refill_us(self.queued_permits + cost) - self.per_ms * 1000
         )
         return max(0, -((now_us - available_at_us) // 1000))
 
     def take(self, cost: int, from_us: int) -> int:
-        """Take turns, and return when nothing will be taken any more."""
+        """Take `cost` permits as of `from_us`, and return when the bucket will be full again."""
         self.full_at_us = max(from_us, self.full_at_us) + self.refill_us(min(cost, self.limit))
         return self.full_at_us
 
     def reconfigure(self, limit: int, per_ms: int, now_us: int) -> None:
-        """Have other options from now on."""
+        """Change the rate, keeping the number of permits taken, up to the new limit."""
         taken_us = max(0, self.full_at_us - now_us)
         taken_us = -(-taken_us * self.limit * per_ms // (self.per_ms * limit))
         self.full_at_us = now_us + min(taken_us, per_ms * 1000)
@@ -90,7 +90,7 @@ class RateLimit(Struct, eq=False):
 
 
 class RateLimits(ObjectKind[RateLimit]):
-    """All rate limits."""
+    """The table of rate limits, and their operation handlers."""
 
     tag = "limits"
 
@@ -114,7 +114,7 @@ class RateLimits(ObjectKind[RateLimit]):
             and existing is not None
             and not self._can_enqueue(len(existing.waiters) - existing.reservations)
         ):
-            return TOO_MANY_WAITERS  # before its options change anything
+            return TOO_MANY_WAITERS  # check first, so that a refused call cannot change the rate
         limit = self._open(operation)
         if limit is None:
             return TOO_MANY_OBJECTS
@@ -133,11 +133,11 @@ class RateLimits(ObjectKind[RateLimit]):
         return result
 
     def _can_enqueue(self, length: int) -> bool:
-        """Whether another call fits behind so many that get their answer in the same way."""
+        """Whether one more waiter fits behind `length`. Waits and reservations are limited separately."""
         return self.context.can_enqueue(range(length))
 
     def _open(self, options: _Options) -> RateLimit | None:
-        """Return the limit, ready to be changed, with these options; None if there is no room for it."""
+        """Get or create the limit, ready to modify, with the rate in `options`. None if the table is full."""
         permits, per_ms, is_new = options.limit, options.per_ms, options.name not in self.table
         limit = self.get_or_create(options.name, lambda name, mark: RateLimit(name, permits, per_ms, mark))
         if limit is None:
@@ -145,7 +145,7 @@ class RateLimits(ObjectKind[RateLimit]):
         if is_new:
             limit.full_at_us = self.context.kinds["variables"].migrate_legacy_limit(limit.name)
             return limit
-        self._serve_waiters(limit)  # a batch expires so many objects only: turns may be overdue
+        self._serve_waiters(limit)  # expiry per batch is bounded, so some waiters may be overdue
         if (limit.limit, limit.per_ms) != (permits, per_ms):
             limit.reconfigure(permits, per_ms, self._now_us)
             self._serve_waiters(limit)
@@ -161,7 +161,7 @@ class RateLimits(ObjectKind[RateLimit]):
         return DONE
 
     def _reserve(self, session: Session, sequence: int, operation: Reserve) -> Result:
-        """Tell a program of release 0.2.0 how long it has to wait, and keep its place in the line."""
+        """Queue a reservation for a client of release 0.2.0, and tell it how long to sleep."""
         if self.context.version < Take.since:
             result: Result = self.context.kinds["variables"].reserve(operation)
             return result
@@ -209,7 +209,7 @@ class RateLimits(ObjectKind[RateLimit]):
         limit = self.table[name]
         return ObjectView(limit.size_bytes, wait_queues=(limit.waiters,))
 
-    # Waiting and time.
+    # Waits and deadlines.
 
     def remove_waiter(self, waiter: Waiter) -> None:
         super().remove_waiter(waiter)
@@ -237,7 +237,7 @@ class RateLimits(ObjectKind[RateLimit]):
                 self.context.complete_wait(limit.waiters, waiter, OK, until_us)
 
     def _reschedule_or_drop(self, limit: RateLimit) -> None:
-        """Set when the limit changes next; drop it if that is never."""
+        """Set the limit's next deadline, or drop the limit if its bucket is full and it has no waiters."""
         due_ms = _due_ms(limit)
         if limit.waiters or limit.full_at_us > self._now_us:
             self.context.deadlines.set(self, limit.name, due_ms, 0)
@@ -273,7 +273,7 @@ def _cost(waiter: Waiter) -> int:
 
 
 def _due_ms(limit: RateLimit) -> int:
-    """Return when the first call in line has its turn; without one, some time after the limit is free."""
+    """Return when the first waiter is due or, without waiters, the first sweep after the bucket is full."""
     for waiter in limit.waiters.values():
         return -(-limit.available_at_us(_cost(waiter)) // 1000)
     free_ms = -(-limit.full_at_us // 1000)

@@ -1,17 +1,17 @@
-"""How the leader of an election says who it is: in the variable of the election's name.
+"""Publishes an elected leader's value in the variable that has the election's name.
 
-That variable may have another use, or the store may be full. The leader leads all the same, and says who it
-is as soon as it can.
+The variable may be used for something else, or the store may be full. The leader stays elected regardless,
+and publishes its value as soon as it can.
 
 Invariants:
-  1. Only the holder of the lock sets the variable: both are in one transaction.
-  2. It replaces nothing that others have set, with one exception: the time that a schedule of this name
-     leaves there for programs of release 0.2.0. The cluster knows that time itself, and then leaves the
-     variable alone.
-  3. It removes only what it has set. If the program crashes, its session removes that.
+  1. Only the lock holder sets the variable: one transaction checks the lock and writes the value.
+  2. It never overwrites another client's value. The one exception is the schedule marker: the last run time
+     that a schedule with this name stores for clients of release 0.2.0. The cluster tracks that time
+     separately, and then leaves the variable alone.
+  3. It deletes only its own value. If the process crashes, session expiry deletes the value.
 
-Leaders of release 0.2.0 replace whatever is there, and remove their own value when they have released the
-lock already. So the next leader waits for that.
+Leaders on release 0.2.0 overwrite any value, and delete their own only after releasing the lock. The next
+leader therefore waits for that deletion.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ from raftcoord.protocol.values import pack_value
 
 logger = get_logger(__name__)
 
-SESSION_BOUND_TIMEOUT_S: Final = 86_400.0  # else it would not be known how a call has ended
-_PREDECESSOR_GRACE_S: Final = 1.0  # with the value of the leader before this one
+SESSION_BOUND_TIMEOUT_S: Final = 86_400.0  # effectively until the session ends, so that the outcome is known
+_PREDECESSOR_GRACE_S: Final = 1.0  # how long to wait for the previous leader to delete its value
 
 
 class Announcement:
-    """What one leader says, from its election to its resignation.
+    """One leader's published value, from election to resignation.
 
     Args:
-        value: packed.
-        has_value: whether the user gave that value. Then it may take the variable over from a schedule, and
-            another use of the variable is reported.
+        value: the packed value.
+        has_value: whether the user supplied the value. Only then may it replace a schedule marker, and only
+            then is a conflicting use of the variable reported.
     """
 
     def __init__(self, election: Handle, hold: Hold, value: bytes, *, has_value: bool) -> None:
@@ -52,7 +52,7 @@ class Announcement:
         self._set = Set(self._key, value, ephemeral=True)
         self._attempt: asyncio.Task[int] | None = None
         self._awaits_predecessor = True
-        self._first_attempt_done = asyncio.Event()  # it is said, or something stands against that
+        self._first_attempt_done = asyncio.Event()  # the value is published, or publishing is blocked
         self._error: RaftcoordError | None = None
         self._task = hold.core.background.start(self._announce())
 
@@ -61,15 +61,15 @@ class Announcement:
 
     @property
     def is_session_lost(self) -> bool:
-        """Whether the session has ended, and with it the value."""
+        """Whether the session has ended, which deletes the value."""
         return self._hold.session.lost
 
     async def wait_started(self) -> None:
-        """Return once it is said, or once that has to wait.
+        """Wait until the value is published, or publishing has been deferred.
 
         Raises:
             SessionLost: the lock is lost.
-            RaftcoordError: it can never be said.
+            RaftcoordError: publishing failed permanently.
         """
         await self._first_attempt_done.wait()
         if self._error is not None:
@@ -78,13 +78,13 @@ class Announcement:
             raise SessionLost(f"the session has ended: {self._hold.session.loss_reason}")
 
     async def retract(self) -> None:
-        """Say it no more."""
+        """Stop publishing, and delete the value if it was published."""
         self._task.cancel()
         try:
             revision = 0 if self._attempt is None else await self._attempt
             if revision:
                 await self._call(Delete(self._key, revision))
-        except RaftcoordError as error:  # with the session, the value is gone; others may have replaced it
+        except RaftcoordError as error:  # the value ended with the session, or was overwritten
             logger.info("election_not_retracted name=%r error=%r", self._election.name, error)
 
     async def _announce(self) -> None:
@@ -92,7 +92,7 @@ class Announcement:
         replaced: int | None = None
         try:
             while True:
-                # In a task of its own: after a resignation, too, it must be known how that has ended.
+                # A separate task survives cancellation, so that `retract` can still learn the outcome.
                 self._attempt = self._hold.core.background.start(self._try_set(replaced))
                 try:
                     if await asyncio.shield(self._attempt):
@@ -110,7 +110,7 @@ class Announcement:
             self._first_attempt_done.set()
 
     async def _try_set(self, replaced: int | None) -> int:
-        """Set the variable, if it is unset or has this revision; return the new one, or 0."""
+        """Set the variable if it is at revision `replaced` (None: unset). Return the new revision, or 0."""
         operation = Commit([Holds(self._hold.fence), Is(self._key, replaced)], [self._set])
         code, payload = await self._request(operation)
         if code == Code.CONFLICT and payload[0]:
@@ -123,14 +123,14 @@ class Announcement:
         return revision
 
     async def _wait_until_free(self, refusals: BackgroundRetry) -> int | None:
-        """Return once the variable may be set: the revision to replace, or None if it is unset."""
+        """Wait until another attempt is worthwhile. Return the revision to replace, or None for unset."""
         entry = find_entry("variables", await self._call(Find([self._key])))
         if entry is None:
             return None
         if self._has_value and await self._is_schedule_marker(entry):
             return entry.revision
         change = Watch(self._key, entry.revision)
-        if entry.holders and self._awaits_predecessor:  # the leader before this one is about to remove it
+        if entry.holders and self._awaits_predecessor:  # the previous leader is about to delete it
             self._awaits_predecessor = False
             with contextlib.suppress(CallTimeout):
                 await self._call(change, _PREDECESSOR_GRACE_S)
@@ -138,13 +138,15 @@ class Announcement:
         self._first_attempt_done.set()
         pause_s = BACKOFF_MAX_S
         if self._has_value:
-            pause_s = refusals.next_delay_s(Conflict("the variable of this name has another use"))
+            pause_s = refusals.next_delay_s(
+                Conflict("the variable with this name is used for something else")
+            )
         await self._call(change, None)
-        await asyncio.sleep(pause_s)  # it may change all the time
+        await asyncio.sleep(pause_s)  # avoid spinning on a variable that changes constantly
         return None
 
     async def _is_schedule_marker(self, entry: Entry) -> bool:
-        """Whether a variable has only the last time of a schedule that the cluster goes on with itself."""
+        """Whether the variable holds only the last run time of a schedule that the cluster tracks itself."""
         if entry.holders:
             return False
         code, schedule = await self._request(Look(self._key))

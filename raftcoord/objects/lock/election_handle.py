@@ -1,6 +1,6 @@
-"""An election among all clients, for asyncio: a lock, and a variable in which its holder says who it is.
+"""Leader election for asyncio, built from a lock and a variable in which the lock holder announces itself.
 
-`announcement_handle.py` has what concerns the variable.
+`announcement_handle.py` manages the variable.
 """
 
 from __future__ import annotations
@@ -32,18 +32,21 @@ from raftcoord.protocol.values import Name, pack_value, unpack_value
 
 @public("raftcoord.aio")
 class Election(Lock):
-    """Elects one client as the leader, and tells all others who it is.
+    """Leader election: elects one client as the leader, and publishes its identity to the others.
 
-    The leader holds the `Lock` of this name. Its value is in the `Variable` of the same name, where everybody
-    can read and `watch` it. Both end with the leader's session. Then the next candidate leads.
+    The leader holds the `Lock` with this name, and publishes its value in the `Variable` with this name,
+    which any client can read and `watch`. When the leader's session ends, both are released and the next
+    candidate takes over. A deposed leader may not have noticed yet, so send the fencing token (`fence`) with
+    its writes.
 
-    If the variable has another use, or the store is full, the leader leads without being announced there.
+    If the variable is used for something else, or the store is full, the leader is elected without being
+    announced.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        value: what the others learn of this client if it leads, such as its address; None for its name.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when the leadership is lost; it must not block.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        value: what to publish while this client is the leader, such as its address; None for the client name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if leadership is lost; it must not block.
     """
 
     KIND: ClassVar[str] = "election"
@@ -58,16 +61,16 @@ class Election(Lock):
     ) -> None:
         super().__init__(name, client, on_lost=on_lost)
         self._value, self._blob = value, pack_value(self._client.name if value is None else value)
-        self._announcements: dict[int, Announcement] = {}  # by the fence
+        self._announcements: dict[int, Announcement] = {}  # by fencing token
 
     def _options(self) -> dict[str, Any]:
         return {**super()._options(), "value": self._value}
 
     @acquires
     async def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Become the leader; return whether that succeeded. Otherwise like `Lock.acquire`.
+        """Campaign for leadership, and return whether this client was elected. Works like `Lock.acquire`.
 
-        Raises UnsupportedVersion, too, if the cluster needs `raftcoord upgrade` first.
+        Also raises `UnsupportedVersion` if the cluster needs `raftcoord upgrade` first.
         """
         check_blocking(blocking, timeout)
         deadline = self._deadline(timeout)
@@ -85,8 +88,8 @@ class Election(Lock):
                 await self._announce(hold)
                 break
             except SessionLost:
-                # Its caller does not know yet that it led, and so loses nothing. It stands again, like a lock
-                # whose session ends a moment earlier.
+                # The caller has not been told that it won, so it has lost nothing. Campaign again, as a lock
+                # does when its session ends just before the grant.
                 if not dispatcher.should_retry(request, ended):
                     raise
             try:
@@ -99,7 +102,7 @@ class Election(Lock):
         return True
 
     async def _announce(self, hold: Hold) -> None:
-        """Say who leads, or begin to try that. Raises: as `Announcement.wait_started`."""
+        """Start the announcement and wait for its first attempt, as `Announcement.wait_started` does."""
         background = hold.core.background
         announcement = Announcement(self, hold, self._blob, has_value=self._value is not None)
         live = {fence: other for fence, other in self._announcements.items() if not other.is_session_lost}
@@ -109,7 +112,7 @@ class Election(Lock):
         except SessionLost:
             raise
         except (Exception, asyncio.CancelledError):
-            # In a task of its own, because this one may have been cancelled.
+            # Clean up in a background task, because this task may have been cancelled.
             background.start(self._retract_and_release(hold))
             await asyncio.sleep(0)
             raise
@@ -120,7 +123,7 @@ class Election(Lock):
             await announcement.retract()
 
     async def _retract_and_release(self, hold: Hold) -> None:
-        """Remove the value, and then release the lock: the next leader has a value of its own."""
+        """Delete the published value, then release the lock, so that the next leader finds it unset."""
         await self._retract(hold)
         release = Release(hold.fence)
         code, payload = await self._client.request(release, SESSION_BOUND_TIMEOUT_S, session=hold.session)
@@ -128,18 +131,21 @@ class Election(Lock):
             self._raise_for_code(code, payload)
 
     async def resign(self, timeout: Timeout = None) -> None:
-        """Lead no more: the next candidate leads. A block may resign before its end. Raises: as `release`."""
+        """Step down, so that the next candidate takes over. Raises the same errors as `release`.
+
+        It is safe to resign before the end of a `with` block.
+        """
         await self._release(None, timeout)
 
     async def leader(self, timeout: Timeout = None) -> Any:
-        """Return the value of the present leader; None if there is none, or if it has not said that yet.
+        """Return the current leader's value, or None if there is no leader or it is not yet announced.
 
-        If it has no value, or if the variable of this name has another use, it is the name of its client.
+        Returns the leader's client name if it has no value, or if the variable is used for something else.
         """
         try:
             entries = await self._call(Find([self._key]), self._seconds(timeout) or None)
         except UnsupportedVersion:
-            return None  # a cluster without this operation has no elections either
+            return None  # a cluster too old for `Find` is too old for elections
         lock, announced = (find_entry(kind, entries) for kind in ("locks", "variables"))
         if lock is None or announced is None or not lock.holders:
             return None
@@ -150,7 +156,7 @@ class Election(Lock):
         return None if announced.holders[0][0] != leader else name if value is None else value
 
     async def _exit(self, hold: Hold | None, error: BaseException | None) -> None:
-        if (hold or self._holdings.newest()) in tuple(self._holdings):  # else it has resigned in the block
+        if (hold or self._holdings.newest()) in tuple(self._holdings):  # unless it resigned inside the block
             await super()._exit(hold, error)
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
@@ -158,10 +164,12 @@ class Election(Lock):
         hold = self._holdings.remove(hold)
         release_task = hold.core.background.start(
             self._retract_and_release(hold)
-        )  # also if this task is cancelled
+        )  # completes even if this task is cancelled
         await asyncio.wait({release_task}, timeout=timeout_s or self._client._timeout_s)
         if not release_task.done():
-            raise OutcomeUnknown(f"{self._what}: the release was not answered in time, and is repeated")
+            raise OutcomeUnknown(
+                f"{self._what}: the release timed out, and is being retried in the background"
+            )
         try:
             release_task.result()
         except (SessionLost, ClientClosed, asyncio.CancelledError):

@@ -1,4 +1,4 @@
-"""Locks among all clients, for asyncio: `Lock`, `RLock`, `MultiLock` and `RWLock`."""
+"""Distributed locks with fencing tokens, for asyncio: `Lock`, `RLock`, `MultiLock` and `RWLock`."""
 
 from __future__ import annotations
 
@@ -24,34 +24,36 @@ from raftcoord.protocol.values import Name, pack_name
 
 @public("raftcoord.aio")
 class Lock(LeaseBlock):
-    """A lock that one client at a time holds. Waiters are served in the order of their calls.
+    """A distributed mutual exclusion lock. It is fair: waiters are served in arrival order.
 
-    The lock is held only while the client's session lives. If the client crashes, or is cut off for longer
-    than the session's time to live, the next waiter gets the lock. Before that, the client learns of the loss
-    (`on_lost`, `LockLost`).
+    The lock is held only as long as the client's session. If the client crashes, or is partitioned for longer
+    than the session TTL, the next waiter gets the lock. A running client learns of the loss before that
+    happens, through `on_lost` and `LockLost`. A paused process cannot, so send the fencing token (`fence`)
+    with every write to the resource that the lock protects.
 
-    Not re-entrant (see `RLock`). Handles exclude each other, also if they belong to one client.
+    The lock is not reentrant (see `RLock`). Handles with the same name exclude each other, even within one
+    client.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when the lock is lost while it is held; it must not block.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if the held lock is lost; it must not block.
     """
 
     KIND: ClassVar[str] = "lock"
 
     @acquires
     async def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Acquire the lock; return whether that succeeded.
+        """Acquire the lock, and return whether it was acquired.
 
         Args:
-            blocking: False does not wait.
-            timeout: None waits for ever, 0 does not wait.
+            blocking: if False, do not wait for the lock.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            SessionLost: the client's session ended, and the call does not wait, or this task lost another
-                lock. Otherwise the call goes on in the next session.
-            NoAnswer: the call does not wait, and no leader answered within the client's timeout.
+            SessionLost: the session ended, and either the call is non-blocking or this task lost another
+                lock. In other cases the call keeps waiting in a new session.
+            NoAnswer: the call is non-blocking, and no leader responded within the client's default timeout.
         """
         granted = await self._request_grant(Acquire([self._key]), blocking, timeout)
         if granted is None:
@@ -61,12 +63,12 @@ class Lock(LeaseBlock):
 
     @owned_by_caller
     async def release(self, timeout: Timeout = None) -> None:
-        """Release the lock. The handle does not hold it from the moment of the call, even if that times out.
+        """Release the lock. The handle stops holding it immediately, even if the call times out.
 
         Raises:
             NotHolder: this task does not hold the lock through this handle.
-            LockLost: this task lost the lock; another client may have held it since.
-            OutcomeUnknown: the call timed out; the client repeats it in the background.
+            LockLost: this task lost the lock, and another client may have held it since.
+            OutcomeUnknown: the call timed out. The client keeps retrying in the background.
         """
         await self._release(None, timeout)
 
@@ -75,7 +77,7 @@ class Lock(LeaseBlock):
         return await self._call(Status(self._key), timeout) is not None
 
     async def holder(self, timeout: Timeout = None) -> ClientInfo | None:
-        """Return the client that holds the lock; None if it is free."""
+        """Return the client that holds the lock, or None if the lock is free."""
         deadline = self._deadline(timeout)
         status = await self._call(Status(self._key), deadline.left_s())
         if status is None:
@@ -84,7 +86,7 @@ class Lock(LeaseBlock):
         return (await clients_of(self._client, [self._key], [session], deadline))[0]
 
     async def waiters(self, timeout: Timeout = None) -> list[ClientInfo]:
-        """Return the client of each call that waits for the lock, the next one first."""
+        """Return the client of each waiting call, in the order in which they will be served."""
         deadline = self._deadline(timeout)
         sessions = await self._call(Waiters(self._key), deadline.left_s())
         return await clients_of(self._client, [self._key], sessions, deadline)
@@ -94,7 +96,7 @@ class Lock(LeaseBlock):
 
     @property
     def _hold(self) -> Hold | None:
-        """The last grant that was not released, for checks that look at a handle from outside."""
+        """The most recent unreleased hold, or None. For checkers that inspect a handle."""
         return next(reversed(tuple(self._holdings)), None)
 
 
@@ -105,12 +107,12 @@ _FIRST_VERSION: Final = 1
 async def clients_of(
     client: Client, locks: Sequence[bytes], sessions: Sequence[int], deadline: Deadline
 ) -> list[ClientInfo]:
-    """Return the client of each of these sessions, which hold these locks or wait for them.
+    """Return a `ClientInfo` for each of `sessions`, which hold or wait for `locks`.
 
-    Of many that wait, only who may read everything gets all names.
+    In a long wait queue, the names beyond the first few are "" unless the token can read all objects.
 
     Raises:
-        CallTimeout: the answer took too long.
+        CallTimeout: the deadline passed.
     """
     names: dict[int, str] = {}
     can_list = False
@@ -124,24 +126,24 @@ async def clients_of(
         names.update(await client_infos(client, unnamed, deadline))
     except AccessDenied:
         if not can_list:
-            raise  # else these sessions have just ended, or wait far behind
+            raise  # after a listing, the unnamed sessions have just ended or are far back in the queue
     return [ClientInfo(session, names.get(session, "")) for session in sessions]
 
 
 @public("raftcoord.aio")
 class RLock(Lock):
-    """A lock that its holder may acquire again. It is free after as many calls of `release`.
+    """A reentrant distributed lock. It is released when every `acquire` has had a matching `release`.
 
-    In the store it is the same lock as a `Lock` of this name; only the outermost level makes calls. It is
-    re-entrant within one task, through one handle. Other tasks and other handles wait.
+    It is the same lock as a `Lock` with this name, and only the outermost level contacts the cluster. It is
+    reentrant for one task using one handle. Other tasks and other handles wait.
 
-    When the lock is lost, each level raises `LockLost`. An inner acquire does so too, so that no block begins
-    without the lock.
+    If the lock is lost, every nesting level raises `LockLost`. So does a nested `acquire`, so that no block
+    starts without the lock.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when the lock is lost while it is held; it must not block.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if the held lock is lost; it must not block.
     """
 
     def __init__(
@@ -156,11 +158,11 @@ class RLock(Lock):
 
     @acquires
     async def acquire(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Acquire the lock, or go one level deeper if this task holds it; otherwise like `Lock.acquire`.
+        """Like `Lock.acquire`, but if this task already holds the lock, increase the nesting level.
 
-        Raises LockLost, too, if this task acquired the lock on an outer level and has lost it.
+        Also raises `LockLost` if this task acquired the lock at an outer level and has since lost it.
         """
-        check_blocking(blocking, timeout)  # also on an inner level, which does not wait
+        check_blocking(blocking, timeout)  # validate at nested levels too, although they never wait
         hold = self._holdings.newest_of(current_owner())
         if hold is None or hold.core.is_inherited:
             if not await super().acquire(blocking, timeout):
@@ -177,19 +179,19 @@ class RLock(Lock):
 
     @owned_by_caller
     async def release(self, timeout: Timeout = None) -> None:
-        """Go one level up; on the outermost level, release the lock. Raises: as `Lock.release`."""
+        """Decrease the nesting level, and release the lock at zero. Raises the errors of `Lock.release`."""
         await self._release(None, timeout)
 
     @property
     def fence(self) -> int:
-        """The number of the grant, the same on all levels. Raises: as `Lock.fence`."""
+        """The fencing token, which is the same at every nesting level. Raises the errors of `Lock.fence`."""
         hold = self._own_hold()
         if not hold.is_alive():
             raise self._holdings.lost_error(hold)
         return hold.fence
 
     async def _release(self, hold: Hold | None, timeout: Timeout) -> None:
-        self._release_timeout_s(timeout)  # which may raise
+        self._release_timeout_s(timeout)  # reject an invalid timeout before changing the depth
         hold = hold or self._hold_to_release()
         if hold not in self._depth_by_hold:
             raise self._not_held()
@@ -202,14 +204,17 @@ class RLock(Lock):
         return sum(depth for hold, depth in tuple(self._depth_by_hold.items()) if hold.owner is owner)
 
     def _decrement_depth(self, hold: Hold) -> int:
-        """Leave one level, and return how many are left."""
+        """Decrease the nesting depth, and return the new depth."""
         depth = self._depth_by_hold.pop(hold, 1) - 1
         if depth:
             self._depth_by_hold[hold] = depth
         return depth
 
     def _hold_to_release(self) -> Hold:
-        """Return that of this task, or the only one whose task has ended: a clean-up may be one itself."""
+        """Return this task's hold, or else the only hold whose task has ended.
+
+        The fallback lets cleanup code that runs in a different task release the lock.
+        """
         orphaned = [hold for hold in self._holdings if not is_running(hold.owner)]
         if self._holdings.newest_of(current_owner()) is None and len(orphaned) == 1:
             return orphaned[0]
@@ -227,15 +232,15 @@ class RLock(Lock):
 
 @public("raftcoord.aio")
 class MultiLock(LeaseBlock):
-    """Locks that are acquired together: all of them, or any `num_locks` of them, or none.
+    """Acquires several distributed locks atomically: all of them, or any `num_locks` of them.
 
-    Requests cannot deadlock. Of two requests for the same name, the earlier one is served first.
-    A `Lock`, an `RWLock` and a MultiLock of the same name exclude each other.
+    Requests cannot deadlock, and two requests for the same name are served in arrival order. A `Lock`, an
+    `RWLock` and a `MultiLock` that share a name exclude each other.
 
     Args:
-        names: the locks, at most 1000; each a str, int, bytes or tuple of these. Duplicates count once.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when locks are lost while they are held; it must not block.
+        names: up to 1000 lock names, each a str, int, bytes or a tuple of these. Duplicates are ignored.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if held locks are lost; it must not block.
     """
 
     KIND: ClassVar[str] = "multilock"
@@ -252,22 +257,22 @@ class MultiLock(LeaseBlock):
         self._name_by_key = {self._client.key_of(name): name for name in distinct}
 
     def _key_of(self, name: Name, client: Client | None) -> bytes:
-        return b""  # each of the names has its own
+        return b""  # there is one key per name instead
 
     def _options(self) -> dict[str, Any]:
         return {"names": self.names}
 
     @property
     def names(self) -> tuple[Name, ...]:
-        """All the names, each once."""
+        """The lock names, without duplicates."""
         return tuple(self._name_by_key.values())
 
     @property
     def names_held(self) -> tuple[Name, ...]:
-        """The names that this task holds through this handle.
+        """The names of the locks that this task holds through this handle.
 
         Raises:
-            NotHolder: this task holds nothing through this handle.
+            NotHolder: this task holds no locks through this handle.
             LockLost: this task lost the locks.
         """
         held: tuple[Name, ...] = self._holdings.current().detail
@@ -277,15 +282,13 @@ class MultiLock(LeaseBlock):
     async def acquire(
         self, blocking: bool = True, timeout: Timeout = None, num_locks: int | None = None
     ) -> bool:
-        """Acquire the locks; return whether that succeeded.
+        """Acquire the locks, and return whether they were acquired. Raises the errors of `Lock.acquire`.
 
         Args:
-            blocking: False does not wait.
-            timeout: None waits for ever, 0 does not wait.
-            num_locks: how many of the locks are needed; None for all. If more are free, those that come first
-                in `names` are acquired.
-
-        Raises: as `Lock.acquire`.
+            blocking: if False, do not wait for the locks.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
+            num_locks: how many of the locks to acquire; None for all. If more are free, those listed first in
+                `names` are chosen.
         """
         count = check_num_locks(num_locks, len(self._name_by_key))
         granted = await self._request_grant(Acquire(list(self._name_by_key), count), blocking, timeout)
@@ -297,15 +300,15 @@ class MultiLock(LeaseBlock):
 
     @owned_by_caller
     async def release(self, timeout: Timeout = None) -> None:
-        """Release all locks that this task got from its last `acquire`. Raises: as `Lock.release`."""
+        """Release the locks from this task's latest `acquire`. Raises the errors of `Lock.release`."""
         await self._release(None, timeout)
 
     def locked(self) -> bool:
-        """Return whether this handle holds its locks (or as many as it asked for). Makes no call."""
+        """Return whether this handle holds the locks that it acquired. Does not contact the cluster."""
         return any(hold.is_alive() for hold in self._holdings)
 
     async def holders(self, timeout: Timeout = None) -> dict[Name, ClientInfo]:
-        """Return the holder of each of the locks; free ones are left out."""
+        """Return the holder of each lock by name. Free locks are omitted."""
         deadline = self._deadline(timeout)
         left_s = deadline.left_s()
         statuses = await asyncio.gather(*(self._call(Status(key), left_s) for key in self._name_by_key))
@@ -323,23 +326,25 @@ class MultiLock(LeaseBlock):
 
 
 def check_names(names: Iterable[Name]) -> dict[bytes, Name]:
-    """Return distinct names by their keys, in order. Raises TypeError or ValueError."""
+    """Validate and deduplicate names, and return them by key, in order. Raises TypeError or ValueError."""
     if isinstance(names, str | bytes | int):
         raise TypeError(f"names must be a list of names, not a single name: MultiLock([{names!r:.50}])")
     name_by_key = {pack_name(name): name for name in names}
     if not 1 <= len(name_by_key) <= NAMES_MAX:
-        raise ValueError(f"a multilock has between 1 and {NAMES_MAX} names, not {len(name_by_key)}")
+        raise ValueError(f"a MultiLock needs 1 to {NAMES_MAX} names, not {len(name_by_key)}")
     return name_by_key
 
 
 def check_num_locks(num_locks: int | None, names_count: int) -> int:
-    """Return how many locks an acquire asks for. Raises TypeError or ValueError."""
+    """Validate and return the number of locks to acquire. Raises TypeError or ValueError."""
     return names_count if num_locks is None else checked_count(num_locks, names_count, "num_locks")
 
 
 @public("raftcoord")
 class RWLockStatus(NamedTuple):
-    """How many clients hold and wait for an RWLock. At most one of the first two numbers is not 0."""
+    """The number of writers, readers and waiting calls of an `RWLock`. It never has both writers and
+    readers.
+    """
 
     writers: int
     readers: int
@@ -348,64 +353,61 @@ class RWLockStatus(NamedTuple):
 
 @public("raftcoord.aio")
 class RWLock(LeaseHandle):
-    """A lock that any number of readers hold together, or one writer alone.
+    """A distributed read-write lock, held by any number of readers or by one writer.
 
-    It is fair: calls are served in their order, and readers that follow each other are served together. So
-    neither readers nor writers starve. Many tasks may use one handle at a time.
+    The lock is fair: calls are served in arrival order, and consecutive readers are admitted together, so
+    neither readers nor writers starve. Several tasks can share one handle.
 
-    Not re-entrant: if a task that reads asks to write, it deadlocks. The same happens if it asks to read
-    again while a writer waits.
+    It is not reentrant. A task that holds a read lock deadlocks if it asks for the write lock, or asks for
+    another read lock while a writer is waiting.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when the lock is lost while it is held; it must not block.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if the held lock is lost; it must not block.
     """
 
     KIND: ClassVar[str] = "rwlock"
 
     @acquires
     async def acquire_read(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Acquire the lock together with other readers; otherwise like `Lock.acquire`."""
+        """Acquire a shared (read) lock. Otherwise the same as `Lock.acquire`."""
         return await self._acquire(True, blocking, timeout) is not None
 
     @acquires
     async def acquire_write(self, blocking: bool = True, timeout: Timeout = None) -> bool:
-        """Acquire the lock alone; otherwise like `Lock.acquire`."""
+        """Acquire the exclusive (write) lock. Otherwise the same as `Lock.acquire`."""
         return await self._acquire(False, blocking, timeout) is not None
 
     @owned_by_caller
     async def release(self, timeout: Timeout = None) -> None:
-        """Release what this task acquired last, for reading or writing. Raises: as `Lock.release`."""
+        """Release this task's most recent read or write lock. Raises the errors of `Lock.release`."""
         await self._release(None, timeout)
 
     def read(self, timeout: Timeout = None) -> Block[RWLock]:
-        """Hold the lock for reading: in `async with`, or in each call of a function that this decorates.
+        """Hold a read lock for an `async with` block, or for each call of a decorated function.
 
         Args:
-            timeout: how long to wait for the lock.
+            timeout: how long to wait for the lock; None waits indefinitely.
 
         Raises:
-            CallTimeout: the lock was not acquired in time, and the block does not begin.
-            LockLost: the lock was lost in the block. Raised at its end.
+            CallTimeout: the lock was not acquired in time, so the block did not run.
+            LockLost: the lock was lost during the block. Raised when the block exits.
         """
-        parse_timeout(timeout)  # an invalid one raises here, and not where a block begins
+        parse_timeout(timeout)  # reject an invalid timeout now, not on entering the block
         return Block(self, lambda: self._enter(True, timeout))
 
     def write(self, timeout: Timeout = None) -> Block[RWLock]:
-        """Hold the lock for writing; otherwise like `read`."""
+        """Like `read`, but hold the write lock."""
         parse_timeout(timeout)
         return Block(self, lambda: self._enter(False, timeout))
 
     def guard_read(self, timeout: Timeout = None) -> Guard[RWLock]:
-        """Like `read`, for a block that must stop as soon as the lock is lost.
-
-        When the lock is lost, the task inside the block is cancelled, and the block raises `LockLost`.
-        """
+        """Like `read`, but cancel the block as soon as the lock is lost, and raise `LockLost`."""
         return Guard(self, lambda: self._enter(True, timeout))
 
     def guard_write(self, timeout: Timeout = None) -> Guard[RWLock]:
-        """Like `write`, for a block that must stop as soon as the lock is lost; see `guard_read`."""
+        """Like `write`, but cancel the block as soon as the lock is lost, and raise `LockLost`."""
         return Guard(self, lambda: self._enter(False, timeout))
 
     async def locked(self, timeout: Timeout = None) -> bool:
@@ -414,7 +416,7 @@ class RWLock(LeaseHandle):
         return status.writers + status.readers > 0
 
     async def status(self, timeout: Timeout = None) -> RWLockStatus:
-        """Return how many calls hold the lock, and how many wait for it."""
+        """Return the number of writers, readers and waiting calls."""
         status = await self._call(Status(self._key), timeout)
         if status is None:
             return RWLockStatus(0, 0, 0)

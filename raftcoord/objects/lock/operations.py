@@ -1,7 +1,7 @@
-"""The operations of locks.
+"""Lock operations.
 
-One table serves `Lock`, `RLock`, `RWLock` and `MultiLock`, so that they exclude each other if they have the
-same name. They are not re-entrant here: a session that asks again waits like any other.
+`Lock`, `RLock`, `RWLock` and `MultiLock` share one table, so they exclude each other by name. Locks are not
+reentrant at this level: a session that requests a lock again waits like any other.
 """
 
 from __future__ import annotations
@@ -12,15 +12,16 @@ from msgspec import Meta
 
 from raftcoord.protocol.operation import Counter, Name, Needs, ReadOperation, WaitOperation, WriteOperation
 
-NAMES_MAX: Final = 1000  # of one request
+NAMES_MAX: Final = 1000  # per request
 
-Grant: TypeAlias = tuple[int, list[bytes]]  # fence, names
+Grant: TypeAlias = tuple[int, list[bytes]]  # fencing token, names
 
 
 class Acquire(WaitOperation[Grant], tag=48):
-    """Acquire `count` of these locks together, exclusively or shared. Answers with [fence, names]. HELD.
+    """Atomically acquire `count` of the named locks, exclusive or shared. Returns [fencing token, names].
 
-    It gets the first ones in the list that no holder excludes, and for which no earlier request waits.
+    The first locks in the list with no conflicting holder and no earlier waiter are chosen. A non-blocking
+    call fails with HELD.
     """
 
     label: ClassVar[str] = "lock_acquire"
@@ -33,7 +34,7 @@ class Acquire(WaitOperation[Grant], tag=48):
     def __post_init__(self) -> None:
         length = len(self.names)
         if length > 1 and len(set(self.names)) != length:
-            raise ValueError("a name occurs twice")
+            raise ValueError("names must not contain duplicates")
         if self.count > length:
             raise ValueError("count is larger than the number of names")
 
@@ -42,7 +43,7 @@ class Acquire(WaitOperation[Grant], tag=48):
 
 
 class Release(WriteOperation[None], tag=49):
-    """Release all locks that were granted under a fence. NOT_HOLDER."""
+    """Release all locks granted under a fencing token. Fails with NOT_HOLDER if the session lacks them."""
 
     label: ClassVar[str] = "lock_release"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
@@ -51,7 +52,7 @@ class Release(WriteOperation[None], tag=49):
 
 
 class Status(ReadOperation[tuple[bool, list[tuple[int, int]], int] | None], tag=50):
-    """Return [shared, [[session, fence] of each holder], requests that wait], or None if nobody holds it."""
+    """Return [shared, [[session, fencing token], …], waiter count], or None if the lock is not held."""
 
     label: ClassVar[str] = "lock_status"
     needs: ClassVar[Needs] = Needs.READ
@@ -59,7 +60,7 @@ class Status(ReadOperation[tuple[bool, list[tuple[int, int]], int] | None], tag=
 
 
 class Waiters(ReadOperation[list[int]], tag=51):
-    """Return the sessions whose requests wait for a lock, in line."""
+    """Return the session of each waiting request, in queue order."""
 
     label: ClassVar[str] = "lock_waiters"
     needs: ClassVar[Needs] = Needs.READ

@@ -1,18 +1,18 @@
-"""Locks: each is held by one request alone or by several that share it, and has a line of waiting requests.
+"""Replicated state of locks: exclusive and shared grants with fencing tokens, and FIFO wait queues.
 
-A request names one or several locks. It waits in the line of each of them, and leaves all lines when it is
-granted. A lock is offered to the first request in its line as soon as no holder conflicts with it. Once a
-request is offered as many locks as it needs, these are granted.
+A request names one or more locks. It waits in the queue of each, and leaves all of the queues when it is
+granted. A lock is *offered* to the first request in its queue as soon as no holder conflicts with it. A
+request is granted once it has been offered as many locks as it needs.
 
 Invariants:
-  1. Requests are in the line of a lock in the order of the log. Of two requests for one lock, the older one
-     therefore gets that lock first: no request overtakes, starves or deadlocks.
-  2. While a line is not empty, no later request is granted the lock. An offer therefore stands
-     until its request is granted or gone.
-  3. No request waits that was offered as many locks as it needs.
-  4. A lock is in the table while it is held or waited for.
-  5. Grants and requests never change, so that `Context.touch` is not needed. A snapshot contains them and
-     nothing else; the rest follows from them.
+  1. Every wait queue is in log order. Of two requests for a lock, the older one therefore gets it first, so
+     requests cannot overtake each other, starve or deadlock.
+  2. While a lock has waiters, it is not granted to a later request. An offer therefore stands until its
+     request is granted or removed.
+  3. No request keeps waiting once it has been offered as many locks as it needs.
+  4. A lock is in the table while it has holders or waiters.
+  5. Grants and requests are immutable, so `Context.touch` is unnecessary. Snapshots contain only grants and
+     requests, and everything else is derived from them.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ from raftcoord.objects.lock.operations import Acquire, Release, Status
 from raftcoord.objects.lock.operations import Waiters as ListWaiters
 from raftcoord.protocol.operation import HOLDERS_MAX
 
-_GRANT, _REQUEST = 0, 1  # the first field of what is stored
-_NO_NAME = b""  # of a wait or a hold, which may be about several locks
+_GRANT, _REQUEST = 0, 1  # the first snapshot field, which gives the record type
+_NO_NAME = b""  # placeholder in waits and holds, which may cover several locks
 
 
 class Grant(Struct, eq=False):
-    """Locks that a session holds under one fence."""
+    """The locks that a session holds under one fencing token."""
 
     fence: int
     session: int
@@ -52,12 +52,12 @@ class Grant(Struct, eq=False):
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the grant as plain values."""
+        """Return the snapshot fields."""
         return [_GRANT, self.fence, self.session, self.names, self.shared]
 
 
 class Request(Waiter):
-    """A wait for `count` of some locks; `order` is its place among all requests."""
+    """A wait for `count` of the named locks. `order` is its arrival position among all requests."""
 
     __slots__ = ("count", "mark", "names", "offered", "order", "shared")
 
@@ -67,41 +67,41 @@ class Request(Waiter):
         super().__init__(kind, _NO_NAME, session, sequence, operation, started_ms)
         self.names, self.count, self.shared = operation.names, operation.count, operation.shared
         self.mark = mark
-        self.size_bytes = OBJECT_BYTES + size_of(operation)  # a request is stored as an object
+        self.size_bytes = OBJECT_BYTES + size_of(operation)  # snapshots store a request as an object
         self.order = 0
-        self.offered = 0  # how many locks
+        self.offered = 0  # the number of locks offered so far
 
     def fields(self) -> list[Any]:
-        """Return the request as plain values."""
+        """Return the snapshot fields."""
         return [_REQUEST, *self.encoded]
 
 
-# Shared by all locks for which no request ever waited: most never need a line of their own.
+# Shared by all locks that have never had a waiter, which saves an allocation for most locks.
 _EMPTY_WAIT_QUEUE: Final[OrderedDict[int, Request]] = OrderedDict()
 
 
 class Lock:
-    """One lock: its holders, its line, and the request to which it is offered."""
+    """One lock: its holders, its wait queue and the request to which it is offered."""
 
     __slots__ = ("holders", "offered_to", "wait_queue")
 
     def __init__(self) -> None:
-        self.holders: dict[int, Grant] = {}  # by fence
-        self.wait_queue = _EMPTY_WAIT_QUEUE  # by order
+        self.holders: dict[int, Grant] = {}  # by fencing token
+        self.wait_queue = _EMPTY_WAIT_QUEUE  # by `Request.order`
         self.offered_to: Request | None = None
 
     def __repr__(self) -> str:
-        return f"<Lock holders={list(self.holders)} line={len(self.wait_queue)}>"
+        return f"<Lock holders={list(self.holders)} waiters={len(self.wait_queue)}>"
 
     def is_free_for(self, shared: bool) -> bool:
-        """Whether no holder conflicts with a request."""
+        """Whether the current holders are compatible with a shared or an exclusive request."""
         if not self.holders:
             return True
         return shared and next(iter(self.holders.values())).shared and len(self.holders) < HOLDERS_MAX
 
 
 class Locks(ObjectKind[Any]):
-    """All locks, grants and requests."""
+    """The tables of locks, grants and requests, and their operation handlers."""
 
     tag = "locks"
 
@@ -112,10 +112,10 @@ class Locks(ObjectKind[Any]):
         self.on_read(Status, self._status)
         self.on_read(ListWaiters, self._waiters)
         self.table: Table[Lock] = Table()
-        self._grants: dict[int, Grant] = {}  # by fence
-        self._requests: Waiters = OrderedDict()  # all of the store, in the order of the log
+        self._grants: dict[int, Grant] = {}  # by fencing token
+        self._requests: Waiters = OrderedDict()  # all waiting requests, in log order
         self._last_order = 0
-        self._ready: list[tuple[int, Request]] = []  # a heap by order: those that were offered enough
+        self._ready: list[tuple[int, Request]] = []  # requests with enough offers; a heap by order
 
     # Operations.
 
@@ -141,7 +141,7 @@ class Locks(ObjectKind[Any]):
         return WAITING
 
     def _can_share(self, name: bytes) -> bool:
-        """Whether a new request may share this lock, which is in the table."""
+        """Whether a new shared request can join this existing lock without overtaking a waiter."""
         lock = self.table[name]
         return not lock.wait_queue and lock.is_free_for(shared=True)
 
@@ -210,10 +210,10 @@ class Locks(ObjectKind[Any]):
         newest = next(reversed(lock.holders), 0)
         return ObjectView(size_bytes, newest, [grant.session for grant in grants], (lock.wait_queue,))
 
-    # Serving.
+    # Serving waiters.
 
     def _offer(self, name: bytes, lock: Lock) -> None:
-        """Offer a lock to the first request in its line, if no holder conflicts. Drop an unused lock."""
+        """Offer a lock to its first waiter if no holder conflicts, or drop the lock if it is unused."""
         if not lock.wait_queue:
             if not lock.holders:
                 del self.table[name]
@@ -229,7 +229,7 @@ class Locks(ObjectKind[Any]):
         while self._ready:
             _, request = heapq.heappop(self._ready)
             if (request.session, request.sequence) not in self._requests:
-                continue  # it was offered enough, and then ended together with others
+                continue  # session cleanup removed it after it became ready
             offered = request.names
             if len(offered) > 1:
                 offered = [name for name in offered if self.table[name].offered_to is request]
@@ -240,7 +240,7 @@ class Locks(ObjectKind[Any]):
             self.context.complete_wait(self._requests, request, OK, payload, size_bytes)
 
     def _dequeue(self, request: Request) -> None:
-        """Remove a request from every line, and offer the locks to the next requests."""
+        """Remove a request from all of its wait queues, and offer those locks to the next waiters."""
         for name in request.names:
             lock = self.table[name]
             del lock.wait_queue[request.order]
@@ -276,7 +276,7 @@ class Locks(ObjectKind[Any]):
         _, session_id, sequence, plain, *started_ms = fields
         operation = self.decode_operation(plain)
         if not isinstance(operation, Acquire):
-            raise ValueError(f"not a request for locks: {operation!r:.80}")
+            raise ValueError(f"not a lock request: {operation!r:.80}")
         request = Request(self, session_id, sequence, operation, mark, *started_ms)
         self._enqueue(request)
         return request

@@ -1,4 +1,4 @@
-"""A semaphore among all clients, for asyncio."""
+"""A distributed semaphore for asyncio."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from raftcoord.protocol.values import Name
 class SemaphoreClosed(Rejected, RuntimeError):
     """The semaphore was closed.
 
-    Cause: Another client, or another thread, called `close`.
+    Cause: Another client or thread called `close`.
 
-    Cure: Make a new handle: it makes a new semaphore of that name.
+    Cure: Create a new handle, which creates a new semaphore with the same name.
     """
 
 
 @public("raftcoord")
 class InconsistentMaxLeases(Conflict, ValueError):
-    """The semaphore exists with another `max_leases`.
+    """The semaphore exists with a different `max_leases`.
 
-    Cause: Programs disagree about `max_leases`.
+    Cause: Clients disagree about `max_leases`.
 
-    Cure: Use the same number everywhere. To change it, `close` the semaphore first.
+    Cure: Pass the same number everywhere. To change it, `close` the semaphore first.
     """
 
 
 @public("raftcoord")
 class SemaphoreStatus(NamedTuple):
-    """How many leases there are, how many of them are held, and how many calls wait for one."""
+    """A semaphore's capacity, the number of leases held, and the number of waiting calls."""
 
     max_leases: int
     leases: int
@@ -51,25 +51,25 @@ class SemaphoreStatus(NamedTuple):
 
 @public("raftcoord.aio")
 class Semaphore(LeaseBlock):
-    """Limits how many clients do something at a time: they share `max_leases` leases.
+    """A distributed counting semaphore, which limits concurrency to `max_leases` across all clients.
 
-    A lease is held only while the client's session lives. If the session is lost, the client learns of it
-    (`on_lost`, `LockLost`) before the replicas grant the lease to another client. A handle may hold several
-    leases. Waiting calls are served in their order.
+    A lease is held only as long as the client's session. If the session is lost, a running client finds out,
+    through `on_lost` and `LockLost`, before the lease is granted to another client. Each lease has a fencing
+    token (`fence`). One handle can hold several leases, and waiters are served in arrival order.
 
     Args:
-        max_leases: how many leases there are. All handles of one semaphore must agree.
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        on_lost: called, without arguments, when leases are lost while they are held; it must not block.
+        max_leases: the number of leases. All handles for the semaphore must use the same number.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        on_lost: called with no arguments if held leases are lost; it must not block.
     """
 
     KIND: ClassVar[str] = "semaphore"
     ERRORS: ClassVar[Errors] = {
         Code.CONFLICT: (
             InconsistentMaxLeases,
-            "has a max_leases of {answer[0]}, not {handle.max_leases}. Give the same number everywhere, or "
-            "`close` the semaphore first",
+            "has a max_leases of {answer[0]}, not {handle.max_leases}: pass the same number "
+            "everywhere, or `close` the semaphore first",
         ),
         Code.CLOSED: (SemaphoreClosed, "was closed"),
         Code.NOT_HOLDER: (SemaphoreClosed, "was closed, and its leases are invalid"),
@@ -97,16 +97,16 @@ class Semaphore(LeaseBlock):
 
     @acquires
     async def acquire(self, timeout: Timeout = None) -> bool:
-        """Acquire a lease; return whether that succeeded.
+        """Acquire a lease, and return whether it was acquired.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            InconsistentMaxLeases: the semaphore exists with another `max_leases` (a ValueError).
-            SemaphoreClosed: the semaphore was closed while the call waited, or this handle has closed it or
-                learned of that before (a RuntimeError). Any other handle makes a new semaphore.
-            SessionLost: as for `Lock.acquire`.
+            InconsistentMaxLeases: the semaphore exists with a different `max_leases` (a ValueError).
+            SemaphoreClosed: the semaphore was closed during the wait, or this handle already knows that it is
+                closed (a RuntimeError). Any other handle creates a new semaphore instead.
+            SessionLost: in the same cases as for `Lock.acquire`.
         """
         if self._is_closing_or_closed:
             raise SemaphoreClosed(f"{self._what} is closed")
@@ -121,7 +121,7 @@ class Semaphore(LeaseBlock):
             return False
         hold = self._remember(fence)
         if self._is_closed:
-            # The lease may be of a new semaphore: the request was sent before the close and applied after it.
+            # The request may have been sent before the close and applied after it, creating a new semaphore.
             with contextlib.suppress(OutcomeUnknown, LockLost):
                 await self._release(hold, None)
             raise SemaphoreClosed(f"{self._what} is closed")
@@ -129,16 +129,16 @@ class Semaphore(LeaseBlock):
 
     @owned_by_caller
     async def release(self, timeout: Timeout = None) -> bool:
-        """Release a lease: if this task holds several, the last that it acquired.
+        """Release the lease that this task acquired most recently.
 
         Returns:
-            False if the call timed out. The client then repeats it in the background; do not call it again
-            for the same lease.
+            True, or False if the call timed out. The client then keeps retrying in the background, so do not
+            release the same lease again.
 
         Raises:
             NotHolder: this task holds no lease through this handle (a RuntimeError).
-            LockLost: this task lost the lease; another client may hold it.
-            SemaphoreClosed: another handle has closed the semaphore.
+            LockLost: this task lost the lease, and another client may hold it.
+            SemaphoreClosed: another handle closed the semaphore.
         """
         try:
             await self._release(None, timeout)
@@ -147,21 +147,21 @@ class Semaphore(LeaseBlock):
         return True
 
     async def get_value(self, timeout: Timeout = None) -> int:
-        """Return how many leases are held, by all clients together."""
+        """Return the number of leases currently held across all clients."""
         status = await self.status(timeout)
         return 0 if status is None else status.leases
 
     async def status(self, timeout: Timeout = None) -> SemaphoreStatus | None:
-        """Return the numbers of the semaphore; None before its first acquire, and once it is closed."""
+        """Return the semaphore's status, or None if it has never been acquired or has been closed."""
         status = await self._call(Status(self._key), timeout)
         return None if status is None else SemaphoreStatus(*status)
 
     async def close(self, timeout: Timeout = None) -> None:
-        """Remove the semaphore. Its leases become invalid, and waiting calls raise `SemaphoreClosed`.
+        """Delete the semaphore. Its leases become invalid, and blocked calls raise `SemaphoreClosed`.
 
-        This handle cannot be used any more. A new handle of the same name makes a new semaphore.
+        This handle is unusable afterwards. A new handle with the same name creates a new semaphore.
         """
-        self._closes_in_flight += 1  # an acquire that succeeds after the close would be of a new semaphore
+        self._closes_in_flight += 1  # refuse new acquires, which would create a new semaphore
         try:
             await self._call(Close(self._key), timeout)
             self._is_closed = True
@@ -186,5 +186,5 @@ class Semaphore(LeaseBlock):
 
 
 def check_max_leases(max_leases: int) -> int:
-    """Return a semaphore's bound. Raises TypeError or ValueError."""
+    """Validate and return `max_leases`. Raises TypeError or ValueError."""
     return checked_count(max_leases, HOLDERS_MAX, "max_leases", "Semaphore")

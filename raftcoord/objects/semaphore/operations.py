@@ -1,4 +1,4 @@
-"""The operations of a semaphore."""
+"""Semaphore operations."""
 
 from __future__ import annotations
 
@@ -20,21 +20,24 @@ MaxLeases: TypeAlias = Annotated[int, Meta(ge=1, le=HOLDERS_MAX)]
 
 
 class Acquire(WaitOperation[int], tag=80):
-    """Acquire a lease. Answers with its fence. HELD. CONFLICT with [max_leases] if that is another number."""
+    """Acquire a lease and return its fencing token.
+
+    A non-blocking call fails with HELD. Fails with CONFLICT and [max_leases] if `max_leases` differs.
+    """
 
     label: ClassVar[str] = "semaphore_acquire"
     needs: ClassVar[Needs] = Needs.WRITE
     grants: ClassVar[bool] = True
     name: Name
     max_leases: MaxLeases
-    stays: bool = True  # in the store without leases and waits; False for names that a client made up
+    stays: bool = True  # keep the semaphore when it is unused; False for generated names
 
     def undo(self, sequence: int, result: int) -> Release:
         return Release(self.name, result)
 
 
 class Release(WriteOperation[None], tag=81):
-    """Release a lease. NOT_HOLDER."""
+    """Release a lease. Fails with NOT_HOLDER if the session does not hold it."""
 
     label: ClassVar[str] = "semaphore_release"
     needs: ClassVar[Needs] = Needs.OWN_SESSION
@@ -44,7 +47,7 @@ class Release(WriteOperation[None], tag=81):
 
 
 class Status(ReadOperation[tuple[int, int, int] | None], tag=82):
-    """Return [max_leases, leases that are held, calls that wait], or None if there is no such semaphore."""
+    """Return [max_leases, leases held, waiter count], or None if the semaphore does not exist."""
 
     label: ClassVar[str] = "semaphore_status"
     needs: ClassVar[Needs] = Needs.READ
@@ -52,7 +55,7 @@ class Status(ReadOperation[tuple[int, int, int] | None], tag=82):
 
 
 class Close(WriteOperation[bool], tag=83):
-    """Remove the semaphore; waits end with CLOSED, and leases become invalid. Answers whether it existed."""
+    """Delete the semaphore and invalidate its leases. Waits fail with CLOSED. Returns whether it existed."""
 
     label: ClassVar[str] = "semaphore_close"
     needs: ClassVar[Needs] = Needs.WRITE

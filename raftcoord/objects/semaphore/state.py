@@ -1,10 +1,11 @@
-"""Semaphores: a bounded number of leases, and a line of calls that wait for one.
+"""Replicated state of semaphores: a bounded number of leases, and a FIFO wait queue.
 
 Invariants:
-  1. There are never more leases than `max_leases`, which the first acquire sets.
+  1. There are never more than `max_leases` leases. The first acquire sets that number.
   2. No call waits while a lease is free.
-  3. A semaphore is in the table from its first acquire until it is closed. Unless `stays`, it also goes with
-     its last lease and wait. A later semaphore of that name has leases of its own.
+  3. A semaphore is in the table from its first acquire until it is closed. Unless it is persistent (`stays`
+     on the wire), it is also dropped with its last lease and waiter. A later semaphore with the same name has
+     separate leases.
 """
 
 from __future__ import annotations
@@ -25,22 +26,22 @@ from raftcoord.machine.wait_queue import Waiters, encode_waiters
 from raftcoord.objects.semaphore.operations import Acquire, Close, Release, Status
 from raftcoord.protocol.errors import Code
 
-_LEASE_BYTES: Final = 2 * SLOT_BYTES  # fence and session
+_LEASE_BYTES: Final = 2 * SLOT_BYTES  # a fencing token and a session id
 
 
 class Semaphore(Struct, eq=False):
-    """A named semaphore."""
+    """One semaphore, with its leases and waiters."""
 
     name: bytes
     max_leases: int
     is_persistent: bool
     mark: int
-    leases: dict[int, int] = {}  # fence -> session, in the order of the grants
+    leases: dict[int, int] = {}  # fencing token -> session id, in grant order
     waiters: Waiters = field(default_factory=OrderedDict)
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the semaphore as plain values."""
+        """Return the snapshot fields."""
         return [
             self.name,
             self.max_leases,
@@ -52,7 +53,7 @@ class Semaphore(Struct, eq=False):
 
 
 class Semaphores(ObjectKind[Semaphore]):
-    """All semaphores."""
+    """The table of semaphores, and their operation handlers."""
 
     tag = "semaphores"
 

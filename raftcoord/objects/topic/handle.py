@@ -1,9 +1,9 @@
-"""Messages that any number of subscribers read, each at its own pace, for asyncio.
+"""Pub/sub for asyncio: topics that any number of subscribers read, each at its own pace.
 
 Invariants:
-  1. A subscription returns every message from its offset on, in order and once, or counts it as missed.
-  2. Its position moves only in the step in which messages arrive. So a cancelled call or a lost session
-     neither skips nor repeats a message.
+  1. From its offset on, a subscription returns every message once and in order, or counts it as missed.
+  2. Its position advances atomically with the arrival of messages, so a cancelled call or a lost session
+     never skips or repeats a message.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ START: Final = "start"
 class TopicDeleted(Rejected):
     """The topic was deleted.
 
-    Cause: Another client called `delete`, or `from_offset` belongs to a topic that was deleted.
+    Cause: Another client called `delete`, or `from_offset` belongs to a deleted topic.
 
-    Cure: Make a new subscription: it reads the new topic of that name.
+    Cure: Create a new subscription, which reads the new topic with that name.
     """
 
 
@@ -59,7 +59,9 @@ _TOPIC_ERRORS: Final[Errors] = {
 
 @public("raftcoord")
 class TopicStatus(NamedTuple):
-    """What a topic retains: the messages with the offsets from `first_offset` to `next_offset - 1`."""
+    """The messages that a topic retains: offsets `first_offset` to `next_offset - 1`, and their total
+    size.
+    """
 
     first_offset: int
     next_offset: int
@@ -68,17 +70,18 @@ class TopicStatus(NamedTuple):
 
 @public("raftcoord.aio")
 class Pub(TypedHandle[T]):
-    """Publishes messages on a topic, which retains them for subscribers within these bounds.
+    """A publisher for a pub/sub topic, which is a replicated log of messages.
 
-    The oldest messages are dropped as soon as one bound is exceeded. The bounds of the newest publish apply.
+    The topic drops its oldest messages as soon as any retention limit is exceeded. The limits of the latest
+    publish apply.
 
     Args:
-        name: of the topic: a str, int, bytes or tuple of these.
-        client: the client to use; None takes the current one.
-        retention_count: how many messages the topic retains.
-        retention_bytes: how many bytes of packed messages the topic retains.
-        retention_age: how long the topic retains a message; None for ever.
-        type: the type of the messages, such as `str` or a dataclass; see `Variable`.
+        name: the topic name: a str, int, bytes or a tuple of these.
+        client: the client to use; defaults to the current client.
+        retention_count: the maximum number of retained messages.
+        retention_bytes: the maximum total size of the retained messages, after serialization.
+        retention_age: the maximum age of a retained message; None for no limit.
+        type: the message type, such as `str` or a dataclass. See `Variable`.
     """
 
     KIND: ClassVar[str] = "topic"
@@ -109,22 +112,21 @@ class Pub(TypedHandle[T]):
         """Publish a message and return its offset.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
+            timeout: the time limit for the call; None uses the client's default timeout.
 
         Raises:
-            TypeError: a message of this type cannot be stored.
-            ValueTooLarge: it is over 1 MiB.
-            CallTimeout: the call timed out, and had no effect.
+            TypeError: the message has an unsupported type.
+            ValueTooLarge: the serialized message exceeds 1 MiB.
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         first, _ = await self._call(Publish(self._key, *self._retention, [self._pack(message)]), timeout)
         return first
 
     async def put_many(self, messages: Iterable[T], timeout: Timeout = None) -> range:
-        """Publish several messages, all or none, next to each other; return their offsets.
+        """Publish several messages atomically, and return their consecutive offsets.
 
-        Raises, besides what `put` does:
-            ValueTooLarge: more than 10 000 messages, or 8 MiB together.
+        Raises the same errors as `put`, and `ValueTooLarge` for more than 10,000 messages or 8 MiB in total.
         """
         blobs = pack_items(messages, self._pack)
         if not blobs:
@@ -133,19 +135,19 @@ class Pub(TypedHandle[T]):
         return range(first, next_offset)
 
     async def status(self, timeout: Timeout = None) -> TopicStatus:
-        """Return what the topic retains."""
+        """Return the offsets and the total size of the retained messages."""
         return TopicStatus(*await self._call(Status(self._key), timeout))
 
     async def delete(self, timeout: Timeout = None) -> bool:
-        """Remove the topic with its messages; return whether it existed.
+        """Delete the topic and its messages. Return whether it existed.
 
-        Subscriptions that wait for a message raise `TopicDeleted`. Raises: as `put`.
+        Blocked subscribers raise `TopicDeleted`. Timeouts raise the same errors as in `put`.
         """
         return await self._call(Delete(self._key), timeout)
 
 
 class _FollowerRead(NamedTuple):
-    """A read under way that any replica may answer."""
+    """A follower read that is in flight."""
 
     offset: int
     task: asyncio.Task[tuple[int, Any] | None]
@@ -153,27 +155,29 @@ class _FollowerRead(NamedTuple):
 
 @public("raftcoord.aio")
 class Sub(TypedHandle[T]):
-    """Reads the messages of a topic in order, independently of other subscriptions.
+    """A subscription to a pub/sub topic. It reads the messages in order, independently of other
+    subscriptions.
 
-    A subscription begins when it is made; in asyncio, when it is awaited (`sub = await Sub("news")`) or first
-    used. From then on it returns every message, also after failovers. Only messages that the topic drops
-    before they are read are `missed`. The position is stored in this handle only, and pickled with it.
+    A subscription starts when it is created or, in asyncio, when it is awaited (`sub = await Sub("news")`) or
+    first used. From then on it returns every message, even across a failover. Messages that the topic drops
+    before they are read are counted in `missed`. The position is kept only in this handle, and is pickled
+    with it.
 
-    One exception: a subscription to a topic without any message has no position yet. If the topic is deleted
-    and made anew before the first message is read, it continues with the new topic.
+    A subscription to a topic that has never had a message has no position yet. If that topic is deleted and
+    recreated before the first read, the subscription continues with the new topic.
 
     Args:
-        name: of the topic: a str, int, bytes or tuple of these.
-        from_offset: where to begin. None: with the next message that is published. "start": with the oldest
-            message that is retained. Or an offset. For None and "start", this asks the replicas, and raises
-            `CallTimeout` if none answers within the client's own timeout.
-        client: the client to use; None takes the current one.
-        prefetch: how many messages are fetched at a time.
-        on_missed: called with the number of messages of each gap, when it is met; it must not block.
-        read_from_followers: whether to fetch messages from a follower, to relieve the leader. They come in
-            the same order, up to a heartbeat later. If the follower fails, another replica takes over.
-        type: the type of the messages. One of another type raises `WrongType`; the next `get` returns the
-            message after it.
+        name: the topic name: a str, int, bytes or a tuple of these.
+        from_offset: where to start: an offset, None for the next message published, or "start" for the oldest
+            retained message. None and "start" query the cluster, and raise `CallTimeout` if it does not
+            respond within the client's default timeout.
+        client: the client to use; defaults to the current client.
+        prefetch: the maximum number of messages to fetch per round trip.
+        on_missed: called with the number of messages in each gap; it must not block.
+        read_from_followers: read from a follower to take load off the leader. Messages arrive in the same
+            order, up to one heartbeat later. If the follower fails, the client switches to another replica.
+        type: the message type. A message of another type raises `WrongType`, and the next `get` continues
+            after it.
     """
 
     KIND: ClassVar[str] = "topic"
@@ -197,7 +201,8 @@ class Sub(TypedHandle[T]):
         self._on_missed = None if on_missed is None else wrap_callback(on_missed, "on_missed")
         self._read_from_followers = read_from_followers
         self._follower_read: LoopLocal[_FollowerRead] = LoopLocal()
-        self._is_offset_validated = not isinstance(from_offset, int)  # the leader has not checked it yet
+        # the leader must check an explicit offset
+        self._is_offset_validated = not isinstance(from_offset, int)
         self._offset = from_offset if isinstance(from_offset, int) else None
         self._messages: deque[bytes] = deque()
         self._missed = 0
@@ -213,32 +218,33 @@ class Sub(TypedHandle[T]):
 
     @property
     def offset(self) -> int:
-        """The offset of the message that `get` returns next, unless that is missed.
+        """The offset of the next message, not of the message just returned. To resume, pass it as
+        `from_offset`.
 
         Raises:
-            RuntimeError: the subscription was not awaited yet (in asyncio only).
+            RuntimeError: the subscription has not been awaited yet (asyncio only).
         """
         if self._offset is None:
-            raise RuntimeError(f"{self._what}: the subscription has not begun; await it first")
+            raise RuntimeError(f"{self._what}: the subscription has not started; await it first")
         return self._offset
 
     @property
     def missed(self) -> int:
-        """How many messages the topic has dropped before this subscription read them."""
+        """The number of messages that the topic dropped before this subscription could read them."""
         return self._missed
 
     async def subscribe(self, timeout: Timeout = None) -> None:
-        """Begin the subscription now, unless it has begun.
+        """Start the subscription now. Does nothing if it has already started.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
+            timeout: the time limit for the call; None uses the client's default timeout.
 
         Raises:
             CallTimeout: the call timed out.
         """
         if self._offset is None:
             first, next_offset, _ = await self._call(Status(self._key), timeout)
-            if self._offset is None:  # another task may have been quicker
+            if self._offset is None:  # another task may have subscribed during the await
                 self._offset = first if self._from_offset == START else next_offset
 
     def __await__(self) -> Generator[Any, None, Sub[T]]:
@@ -246,14 +252,14 @@ class Sub(TypedHandle[T]):
         return self
 
     async def get(self, timeout: Timeout = None) -> T:
-        """Return the next message; wait until there is one.
+        """Return the next message, blocking until there is one.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
 
         Raises:
-            CallTimeout: no message came in time (a TimeoutError).
-            TopicDeleted: the topic was deleted while the call waited.
+            CallTimeout: no message arrived in time (a TimeoutError).
+            TopicDeleted: the topic was deleted during the wait.
         """
         deadline = self._deadline(timeout)
         await self._ensure_subscribed(deadline)
@@ -266,7 +272,7 @@ class Sub(TypedHandle[T]):
         return self._unpack(blob)
 
     def _put_back(self, blob: bytes) -> None:
-        """Return a message next that its caller never got."""
+        """Undo a `get` whose caller never received the message."""
         assert self._offset is not None
         self._offset -= 1
         self._messages.appendleft(blob)
@@ -278,7 +284,7 @@ class Sub(TypedHandle[T]):
         return await self.get()
 
     async def _ensure_subscribed(self, deadline: Deadline) -> None:
-        """Subscribe as a part of waiting for a message."""
+        """Subscribe within the deadline of a `get`, retrying indefinitely if it has none."""
         while self._offset is None:
             left_s = deadline.left_s()
             try:
@@ -288,7 +294,7 @@ class Sub(TypedHandle[T]):
                     raise
 
     async def _fetch(self, deadline: Deadline) -> None:
-        """Fetch messages from the present offset on; do nothing if another task was quicker."""
+        """Prefetch from the current offset. Discard the result if another task has fetched meanwhile."""
         offset = self._offset
         assert offset is not None
         result = await self._read(offset, deadline)
@@ -301,8 +307,8 @@ class Sub(TypedHandle[T]):
             self._report_missed(missed)
 
     async def _read(self, offset: int, deadline: Deadline) -> Any:
-        """Return the messages from an offset on; None if the question must be repeated."""
-        # Offset 0 is where the topic begins, which only the leader knows.
+        """Return [next offset, missed, messages] from `offset` on, or None if the read must be retried."""
+        # Offset 0 means the start of the topic, which only the leader can resolve.
         if not (self._read_from_followers and offset) or deadline.timeout_s == 0:
             return await self._call(Read(self._key, offset, self._prefetch), deadline)
         if not self._is_offset_validated:
@@ -310,7 +316,9 @@ class Sub(TypedHandle[T]):
         return await self._read_from_follower(offset, deadline)
 
     async def _validate_offset(self, offset: int, timeout_s: float | None) -> Any:
-        """As `_read`, from the leader, without waiting: is the offset one of this store?"""
+        """Like `_read`, but without blocking and on the leader, which checks that the offset is valid
+        here.
+        """
         try:
             operation = Read(self._key, offset, self._prefetch, wait=False)
             code, payload = await self._client.request(operation, timeout_s)
@@ -324,7 +332,7 @@ class Sub(TypedHandle[T]):
         return payload
 
     async def _read_from_follower(self, offset: int, deadline: Deadline) -> Any:
-        """As `_read`, from any replica. If a call leaves its read unfinished, the next call uses it."""
+        """Like `_read`, but from any replica. An unfinished read is reused by the next call."""
         read = self._follower_read.value
         if read is None or read.offset != offset:
             task = await self._client.subscribe(Read(self._key, offset, self._prefetch))
@@ -337,9 +345,9 @@ class Sub(TypedHandle[T]):
         if read.task.cancelled():
             if self._client.closed:
                 raise SessionLost("the client was closed")
-            return None  # the program has cancelled all tasks of its loop
+            return None  # the application cancelled every task on its loop
         code, payload = read.task.result() or (Code.EMPTY, None)
-        if code == Code.NOT_LEADER:  # no replica can be reached for such reads: see `follower_reads.NOBODY`
+        if code == Code.NOT_LEADER:  # no replica is reachable for follower reads, so ask the leader
             return await self._call(Read(self._key, offset, self._prefetch), deadline)
         if code and code != Code.EMPTY:
             self._raise_for_code(code, payload)
@@ -351,30 +359,32 @@ class Sub(TypedHandle[T]):
         if self._on_missed is not None:
             try:
                 self._on_missed(count)
-            except Exception:  # the user's fault must not lose the messages
+            except Exception:  # a failing callback must not lose the messages
                 logger.exception("on_missed_failed topic=%r", self._name)
 
 
 def check_retention(count: int, size_bytes: int, age: Timeout) -> tuple[int, int, int]:
-    """Return a retention: messages, bytes, milliseconds. Raises TypeError or ValueError."""
+    """Validate retention limits and return (messages, bytes, milliseconds). Raises TypeError or
+    ValueError.
+    """
     checked_count(count, MESSAGES_MAX, "retention_count")
     checked_count(size_bytes, BYTES_MAX, "retention_bytes")
     return count, size_bytes, 0 if age is None else parse_duration_ms(age, what="retention_age")
 
 
 def check_from_offset(from_offset: int | str | None) -> int | str | None:
-    """Return where a subscription begins. Raises TypeError or ValueError."""
+    """Validate and return `from_offset`. Raises TypeError or ValueError."""
     if from_offset is None or from_offset == START:
         return from_offset
     if isinstance(from_offset, str):
-        raise ValueError(f"from_offset is {START!r}, an offset or None, not {from_offset!r}")
+        raise ValueError(f"from_offset must be {START!r}, an offset or None, not {from_offset!r}")
     if type(from_offset) is not int:
         raise TypeError(f"an offset must be an int, not {type(from_offset).__qualname__}")
     if not 0 <= from_offset <= SEQUENCE_MAX:
-        raise ValueError(f"an offset is at least 0, not {from_offset}")
+        raise ValueError(f"an offset must be from 0 to 2**62, not {from_offset}")
     return from_offset
 
 
 def check_prefetch(prefetch: int) -> int:
-    """Return how many messages are fetched at a time. Raises TypeError or ValueError."""
+    """Validate and return `prefetch`. Raises TypeError or ValueError."""
     return checked_count(prefetch, BATCH_ITEMS_MAX, "prefetch")

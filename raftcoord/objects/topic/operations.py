@@ -1,4 +1,4 @@
-"""The operations of a topic."""
+"""Pub/sub topic operations."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftcoord.protocol.operation import (
     WriteOperation,
 )
 
-MESSAGES_MAX: Final = 1_000_000  # that a topic may retain
+MESSAGES_MAX: Final = 1_000_000  # the highest allowed retention count
 BYTES_MAX: Final = 2**30
 
 MessagesMax: TypeAlias = Annotated[int, Meta(ge=1, le=MESSAGES_MAX)]
@@ -27,9 +27,9 @@ BytesMax: TypeAlias = Annotated[int, Meta(ge=1, le=BYTES_MAX)]
 
 
 class Publish(WriteOperation[tuple[int, int]], tag=128):
-    """Append messages, and set what the topic retains. Answers with [first offset, next offset].
+    """Append messages and set the retention limits. Returns [first offset, next offset].
 
-    The newest message is kept however large it is. An age of 0 is no limit.
+    The newest message is kept even if it exceeds `bytes_max`. An `age_ms_max` of 0 means no age limit.
     """
 
     label: ClassVar[str] = "topic_publish"
@@ -43,12 +43,12 @@ class Publish(WriteOperation[tuple[int, int]], tag=128):
 
 
 class Read(ReadOrWaitOperation[tuple[int, int, list[bytes]]], tag=129):
-    """Return [next offset, messages missed, values] from an offset on, once there is a message.
+    """Wait for a message at or after `offset`, and return [next offset, missed count, values].
 
-    There is at least one value, and at most 1 MiB of them if there are several. Missed messages were deleted
-    before. EMPTY if there is none and it does not wait; CLOSED if the offset belongs to a deleted topic.
-    Offset 0 is the first message that was ever published to the topic; if there is none, to the next of this
-    name.
+    The result has at least one value, and at most 1 MiB if it has several. Missed messages were dropped
+    before the read. A non-blocking call fails with EMPTY, and an offset from a deleted topic fails with
+    CLOSED. Offset 0 means the topic's first message ever, or that of the next topic with this name if none
+    exists.
     """
 
     label: ClassVar[str] = "topic_read"
@@ -59,7 +59,7 @@ class Read(ReadOrWaitOperation[tuple[int, int, list[bytes]]], tag=129):
 
 
 class Status(ReadOperation[tuple[int, int, int]], tag=130):
-    """Return [first offset, next offset, bytes] of what is retained; zeros if there is no topic."""
+    """Return [first offset, next offset, bytes] of the retained messages; zeros if there is no topic."""
 
     label: ClassVar[str] = "topic_status"
     needs: ClassVar[Needs] = Needs.READ
@@ -67,7 +67,7 @@ class Status(ReadOperation[tuple[int, int, int]], tag=130):
 
 
 class Delete(WriteOperation[bool], tag=131):
-    """Remove the topic with its messages; waits end with CLOSED. Answers whether it existed."""
+    """Delete the topic and its messages. Waits fail with CLOSED. Returns whether it existed."""
 
     label: ClassVar[str] = "topic_delete"
     needs: ClassVar[Needs] = Needs.WRITE

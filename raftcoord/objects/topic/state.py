@@ -1,18 +1,18 @@
-"""Topics: messages under consecutive offsets, kept for a while, and readers that wait for the next ones.
+"""Replicated state of pub/sub topics: retained messages with consecutive offsets, and waiting readers.
 
-The first offset of a topic comes from the counter of the whole store. When a topic is deleted, that counter
-moves past its last offset. So an offset belongs to one incarnation of a name: a reader of a deleted topic
-gets an error, and never the messages of a later topic.
+A topic's first offset comes from the global counter, and deleting the topic advances that counter past its
+last offset. An offset therefore belongs to one incarnation of a name: a reader of a deleted topic gets an
+error, never the messages of a later topic.
 
-When a store is restored from a backup, its topics skip all offsets that the old store may have given to
-messages which the backup lacks. Readers count those as missed.
+After a restore from backup, topics skip every offset that the old cluster may have assigned since the backup.
+Readers count these offsets as missed.
 
 Invariants:
-  1. `next_offset` only grows; the messages are those of the offsets up to it, except the skipped ones.
-  2. A reader waits while there is no message at its offset or behind it. It does not hold up others.
-  3. After every publish, the messages are within the bounds of the newest publish. Only a single message may
-     be larger than `bytes_max`. Messages that become too old are dropped at that time.
-  4. A topic is in the table from its first publish until it is deleted, and before that while readers wait.
+  1. `next_offset` only increases. Retained messages have the offsets just below it, except skipped ones.
+  2. A reader waits while there is no message at or after its offset. It never blocks other readers.
+  3. After each publish, the topic is within that publish's retention limits, except that a single message may
+     exceed `bytes_max`. Messages are dropped as soon as they exceed the age limit.
+  4. A topic is in the table from its first publish until it is deleted, and earlier while readers wait.
 """
 
 from __future__ import annotations
@@ -36,21 +36,21 @@ from raftcoord.protocol.errors import Code
 _LEADER_ONLY_OFFSET: Final[Result] = (int(Code.MALFORMED), "only the leader knows where a topic begins")
 _EMPTY: Final[Result] = (int(Code.EMPTY), None)
 _CLOSED: Final[Result] = (int(Code.CLOSED), None)
-# An answer ends before the message that would pass this. Over a slow network, answers to keep-alives wait
-# until it has arrived: that must not take as long as a session lives.
+# A result stops before the message that would exceed this. Keepalive responses queue behind the result, so on
+# a slow network it must arrive well within the session TTL.
 READ_BYTES_MAX: Final = 1024 * 1024
-_CACHED_MESSAGES_MAX: Final = LARGE_ANSWER_BYTES // SLOT_BYTES  # an answer with more messages is not stored
-_GAP_BYTES: Final = 3 * SLOT_BYTES  # its begin and end
-_MESSAGE_BYTES: Final = 2 * SLOT_BYTES  # value and stamp, beside the bytes of the value
+_CACHED_MESSAGES_MAX: Final = LARGE_ANSWER_BYTES // SLOT_BYTES  # a result with more messages is not cached
+_GAP_BYTES: Final = 3 * SLOT_BYTES  # a pair of offsets
+_MESSAGE_BYTES: Final = 2 * SLOT_BYTES  # overhead per message: slots for its value and timestamp
 
 
 class Topic(Struct, eq=False):
-    """A named topic.
+    """One topic.
 
     Attributes:
-        start: the offset of its first message ever; 0 before that was published.
-        gaps: ranges of skipped offsets behind the oldest retained message: the first one, and the next one in
-            use. There are no more of them than messages.
+        start: the offset of its first message ever; 0 until that is published.
+        gaps: half-open ranges of skipped offsets after the oldest retained message. There are never more gaps
+            than messages.
     """
 
     name: bytes
@@ -61,14 +61,14 @@ class Topic(Struct, eq=False):
     bytes_max: int = 0
     age_ms_max: int = 0
     values: deque[bytes] = field(default_factory=deque)
-    stamps: deque[int] = field(default_factory=deque)  # when each was published, in cluster time
+    stamps: deque[int] = field(default_factory=deque)  # the cluster time of each publish
     message_bytes: int = 0
     gaps: list[tuple[int, int]] = []
     waiters: Waiters = field(default_factory=OrderedDict)
     size_bytes: int = 0
 
     def fields(self) -> list[Any]:
-        """Return the topic as plain values."""
+        """Return the snapshot fields."""
         return [
             self.name,
             self.start,
@@ -84,16 +84,16 @@ class Topic(Struct, eq=False):
 
     @property
     def stored_bytes(self) -> int:
-        """How many bytes of the store the retained messages take."""
+        """The bytes that the retained messages count against the store."""
         return self.message_bytes + _MESSAGE_BYTES * len(self.values) + _GAP_BYTES * len(self.gaps)
 
     @property
     def first_offset(self) -> int:
-        """The offset of the oldest message that is kept."""
+        """The offset of the oldest retained message."""
         return self.next_offset - len(self.values) - sum(end - first for first, end in self.gaps)
 
     def read(self, offset: int, count_max: int) -> list[Any] | None:
-        """Return [next offset, missed, values], or None while there is nothing to read."""
+        """Return [next offset, missed, values], or None if there is nothing to read yet."""
         first, end, index = self._find(offset)
         if first >= end:
             return None
@@ -110,14 +110,14 @@ class Topic(Struct, eq=False):
         return [first + len(taken), first - max(offset, self.start), taken]
 
     def has_more_than(self, count: int, offset: int) -> bool:
-        """Whether a reader at this offset would get more messages than that, if it asked for them."""
+        """Whether one read at `offset` could return more than `count` messages."""
         first, end, _ = self._find(offset)
         return end - first > count
 
     def _find(self, offset: int) -> tuple[int, int, int]:
-        """Return where the messages from `offset` on begin, where they end, and the place of the first one.
+        """Locate the messages at or after `offset`: return their first offset, end offset and first index.
 
-        They end at the next gap: the answer to a reader has consecutive offsets.
+        The range stops at the next gap, because a read returns consecutive offsets.
         """
         end, index = self.next_offset, len(self.values)
         for skipped, resumed in reversed(self.gaps):
@@ -131,28 +131,28 @@ class Topic(Struct, eq=False):
         return first, end, index - (end - first)
 
     def _values_from(self, index: int, count: int) -> Iterable[bytes]:
-        """Return `count` messages; a deque is walked from its nearer end."""
+        """Return `count` messages starting at `index`, walking the deque from its nearer end."""
         length, end = len(self.values), index + count
         if index <= length - end:
             return islice(self.values, index, end)
         return reversed(list(islice(reversed(self.values), length - end, length - index)))
 
     def skip_to(self, offset: int) -> None:
-        """Give the next message this offset."""
+        """Skip ahead, so that the next message gets `offset`."""
         first = self.next_offset
-        if self.gaps and self.gaps[-1][1] == first:  # no message came since the last gap
+        if self.gaps and self.gaps[-1][1] == first:  # nothing was published since the last gap, so extend it
             first, _ = self.gaps.pop()
         self.gaps.append((first, offset))
         self.next_offset = offset
         self._trim_gaps()
 
     def _trim_gaps(self) -> None:
-        """Forget the gaps before the oldest message."""
+        """Drop the gaps that precede the oldest retained message."""
         while self.gaps and self.first_offset >= self.gaps[0][0]:
             del self.gaps[0]
 
     def trim(self, now_ms: int) -> None:
-        """Drop the oldest messages until the rest is within the bounds."""
+        """Drop the oldest messages until the topic is within its retention limits."""
         while (
             len(self.values) > self.count_max
             or (self.message_bytes > self.bytes_max and len(self.values) > 1)
@@ -164,7 +164,7 @@ class Topic(Struct, eq=False):
 
 
 class Topics(ObjectKind[Topic]):
-    """All topics."""
+    """The table of topics, and their operation handlers."""
 
     tag = "topics"
     wakes_all_waiters = True
@@ -214,8 +214,8 @@ class Topics(ObjectKind[Topic]):
             self.context.deadlines.clear(self, topic.name)
 
     def _serve(self, topic: Topic) -> None:
-        """Answer every reader for which there is a message."""
-        # Most of them read the same.
+        """Complete the wait of every reader that now has a message."""
+        # Most readers ask for the same range, so compute each result once.
         results: dict[tuple[int, int], tuple[list[Any], int] | None] = {}
         for waiter in list(topic.waiters.values()):
             assert isinstance(waiter.operation, Read)
@@ -260,10 +260,10 @@ class Topics(ObjectKind[Topic]):
         return None if operation.wait else _EMPTY
 
     def _follower_read(self, operation: Read) -> Result | None:
-        """Read from an offset above 0, in a state that may be older than the offset.
+        """Serve a read at a nonzero offset from a state that may be stale.
 
-        If there is no topic, it was deleted, or this state does not know it yet. The counter of the store
-        tells: it is past every offset that this state has given out.
+        A missing topic was either deleted or has not been created here yet. The global counter tells the two
+        apart: a deletion advances it past all of the topic's offsets.
         """
         if not operation.offset:
             return _LEADER_ONLY_OFFSET
@@ -283,7 +283,7 @@ class Topics(ObjectKind[Topic]):
             return None
         return ObjectView(topic.size_bytes, wait_queues=(topic.waiters,), length=len(topic.values))
 
-    # Changes by time, cancellation and snapshots.
+    # Expiry, cancellation and snapshots.
 
     def expire(self, name: bytes) -> None:
         topic = self.table[name]
@@ -302,7 +302,7 @@ class Topics(ObjectKind[Topic]):
         for topic in self.table.values():
             if topic.next_offset >= number:
                 raise ValueError(
-                    f"a topic has reached offset {topic.next_offset}, which is not below {number}"
+                    f"cannot advance a topic to offset {number}: it is already at {topic.next_offset}"
                 )
             if topic.start:
                 self.context.touch(topic)

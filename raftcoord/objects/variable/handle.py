@@ -1,4 +1,4 @@
-"""A variable shared by all clients, for asyncio."""
+"""A replicated variable for asyncio, with compare-and-set, counters, TTLs and watches."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from raftcoord.protocol.values import pack_value
 
 @public("raftcoord")
 class Unset(Enum):
-    """Stands for "has no value": in `compare_and_set`, and for a deleted variable in `watch`."""
+    """The type of `UNSET`, which stands for an unset variable in `compare_and_set`, `update` and `watch`."""
 
     UNSET = "unset"
 
@@ -54,14 +54,14 @@ _STAYED_UNSET: Final = frozenset({Code.UNSET, Code.CANCELLED})
 
 @public("raftcoord")
 class Versioned(NamedTuple, Generic[T]):
-    """A value and its revision. Revisions are unique in the store and only grow; 0 means unset."""
+    """A value and its revision. Revisions are unique across the store and only increase; 0 means unset."""
 
     value: T
     revision: int
 
 
 def checked_revision(revision: int) -> int:
-    """Return a revision that can be sent. Raises ValueError."""
+    """Validate and return a revision. Raises ValueError."""
     if type(revision) is not int or not 0 <= revision <= SEQUENCE_MAX:
         raise ValueError(f"a revision must be an int from 0 to 2**62, not {revision!r}")
     return revision
@@ -70,7 +70,7 @@ def checked_revision(revision: int) -> int:
 def pack_condition(
     expected: Any, revision: int | None, pack: Callable[[Any], bytes] = pack_value
 ) -> Condition:
-    """Return the condition of a compare_and_set as it is sent. Raises TypeError or ValueError."""
+    """Return the wire form of a `compare_and_set` condition. Raises TypeError or ValueError."""
     if (expected is NOT_GIVEN) == (revision is None):
         raise TypeError("compare_and_set needs either an expected value or revision=")
     if revision is not None:
@@ -80,18 +80,18 @@ def pack_condition(
 
 @public("raftcoord.aio")
 class Variable(TypedHandle[T]):
-    """A value that all clients share. Reads are linearizable: they see every write acknowledged before.
+    """A replicated value shared by all clients. Reads are linearizable: they see every acknowledged write.
 
     Args:
-        name: a str, int, bytes or tuple of these; None makes a random one.
-        client: the client to use; None takes the current one.
-        type: the type of the value, such as `int`, a dataclass, an enum or `list[Job]`. Values of other types
-            are refused.
+        name: a str, int, bytes or a tuple of these; None generates a random name.
+        client: the client to use; defaults to the current client.
+        type: the value type, such as `int`, a dataclass, an enum or `list[Job]`. Values of other types are
+            rejected.
 
-    Without a `type`, values are None, bool, int (64 bits), float, Decimal, str, bytes, UUID, datetime, date,
-    time and timedelta. Lists, tuples, sets, frozensets and dicts of these are values, too. Packed, a value
-    has at most 1 MiB. Each comes back equal and of the same type; one of a subclass, such as a `StrEnum`, as
-    what it is a kind of.
+    Without `type`, a value can be None, bool, int (64 bits), float, Decimal, str, bytes, UUID, datetime,
+    date, time or timedelta, or a list, tuple, set, frozenset or dict of these. Values are serialized with
+    MessagePack, never pickled, and are limited to 1 MiB. A value is read back equal and with the same type,
+    except that an instance of a subclass, such as a `StrEnum`, is read back as its base type.
     """
 
     KIND: ClassVar[str] = "variable"
@@ -100,24 +100,26 @@ class Variable(TypedHandle[T]):
     async def set(
         self, value: T, timeout: Timeout = None, *, ttl: Timeout = None, ephemeral: bool = False
     ) -> None:
-        """Set the value. The next change, by any client, ends the effect of `ttl` and `ephemeral`.
+        """Set the value.
 
-        Only `add` is no such change for `ttl`: the variable keeps the time that it has left.
+        `ttl` and `ephemeral` apply only to this value, so the next write by any client cancels them. The
+        exception is `add`, which keeps the remaining TTL.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
-            ttl: unset the variable after this time; None for never.
-            ephemeral: unset the variable when the client's session ends.
+            timeout: the time limit for the call; None uses the client's default timeout.
+            ttl: delete the variable after this long; None for no expiry.
+            ephemeral: delete the variable when this client's session ends.
 
         Raises:
-            TypeError: a value of this type cannot be stored.
-            ValueTooLarge: it is over 1 MiB.
-            CallTimeout: the call timed out, and had no effect.
+            TypeError: the value has an unsupported type.
+            ValueTooLarge: the serialized value exceeds 1 MiB.
+            CallTimeout: the call timed out and had no effect.
             OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
         operation = set_operation(self, value, ttl, ephemeral)
         timeout_s = None if timeout is None else self._seconds(timeout) or None
-        code, payload = await self._client.request(operation, timeout_s)  # `_call` would add a coroutine
+        # hot path: avoids the `_call` coroutine
+        code, payload = await self._client.request(operation, timeout_s)
         if code:
             self._raise_for_code(code, payload)
 
@@ -126,15 +128,16 @@ class Variable(TypedHandle[T]):
     @overload
     async def get(self, timeout: Timeout = None, *, default: D) -> T | D: ...
     async def get(self, timeout: Timeout = None, *, default: Any = NOT_GIVEN) -> Any:
-        """Return the value; wait until there is one.
+        """Return the value, blocking while the variable is unset.
 
         Args:
-            timeout: None waits for ever, 0 does not wait.
-            default: returned if the variable is unset. The call then waits only if it has a timeout.
+            timeout: how long to wait; None waits indefinitely, and 0 does not wait.
+            default: the value to return if the variable is unset. With a default, the call waits only if you
+                also pass a timeout.
 
         Raises:
             CallTimeout: the variable stayed unset, and there is no default (a TimeoutError).
-            WrongType: the value does not have the `type` of this object.
+            WrongType: the value does not match this handle's `type`.
         """
         if default is NOT_GIVEN:
             blob, _ = await self._call(Get(self._key), timeout)
@@ -149,7 +152,7 @@ class Variable(TypedHandle[T]):
         return self._unpack(payload[0])
 
     async def get_versioned(self, timeout: Timeout = None) -> Versioned[T]:
-        """Return the value with its revision; otherwise like `get`."""
+        """Like `get`, but return the value together with its revision."""
         blob, revision = await self._call(Get(self._key), timeout)
         return Versioned(self._unpack(blob), revision)
 
@@ -162,16 +165,16 @@ class Variable(TypedHandle[T]):
         timeout: Timeout = None,
         ttl: Timeout = None,
     ) -> bool:
-        """Set the value if the variable is as expected; return whether it was.
+        """Atomically set the value if the variable matches `expected` or `revision`. Return whether it did.
+
+        Raises the same errors as `set`.
 
         Args:
-            expected: the value it must have, or `UNSET`. 1 and 1.0 are equal here, but {1} and {1.0} are not.
+            expected: the expected value, or `UNSET`. 1 and 1.0 compare equal, but {1} and {1.0} do not.
             value: the new value.
-            revision: instead of `expected`: the revision it must have; 0 stands for unset.
-            timeout: how long the call may take; None takes the client's own timeout.
-            ttl: unset the variable after this time; None for never.
-
-        Raises: as `set`.
+            revision: the expected revision, as an alternative to `expected`; 0 means unset.
+            timeout: the time limit for the call; None uses the client's default timeout.
+            ttl: delete the variable after this long; None for no expiry.
         """
         if value is NOT_GIVEN:
             raise TypeError("compare_and_set needs a new value")
@@ -188,26 +191,27 @@ class Variable(TypedHandle[T]):
         default: T = NOT_GIVEN,
         ttl: Timeout = None,
     ) -> T:
-        """Replace the value by `function(value)`, and return the new one.
+        """Atomically replace the value with `function(value)`, and return the new value.
 
-        If another client changes the variable meanwhile, the function is called again with the newer value.
-        So no change is lost. The function should have no side effects.
+        If another client writes the variable in between, the function is called again with the newer value,
+        so no update is lost. The function should therefore have no side effects.
 
         Args:
-            function: takes the value and returns the new one, or `UNSET` to delete the variable. In asyncio
-                it may be a coroutine function.
-            timeout: bound on the whole, with the time that the function takes.
-            default: the argument of the function if the variable is unset. Without a default, `update` waits
-                until the variable is set.
-            ttl: unset the variable after this time; None for never.
+            function: takes the current value and returns the new value, or `UNSET` to delete the variable. In
+                asyncio it may be a coroutine function.
+            timeout: the time limit for the whole update, including retries and the function's run time.
+            default: the value to pass to the function if the variable is unset. Without a default, `update`
+                blocks until the variable is set.
+            ttl: delete the variable after this long; None for no expiry.
 
         Raises:
-            TypeError: the function returned None for another value, as functions do that change a list in
-                place. The variable is unchanged.
-            CallTimeout: the call timed out, and had no effect.
-            OutcomeUnknown: the call timed out after it was sent, and may still take effect. Also as `set`.
+            TypeError: the new value has an unsupported type, or the function returned None for a value that
+                was not None, typically after modifying it in place. The variable is unchanged.
+            ValueTooLarge: the serialized value exceeds 1 MiB.
+            CallTimeout: the call timed out and had no effect.
+            OutcomeUnknown: the call timed out after it was sent, and may still take effect.
         """
-        check_function(function, "update")  # before it waits for a value
+        check_function(function, "update")  # fail before blocking on an unset variable
         ttl_ms, deadline = parse_ttl_ms(ttl), self._deadline(timeout)
         current = await read_for_update(self, default, deadline.left_s())
         while True:
@@ -220,7 +224,7 @@ class Variable(TypedHandle[T]):
             current = newer
 
     async def _change(self, operation: Operation[Any], timeout: Timeout) -> tuple[bytes | None, int] | None:
-        """Return None if the variable was as expected, else the present value and its revision."""
+        """Send a conditional write. Return None on success, or the current value and revision on conflict."""
         code, payload = await self._client.request(operation, parse_timeout(timeout) or None)
         if code == Code.CONFLICT:
             return (None, 0) if payload is None else payload
@@ -231,33 +235,35 @@ class Variable(TypedHandle[T]):
     async def _get_or_default(self, default: T, timeout: Timeout) -> Versioned[T]:
         code, payload = await self._client.request(Get(self._key, wait=False), parse_timeout(timeout) or None)
         if code == Code.UNSET:
-            return Versioned(copy.deepcopy(default), 0)  # the function may change it, and be called again
+            return Versioned(copy.deepcopy(default), 0)  # the function may mutate it and then be retried
         if code:
             self._raise_for_code(code, payload)
         return Versioned(self._unpack(payload[0]), payload[1])
 
     async def add(self, n: float = 1, timeout: Timeout = None, *, ttl: Timeout = None) -> T:
-        """Add a number and return the sum, atomically. An unset variable counts as 0.
+        """Atomically add `n` and return the sum. An unset variable counts as 0.
+
+        Timeouts raise the same errors as in `set`.
 
         Args:
-            timeout: how long the call may take; None takes the client's own timeout.
-            ttl: if the variable is unset, unset it again after this time; None for never. If it is set, it
-                keeps the time that it has left.
+            timeout: the time limit for the call; None uses the client's default timeout.
+            ttl: if this call creates the variable, delete it after this long. An existing variable keeps its
+                remaining TTL.
 
         Raises:
-            WrongType: the present value is not a number.
-            NumberOverflow: the sum of two ints does not fit into 64 bits.
-            TypeError: `n` is not a number. Otherwise as `set`.
+            WrongType: the current value is not a number.
+            NumberOverflow: the sum of two ints does not fit in 64 bits.
+            TypeError: `n` is not an int or a float.
         """
         blob = self._pack(cast(T, checked_number(n)))
         return await add_packed(self, blob, timeout, ttl)
 
     async def delete(self, timeout: Timeout = None) -> bool:
-        """Make the variable unset; return whether it was set. Raises: as `set`."""
+        """Unset the variable, and return whether it was set. Timeouts raise the same errors as in `set`."""
         return await self._call(Delete(self._key), timeout)
 
     async def ttl(self, timeout: Timeout = None) -> float | None:
-        """Return how many seconds the variable still lives; None if it has no time to live.
+        """Return the remaining TTL in seconds, or None if the variable has no TTL.
 
         Raises:
             CallTimeout: the variable is unset.
@@ -266,24 +272,25 @@ class Variable(TypedHandle[T]):
         return left_ms / 1000 if left_ms else None
 
     async def touch(self, ttl: Timeout = None, timeout: Timeout = None) -> bool:
-        """Give the variable another time to live; return whether it is set. The revision stays.
+        """Replace the TTL without changing the value or revision. Return whether the variable is set.
 
         Args:
-            ttl: unset the variable after this time; None for never.
+            ttl: delete the variable this long from now; None removes the TTL.
         """
         return await self._call(Touch(self._key, parse_ttl_ms(ttl)), timeout)
 
     async def watch(
         self, timeout: Timeout = None, *, deleted: bool = True
     ) -> AsyncIterator[Versioned[T | Unset]]:
-        """Iterate over the value as it changes, the present one first if there is one.
+        """Yield the current value, if there is one, and then the latest value after each change.
 
-        Values that are replaced quickly may be skipped; the newest value never is. A deletion shows as
-        `Versioned(UNSET, 0)`.
+        Watches coalesce: intermediate values may be skipped when writes come in quick succession, but the
+        latest value never is. To see every event, use a topic. A deletion is yielded as `Versioned(UNSET,
+        0)`.
 
         Args:
-            timeout: how long to wait for each change; None for ever.
-            deleted: whether deletions come, too.
+            timeout: how long to wait for each change; None waits indefinitely.
+            deleted: whether to yield deletions.
 
         Raises:
             CallTimeout: the value did not change in time.
@@ -296,10 +303,10 @@ class Variable(TypedHandle[T]):
                 yield change
 
     async def next_change(self, seen_revision: int, timeout: Timeout = None) -> Versioned[T | Unset]:
-        """Return the value as soon as its revision differs from `seen_revision` (0: unset).
+        """Block until the revision differs from `seen_revision` (0 for unset), and return the new state.
 
         Raises:
-            ValueError: `seen_revision` is no revision.
+            ValueError: `seen_revision` is not a valid revision.
             CallTimeout: the revision did not change in time.
         """
         blob, revision = await self._call(Watch(self._key, checked_revision(seen_revision)), timeout)
@@ -307,21 +314,21 @@ class Variable(TypedHandle[T]):
 
 
 def set_operation(variable: Variable[T], value: T, ttl: Timeout, ephemeral: bool) -> Set:
-    """Return the operation that sets a variable. Raises TypeError or ValueError."""
+    """Build the `Set` operation for a variable. Raises TypeError or ValueError."""
     if ttl is None and ephemeral is False:
         return Set(variable._key, variable._pack(value))
     if ephemeral not in (False, True):
-        raise TypeError(f"ephemeral is True or False, not {ephemeral!r:.50}")
+        raise TypeError(f"ephemeral must be True or False, not {ephemeral!r:.50}")
     return Set(variable._key, variable._pack(value), parse_ttl_ms(ttl), bool(ephemeral))
 
 
 def parse_ttl_ms(ttl: Timeout) -> int:
-    """Return a time to live as it is sent. Raises TypeError or ValueError."""
+    """Convert a TTL to milliseconds, with 0 for None. Raises TypeError or ValueError."""
     return 0 if ttl is None else parse_duration_ms(ttl, what="ttl")
 
 
 def checked_number(n: float) -> float:
-    """Return what can be added. Raises TypeError."""
+    """Return `n` if it is an int or a float. Raises TypeError otherwise."""
     if type(n) not in (int, float):
         raise TypeError(f"add takes an int or a float, not {type(n).__qualname__}")
     return n
@@ -334,7 +341,7 @@ async def add_packed(variable: Variable[T], number: bytes, timeout: Timeout, ttl
 
 
 async def read_for_update(variable: Variable[T], default: T, timeout: Timeout) -> Versioned[T]:
-    """Return the first argument for the function of an update."""
+    """Read the value and revision from which an `update` starts."""
     if default is NOT_GIVEN:
         return await variable.get_versioned(timeout)
     return await variable._get_or_default(default, timeout)
@@ -343,18 +350,19 @@ async def read_for_update(variable: Variable[T], default: T, timeout: Timeout) -
 async def try_update(
     variable: Variable[T], current: Versioned[T], value: Any, default: T, ttl_ms: int, timeout: Timeout
 ) -> Versioned[T] | None:
-    """Set what the function returned, unless the variable changed.
+    """Write the result of an update function, unless the variable has changed since `current`.
 
-    Return None, or the argument for the next attempt.
+    Return None on success, or the value and revision with which to retry.
     """
     if value is None and current.value is not None:
         raise TypeError(
-            f"{variable._what}: the function of the update returned None, so nothing was changed. "
-            "Return the new value, even if you changed the old one in place. UNSET deletes the variable"
+            f"{variable._what}: the update function returned None, so nothing was changed. Return "
+            "the new value, even if you modified the old one in place, or UNSET to delete the "
+            "variable"
         )
     if value is UNSET:
         if not current.revision:
-            return None  # it is unset
+            return None  # already unset
         newer = await variable._change(Delete(variable._key, current.revision), timeout)
     else:
         condition = current.revision or None

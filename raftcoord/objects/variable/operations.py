@@ -1,9 +1,9 @@
-"""The operations of a variable.
+"""Variable operations.
 
-Revisions are unique in the store and only grow. That of an unset variable is 0.
+Revisions are unique across the store and only increase. An unset variable has revision 0.
 
-A time to live ends with the next change by any session, and so does the bond to a session. If one of them
-unsets the variable, that is a change like a `Delete`.
+The next write by any session cancels a variable's TTL and its ephemeral status, except that `Add` keeps the
+TTL. Expiry of the TTL or of the owning session has the same effect as `Delete`.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from raftcoord.protocol.operation import (
     WriteOperation,
 )
 
-LIMIT_MAX: Final = 1_000_000_000  # of a rate
+LIMIT_MAX: Final = 1_000_000_000  # the highest allowed rate limit
 
 Versioned: TypeAlias = tuple[bytes, int]  # value, revision
-Condition: TypeAlias = Counter | Blob | None  # at this revision, with an equal value, or unset
+Condition: TypeAlias = Counter | Blob | None  # expected revision, expected value, or unset
 
 
 class Set(WriteOperation[int], tag=16):
-    """Set the value. Answers with its revision."""
+    """Set the value. Returns the new revision."""
 
     label: ClassVar[str] = "variable_set"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -40,20 +40,20 @@ class Set(WriteOperation[int], tag=16):
     name: Name
     value: Blob
     ttl_ms: Duration = 0
-    ephemeral: bool = False  # it is unset when the session ends
+    ephemeral: bool = False  # deleted when the session ends
 
 
 class Get(ReadOrWaitOperation[Versioned], tag=17):
-    """Return the value once the variable is set. UNSET if it is not and the call does not wait."""
+    """Wait until the variable is set, and return [value, revision]. A non-blocking call fails with UNSET."""
 
     label: ClassVar[str] = "variable_get"
     needs: ClassVar[Needs] = Needs.READ
-    hint: ClassVar[str] = "it is not set yet; with default= or timeout= the call would not wait for ever"
+    hint: ClassVar[str] = "it is not set yet; pass default= or timeout= to avoid waiting indefinitely"
     name: Name
 
 
 class CompareAndSet(WriteOperation[int], tag=18):
-    """Set the value if the condition holds. Answers with its revision, or CONFLICT with the present value."""
+    """Set the value if the condition holds. Returns the new revision, or CONFLICT with the current value."""
 
     label: ClassVar[str] = "variable_compare_and_set"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -69,9 +69,9 @@ class CompareAndSet(WriteOperation[int], tag=18):
 
 
 class Add(WriteOperation[Versioned], tag=19):
-    """Add a number to the value, which counts as 0 while it is unset. WRONG_TYPE, OVERFLOW.
+    """Add a number to the value, treating an unset variable as 0. Returns [sum, revision].
 
-    If the variable is set, it keeps the time that it has left.
+    An existing variable keeps its remaining TTL. Can fail with WRONG_TYPE or OVERFLOW.
     """
 
     label: ClassVar[str] = "variable_add"
@@ -79,20 +79,23 @@ class Add(WriteOperation[Versioned], tag=19):
     stores: ClassVar[Stores] = Stores.DATA
     name: Name
     delta: Blob
-    ttl_ms: Duration = 0  # only if the variable is unset
+    ttl_ms: Duration = 0  # applies only if the variable is unset
 
 
 class Delete(WriteOperation[bool], tag=20):
-    """Make the variable unset. Answers whether it was set, or CONFLICT with the present value."""
+    """Unset the variable. Returns whether it was set, or CONFLICT with the current value."""
 
     label: ClassVar[str] = "variable_delete"
     needs: ClassVar[Needs] = Needs.WRITE
     name: Name
-    revision: Counter = 0  # the revision that it must have; 0 for any
+    revision: Counter = 0  # the expected revision; 0 matches any
 
 
 class Watch(ReadOrWaitOperation[tuple[bytes | None, int]], tag=21):
-    """Return value and revision once the revision is not the seen one. EMPTY if the call does not wait."""
+    """Return [value, revision] once the revision differs from `seen_revision`.
+
+    A non-blocking call fails with EMPTY.
+    """
 
     label: ClassVar[str] = "variable_watch"
     needs: ClassVar[Needs] = Needs.READ
@@ -101,7 +104,7 @@ class Watch(ReadOrWaitOperation[tuple[bytes | None, int]], tag=21):
 
 
 class Ttl(ReadOperation[int], tag=22):
-    """Return how many milliseconds the variable still lives; 0 if it has no time to live. UNSET."""
+    """Return the remaining TTL in milliseconds, or 0 if there is none. Fails with UNSET if it is unset."""
 
     label: ClassVar[str] = "variable_ttl"
     needs: ClassVar[Needs] = Needs.READ
@@ -110,7 +113,7 @@ class Ttl(ReadOperation[int], tag=22):
 
 
 class Touch(WriteOperation[bool], tag=23):
-    """Give the variable another time to live; 0 for none. All else stays. Answers whether it is set."""
+    """Replace the TTL (0 removes it) without changing anything else. Returns whether the variable is set."""
 
     label: ClassVar[str] = "variable_touch"
     needs: ClassVar[Needs] = Needs.WRITE
@@ -120,12 +123,12 @@ class Touch(WriteOperation[bool], tag=23):
 
 
 class Reserve(WriteOperation[tuple[int, int]], tag=24):
-    """Take `cost` of a limit that refills evenly. Answers with [milliseconds until its turn, revision].
+    """Legacy rate limiting: reserve `cost` permits. Returns [milliseconds to wait, revision].
 
-    A cost of 0 takes nothing, and answers with [milliseconds until nothing is taken any more, 0].
-    HELD, with the milliseconds, if that is more than `wait_ms_max`; then nothing is taken. WRONG_TYPE if the
-    variable has another value. Its own is the time, in microseconds, at which nothing will be taken any more;
-    then it is unset.
+    A cost of 0 reserves nothing, and returns [milliseconds until the bucket is full, 0]. If the wait would
+    exceed `wait_ms_max`, the call reserves nothing and fails with HELD and the wait. The variable holds the
+    time, in microseconds, at which the bucket is full, and expires then. Fails with WRONG_TYPE if it holds
+    anything else.
     """
 
     label: ClassVar[str] = "variable_reserve"

@@ -1,9 +1,9 @@
-"""The few operations that look inside a packed value: adding numbers, and comparing two values.
+"""Arithmetic and comparison on serialized values, for `add` and `compare_and_set` on the replicas.
 
 Invariants:
-  1. Total: any bytes give an answer, never an exception.
-  2. Deterministic: nothing depends on how deep the interpreter's stack is when called, or on the release.
-  3. What a command costs is bounded: a megabyte has room for a million parts, and each replica looks at them.
+  1. Total: any input bytes produce a result, never an exception.
+  2. Deterministic: no result depends on the interpreter's stack depth or on the release.
+  3. A command's cost is bounded, because a megabyte can hold a million parts and every replica decodes them.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ from raftcoord.protocol.values import (
 )
 from raftcoord.protocol.versions import BOUNDED_COMPARISON_SINCE, SIGNED_ADD_SINCE
 
-PARTS_MAX: Final = 400_000  # that one command compares, half of them on each side
-_TUPLE_COSTS: Final = range(8)  # as many parts take as long
+PARTS_MAX: Final = 400_000  # the decoding budget per command, half for each operand
+_TUPLE_COSTS: Final = range(8)  # a tuple takes as long to decode as this many parts
 _SINGLE_COSTS: Final = range(50)
 _SMALL_BYTES: Final = 256
-_SIZE_RATIO_MAX: Final = 10  # a list of floats takes 9 times as many bytes as one of ints
+_SIZE_RATIO_MAX: Final = 10  # equal values can differ in size: a float takes 9 bytes, a small int 1
 
 _INT_MIN: Final = -(2**63)
 _INT_MAX: Final = 2**63 - 1
-_UNSIGNED_MAX: Final = 2**64 - 1  # of sums in clusters of version 1
+_UNSIGNED_MAX: Final = 2**64 - 1  # the largest sum in cluster version 1
 _ZERO: Final = b"\x00"
-_LONGEST_NUMBER_BYTES: Final = 16  # a packed number has at most 9, and the mark of a version before it
+_LONGEST_NUMBER_BYTES: Final = 16  # a packed number takes at most 9 bytes, plus a version marker
 _NUMBERS: Final = frozenset({bool, int, float, decimal.Decimal})
 
 
 def unpack_number(blob: bytes) -> int | float | None:
-    """Return the number that is packed here; None if it is none."""
-    if len(blob) > _LONGEST_NUMBER_BYTES:  # to unpack a large value takes long, and each replica would do it
+    """Decode a packed int or float. Return None for any other value."""
+    if len(blob) > _LONGEST_NUMBER_BYTES:  # do not make every replica decode a large value
         return None
     try:
         value = unpack_for_replica(blob)
@@ -55,10 +55,10 @@ def unpack_number(blob: bytes) -> int | float | None:
 
 
 def add_blobs(current: bytes | None, delta: bytes, version: int) -> bytes | Code:
-    """Return the sum of two packed numbers (None counts as 0), or why there is none.
+    """Return the packed sum of two packed numbers, or an error code. A `current` of None counts as 0.
 
     Args:
-        version: of the cluster.
+        version: the cluster version.
     """
     left, right = unpack_number(_ZERO if current is None else current), unpack_number(delta)
     if left is None or right is None:
@@ -69,20 +69,20 @@ def add_blobs(current: bytes | None, delta: bytes, version: int) -> bytes | Code
     ):
         return Code.OVERFLOW
     if total != total:
-        total = math.nan  # the bits of a sum that is NaN depend on the processor
+        total = math.nan  # canonicalize, because a NaN's bit pattern depends on the CPU
     return pack_value(total)
 
 
 class ValueComparator:
-    """Tells whether packed values are equal as Python values; dicts by content, whatever their order.
+    """Compares packed values with Python's equality, so dict order does not matter.
 
-    Sets are the exception: a replica compares them as they are packed, so {1} is not {1.0}.
+    Sets are the exception: they are compared in packed form, so {1} does not equal {1.0}.
 
-    Since version 3 of the cluster, one command looks at `PARTS_MAX` parts of values at most. What it compares
-    beyond that is equal only if it is packed alike, and so are two values of very different size.
+    Since cluster version 3, one command decodes at most `PARTS_MAX` parts. Beyond that budget, values are
+    equal only if their bytes are identical. Values of very different sizes are never equal.
 
     Args:
-        version: of the cluster.
+        version: the cluster version.
     """
 
     __slots__ = ("_parts", "_version")
@@ -95,7 +95,7 @@ class ValueComparator:
         return f"<ValueComparator version={self._version}>"
 
     def equal(self, left: bytes, right: bytes) -> bool:
-        """Tell whether two packed values are equal."""
+        """Whether two packed values are equal."""
         if left == right:
             return True
         if self._version < BOUNDED_COMPARISON_SINCE:
@@ -106,7 +106,7 @@ class ValueComparator:
         parts, parts_before = self._parts, self._parts.remaining
         try:
             left_value = _decode_comparable(left, parts.count)
-            if parts.remaining < parts_before // 2:  # an equal value has as many
+            if parts.remaining < parts_before // 2:  # an equal value would exceed the remaining budget
                 return False
             right_value = _decode_comparable(right, parts.count)
         except (TooManyParts, *UNPACK_ERRORS):
@@ -115,36 +115,36 @@ class ValueComparator:
             return bool(left_value == right_value) and _is_shallow(left_value)
         except RecursionError:
             if _is_shallow(left_value) and _is_shallow(right_value):
-                raise  # it depends on this replica, and not on the values
+                raise  # this replica's stack is at fault; returning False would make it diverge
             return False
 
 
 class _Tuple(Struct, gc=False):
-    """A tuple, with the items that it is packed as before it is opened."""
+    """A tuple. `items` holds its packed bytes until they are decoded to a list."""
 
     items: Any
 
 
 class _ScalarExtension(Struct, gc=False):
-    """Another value that msgpack lacks. As a tuple, it cannot be the key of a dict."""
+    """Any other extension value. Like `_Tuple`, it is unhashable, so it cannot be a dict key."""
 
     code: int
     value: Any
 
 
 class _Number(decimal.Decimal):
-    """A Decimal that cannot be the key of a dict; it equals other numbers."""
+    """An unhashable Decimal: it compares equal to other numbers, but cannot be a dict key."""
 
     __hash__ = None  # type: ignore[assignment]
 
 
 def _decode_comparable(blob: bytes, count: Callable[[Any], Any]) -> Any:
-    """Return a value that can be compared in one step. Raises `TooManyParts` or one of `UNPACK_ERRORS`."""
+    """Decode a blob to a form that `==` can compare. Raises `TooManyParts` or one of `UNPACK_ERRORS`."""
     tuples: list[_Tuple] = []
 
     def ext_hook(code: int, data: bytes) -> Any:
         count(_TUPLE_COSTS if code == TUPLE else _SINGLE_COSTS)
-        if code == TUPLE:  # opened later: else the decoder would run inside of itself
+        if code == TUPLE:  # decode it later, to avoid re-entering the decoder
             tuples.append(deferred := _Tuple(data))
             return deferred
         value = decode_scalar_extension(code, data, for_replica=True)
@@ -165,12 +165,12 @@ def _decode_comparable(blob: bytes, count: Callable[[Any], Any]) -> Any:
             if type(packed_tuple.items) is not list:
                 raise ValueError("a tuple does not hold a list")
     if tuples:
-        raise ValueError("nested too deep")
+        raise ValueError("nested too deeply")
     return value
 
 
 def _is_shallow(value: Any) -> bool:
-    """Whether a value is nested no deeper than clients can pack it."""
+    """Whether a value is within the nesting limit that clients enforce when packing."""
     parts = [value]
     for _ in range(DEPTH_MAX):
         level = [part for part in parts if type(part) in _CONTAINERS]
@@ -189,7 +189,7 @@ _CONTAINERS: Final = frozenset({list, dict, _Tuple})
 
 
 def _legacy_equal(left: bytes, right: bytes) -> bool:
-    """Compare two values as in clusters before version 3. Of a megabyte this may take seconds."""
+    """Compare values as cluster versions before 3 do. This can take seconds for a megabyte."""
     try:
         return _deep_equal(unpack_for_replica(left), unpack_for_replica(right))
     except BadRequest:
@@ -210,7 +210,7 @@ def _deep_equal(left: Any, right: Any) -> bool:
         pairs = zip(left, right, strict=True)
     else:
         return bool(left == right)
-    for left_value, right_value in pairs:  # noqa: SIM110  # `all` would take some of the C stack for each level
+    for left_value, right_value in pairs:  # noqa: SIM110  # `all` would use C stack at each level
         if not _deep_equal(left_value, right_value):
             return False
     return True

@@ -1,12 +1,13 @@
-"""Where a service can be reached, for asyncio: its programs say so, and others pick one.
+"""Service discovery for asyncio: servers register their addresses, and consumers pick one.
 
 Invariants:
-  1. An address belongs to the session of its program. If that crashes, the address goes with it.
-  2. After `leave` the address does not come back, and neither does that of a `register` that was interrupted.
-  3. A program that lives is registered again in each new session, however often that is refused. A forked
-     child neither registers nor removes what its parent has registered.
-  4. `addresses` and `pick` know what was registered, and what has left, before the call: the leader says what
-     is new since the copy that the object keeps. Only while no replica answers, `pick` takes that as it is.
+  1. A registration belongs to its client's session. If the process crashes, it expires with the session.
+  2. An address never reappears after `leave`, or after an interrupted `register`.
+  3. A live process registers again in each new session, and retries for as long as that is refused. A forked
+     child neither renews nor removes its parent's registration.
+  4. `addresses` and `pick` reflect every registration and deregistration that completed before the call,
+     because they ask the leader for the changes since the cached list. `pick` uses the cache unchecked only
+     while no replica responds.
 """
 
 from __future__ import annotations
@@ -34,72 +35,77 @@ from raftcoord.protocol.values import Name, pack_name, unpack_value
 logger = get_logger(__name__)
 _ID_BYTES: Final = 16
 _ID: Final = re.compile(f"[0-9a-f]{{{2 * _ID_BYTES}}}")
-_RETRY_DELAY_S: Final = 0.2  # if no replica can tell of the next change
-_STALE_FALLBACK_S: Final = 3.0  # longer than an election: then `pick` takes an address that was there before
+_RETRY_DELAY_S: Final = 0.2  # when no replica can serve the watch
+_STALE_FALLBACK_S: Final = 3.0  # longer than an election; after this, `pick` falls back to the cache
 
 
 class _Registration(NamedTuple):
-    """An address that this program has registered."""
+    """An address that this process has registered."""
 
     variable: Variable[Any]
     address: Any
 
 
 class _AddressCache(NamedTuple):
-    """All addresses as of a number that the store gave out; it never changes, so that any task may use it."""
+    """All addresses as of one value of the global counter. It is never modified, so tasks can share it."""
 
     number: int
-    addresses: dict[Name, Any]  # by the names of their variables
+    addresses: dict[Name, Any]  # by variable name
 
 
 @public("raftcoord.aio")
 class Service(Handle):
-    """The addresses of all programs that offer a service. Each is an ephemeral variable below `name/`.
+    """Service discovery: a registry of the addresses of a service's live instances.
+
+    Each address is an ephemeral variable under the prefix `name/`, so it disappears when its session ends.
 
     Args:
-        name: a str, such as "web".
-        client: the client to use; None takes the current one.
+        name: the service name, a str such as "web".
+        client: the client to use; defaults to the current client.
     """
 
     KIND: ClassVar[str] = "service"
 
     def __init__(self, name: str, client: Client | None = None) -> None:
         if not isinstance(name, str):
-            raise TypeError(f"the name of a service is a str, not {type(name).__qualname__}")
+            raise TypeError(f"a service name must be a str, not {type(name).__qualname__}")
         super().__init__(name, client)
         self._prefix = f"{name}/"
         self._registration: ProcessLocal[_Registration] = ProcessLocal()
-        self._registered_session: ClientSession | None = None  # the last session in which that was renewed
+        self._registered_session: ClientSession | None = None  # the session of the last renewal
         self._renewal: LoopLocal[asyncio.Task[None]] = LoopLocal()
         self._cache: _AddressCache | None = None
-        self._is_unreachable = False  # no replica has answered the last `pick`
+        self._is_unreachable = False  # no replica responded to the last `pick`
 
     async def register(self, address: Any, timeout: Timeout = None) -> Service:
-        """Offer the service at this address until `leave`, or until the end of a `with` block.
+        """Register an address until `leave` is called or the `with` block exits.
 
-        If the client's session ends, the address is missing until the client has a new one. A forked process
-        does not offer the service; it may call `register` itself.
+        If the session ends, the address disappears until the client registers it again in its next session. A
+        forked child does not inherit the registration, but can call `register` itself.
         """
         if self._registration.value is not None:
-            raise RuntimeError(f"{self._what} is registered by this object already; make another one")
+            raise RuntimeError(
+                f"{self._what} is already registered through this handle: create another Service object "
+                "to register a second address"
+            )
         identifier = self._client.rng.token(_ID_BYTES).hex()
         variable: Variable[Any] = Variable(f"{self._prefix}{identifier}", self._client)
         try:
             await variable.set(address, timeout, ephemeral=True)
         except (Indeterminate, asyncio.CancelledError):
-            if self._client.state is not ClientState.NEW:  # else nothing was sent
-                # In a task of its own, because this one may have been cancelled. The client repeats the call.
+            if self._client.state is not ClientState.NEW:  # a client that never started has sent nothing
+                # The write may have taken effect. Undo it in the background, as this task may be cancelled.
                 self._client.core.background.start(_deregister(variable))
                 await asyncio.sleep(0)
             raise
         self._registration.value, self._registered_session = _Registration(variable, address), None
-        self._client.remove_listener(self._on_state)  # which a forked child has inherited
+        self._client.remove_listener(self._on_state)  # a forked child inherits the listener
         self._client.add_listener(self._on_state)
         undo_unless_accepted(self._leave_soon)
         return self
 
     async def leave(self, timeout: Timeout = None) -> None:
-        """Offer the service no more."""
+        """Deregister this handle's address. Does nothing if none is registered."""
         variable = self._clear_registration()
         if variable is not None:
             await variable.delete(timeout)
@@ -121,27 +127,27 @@ class Service(Handle):
         await self.leave()
 
     async def addresses(self, timeout: Timeout = None) -> list[Any]:
-        """Return all addresses, as they are now."""
+        """Return the addresses of all registered instances."""
         cache = await self._refresh(self._deadline(timeout))
         return list(cache.addresses.values())
 
     async def pick(self, timeout: Timeout = None) -> Any:
-        """Return the address of one program, at random; wait until there is one.
+        """Return the address of a random instance, blocking until there is one.
 
-        While no replica can be reached, it is one that this object knows from before.
+        While no replica is reachable, the address comes from this handle's cache and may be stale.
 
         Raises:
-            CallTimeout: no program offers the service in time.
+            CallTimeout: no instance was registered in time.
         """
         deadline = self._deadline(timeout)
         while not (cache := await self._refresh_or_cached(deadline)).addresses:
             if deadline.timeout_s == 0 or not await self._wait_for_change(cache, deadline):
-                raise self._timeout_error("was offered by no program", deadline)
+                raise self._timeout_error("had no registered instance", deadline)
         addresses = list(cache.addresses.values())
         return addresses[int(self._client.rng.random() * len(addresses))]
 
     async def _refresh_or_cached(self, deadline: Deadline) -> _AddressCache:
-        """Return a copy of the present state; in an outage the last one, if that has an address."""
+        """Return the current addresses or, during an outage, the cached addresses if there are any."""
         cached = self._cache
         if cached is None or not cached.addresses:
             return await self._refresh(deadline)
@@ -158,24 +164,24 @@ class Service(Handle):
         return cache
 
     async def _refresh(self, deadline: Deadline) -> _AddressCache:
-        """Return a copy of the state that the leader has now."""
+        """Bring the cache up to date with the leader, and return it."""
         while (cache := self._cache) is not None:
             number, changes = await self._call(self._changes_since(cache), deadline)
-            if changes is None or number < cache.number:  # it does not remember them, or is another store
+            if changes is None or number < cache.number:  # the history is gone, or this is a different store
                 break
             packed = {strip_namespace(self._client.namespace, name): value for name, value, _ in changes}
             changed = {name: value for name, value in packed.items() if self._is_address(name)}
             addresses = {name: value for name, value in cache.addresses.items() if name not in changed}
             addresses |= {name: unpack_value(value) for name, value in changed.items() if value is not None}
             self._cache = cache = _AddressCache(number, addresses)
-            if not changes or number > changes[-1][2]:  # else the answer may have had no room for more
+            if not changes or number > changes[-1][2]:  # otherwise the response may have been truncated
                 return cache
         names = NameListing(
             self._client, self._prefix, kind="variable", values=True, timeout=deadline.left_s() or None
         )
         addresses = {info.name: info.value async for info in names if self._is_address(info.name)}
         self._cache = _AddressCache(names.number, addresses)
-        # Something may have changed behind the first page while the others were read.
+        # If the store changed between pages, earlier pages may be out of date.
         return self._cache if names.last_number == names.number else await self._refresh(deadline)
 
     def _changes_since(self, cache: _AddressCache) -> Changes:
@@ -183,11 +189,11 @@ class Service(Handle):
         return Changes(None if namespace is None else pack_name(namespace), self._prefix, cache.number)
 
     def _is_address(self, name: Name) -> bool:
-        """Whether a variable of the folder is an address: other variables and services may be there, too."""
+        """Whether a name under the prefix is a registration, and not another variable or a nested service."""
         return _ID.fullmatch(str(name), len(self._prefix)) is not None
 
     async def _wait_for_change(self, cache: _AddressCache, deadline: Deadline) -> bool:
-        """Wait until something may have changed since a copy; return False if that took too long."""
+        """Wait until the addresses may differ from `cache`. Return False on timeout."""
         poll = await self._client.subscribe(self._changes_since(cache))
         try:
             await asyncio.wait({poll}, timeout=deadline.left_s())
@@ -196,7 +202,7 @@ class Service(Handle):
         if not poll.done():
             return False
         response = None if poll.cancelled() else poll.result()
-        if response is not None and response[0]:  # no replica can tell, or it is behind
+        if response is not None and response[0]:  # no replica is available, or it is lagging
             left_s = deadline.left_s()
             await asyncio.sleep(_RETRY_DELAY_S if left_s is None else min(_RETRY_DELAY_S, left_s))
         return True
@@ -216,7 +222,7 @@ class Service(Handle):
             renewal.cancel()
 
     async def _renew(self, registration: _Registration) -> None:
-        """Set the address again until that has worked in the present session."""
+        """Register the address again, retrying until that succeeds in the current session."""
         refusals = BackgroundRetry(self._what, self._client.rng)
         while self._client.core.session is not self._registered_session:
             session = self._client.core.session
@@ -226,11 +232,11 @@ class Service(Handle):
                 await asyncio.sleep(refusals.next_delay_s(error))
             else:
                 refusals.reset()
-                self._registered_session = session  # if it has ended meanwhile, the address has, too
+                self._registered_session = session  # if that session has since ended, the loop runs again
 
 
 async def _deregister(variable: Variable[Any]) -> None:
     try:
         await variable.delete()
-    except RaftcoordError as error:  # then it ends with the session
+    except RaftcoordError as error:  # the address still expires with the session
         logger.info("service_not_withdrawn name=%r error=%r", variable.name, error)

@@ -1,11 +1,11 @@
-"""Variables: one value under a name, with a revision that never repeats in the whole store.
+"""Replicated state of variables: named values with revisions that are unique across the store.
 
 Invariants:
-  1. The revision of a set variable is the number of its last set; of an unset one it is 0.
-  2. A `get` that waits is served by the first set; a `watch` by the first revision that it has not seen.
-     So either all that wait for a variable can be served, or none.
-  3. Only a set variable has a deadline or an owner, and both belong to its present revision.
-  4. Since version 2 of the cluster, a deletion takes a number, too: each change has its own, in order.
+  1. A set variable's revision is the number issued for its last write. An unset variable has revision 0.
+  2. A waiting `get` completes at the first write, and a `watch` at the first unseen revision. A variable's
+     waiters are therefore either all ready or all blocked.
+  3. Only a set variable has a deadline or an owner, and both belong to its current revision.
+  4. Since cluster version 2, a deletion also consumes a number, so every change has its own, in order.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ _EMPTY: Result = (int(Code.EMPTY), None)
 _PLAUSIBLE_TIMES_MS: Final = (
     1_700_000_000_000,
     4_000_000_000_000,
-)  # milliseconds since 1970: from 2023 to 2096
-CHANGES_MAX: Final = 10_000  # of variables, that a replica remembers
+)  # Unix milliseconds, from 2023 to 2096
+CHANGES_MAX: Final = 10_000  # the length of each replica's change history
 
 
 class Variable(Struct, eq=False):
-    """A named value; `value` is None while unset.
+    """One variable. `value` is None while it is unset.
 
     Attributes:
-        deadline_ms: when its time to live ends; 0: never.
-        owner: the session whose end unsets it; 0: none.
+        deadline_ms: when its TTL expires; 0 if it has none.
+        owner: the session that owns this ephemeral variable; 0 if it is not ephemeral.
     """
 
     name: bytes
@@ -74,18 +74,19 @@ class Variable(Struct, eq=False):
         return [self.value, self.revision]
 
     def fields(self) -> list[Any]:
-        """Return the variable as plain values."""
+        """Return the snapshot fields."""
         waiters = [] if self.waiters is None else encode_waiters(self.waiters)
         return [self.name, self.value, self.revision, waiters, self.deadline_ms, self.owner]
 
 
 class RecentChanges:
-    """The newest changes of variables, each with the number that it was given, for those that watch a folder.
+    """A bounded history of variable changes, for prefix watches.
 
-    This is no state: each replica remembers what it has applied since its start. Who asks for more is told.
+    It is not replicated state: each replica remembers only what it has applied since it started. A watcher
+    that asks for older changes is told that they are unavailable.
 
     Attributes:
-        note: takes the number and the name of a variable that was set or deleted.
+        record: appends the (number, name) of a variable that was set or deleted.
     """
 
     __slots__ = ("_changes", "_start_number", "record")
@@ -93,20 +94,20 @@ class RecentChanges:
     def __init__(self) -> None:
         self._changes: deque[tuple[int, bytes]] = deque(maxlen=CHANGES_MAX)
         self._start_number = 0
-        self.record = self._changes.append  # for each `set`, so without a function in between
+        self.record = self._changes.append  # bound directly, because every `set` calls it
 
     def reset(self, number: int) -> None:
-        """The changes up to this number are not known here."""
+        """Mark the changes up to `number` as unknown."""
         self._start_number = number
 
     @property
     def complete_from(self) -> int:
-        """All changes with larger numbers are here."""
+        """The number above which the history is complete."""
         is_full = len(self._changes) == self._changes.maxlen
         return max(self._start_number, self._changes[0][0]) if is_full else self._start_number
 
     def names_since(self, number: int, part: bytes) -> dict[bytes, int]:
-        """Return the newest change of each name with these bytes in it, the newest first."""
+        """Return the latest change after `number` of each name that contains `part`, newest first."""
         found: dict[bytes, int] = {}
         for changed, name in reversed(self._changes):
             if changed <= number:
@@ -117,7 +118,7 @@ class RecentChanges:
 
 
 class Variables(ObjectKind[Variable]):
-    """All variables."""
+    """The table of variables, and their operation handlers."""
 
     tag = "variables"
     wakes_all_waiters = True
@@ -150,7 +151,9 @@ class Variables(ObjectKind[Variable]):
         return code, revision
 
     def _current(self, name: bytes) -> Variable | None:
-        """Return a variable if it is set; what others wait for is in the table, too."""
+        """Return the variable if it is set, otherwise None. Unset variables with waiters are in the table
+        too.
+        """
         variable = self.table.get(name)
         return None if variable is None or variable.value is None else variable
 
@@ -225,7 +228,6 @@ class Variables(ObjectKind[Variable]):
         self.context.applied.changed.append(variable.name)
 
     def _clear_ttl_and_owner(self, variable: Variable) -> None:
-        """Drop the deadline and the owner."""
         if variable.deadline_ms:
             self.context.deadlines.clear(self, variable.name)
             variable.deadline_ms = 0
@@ -246,9 +248,9 @@ class Variables(ObjectKind[Variable]):
         return OK, True
 
     def reserve(self, operation: Reserve) -> Result:
-        """Take turns of a rate limit, as before version 3 of the cluster: `RateLimits` calls this until then.
+        """Reserve permits from a token bucket stored in a variable.
 
-        What is taken spreads evenly over time; up to the whole limit may be taken at once.
+        `RateLimits` delegates to this method before cluster version 3.
         """
         current, now_us = self._current(operation.name), self.context.now_ms * 1000
         taken_until = now_us if current is None else unpack_number(current.value or b"")
@@ -265,15 +267,15 @@ class Variables(ObjectKind[Variable]):
         return code, [wait_ms, payload] if code == OK else payload
 
     def legacy_limit_until_us(self, name: bytes) -> int:
-        """Return until when a rate limit is taken by what `reserve` has stored here; 0 if it has not."""
+        """Return when the bucket that `reserve` stored under this name is full, or 0 if there is none."""
         current = self._current(name)
         until = None if current is None or not current.deadline_ms else unpack_number(current.value or b"")
         if current is None or type(until) is not int or current.deadline_ms != _deadline_of_limit(until):
-            return 0  # it is a variable of the user
+            return 0  # an ordinary variable
         return until
 
     def migrate_legacy_limit(self, name: bytes) -> int:
-        """Return what `legacy_limit_until_us` does, and unset that variable."""
+        """Return `legacy_limit_until_us`, and unset the variable if it held a bucket."""
         until_us = self.legacy_limit_until_us(name)
         if until_us:
             self._unset(self.table[name])
@@ -281,7 +283,7 @@ class Variables(ObjectKind[Variable]):
         return until_us
 
     def schedule_marker_ms(self, name: bytes) -> int:
-        """Return until when programs of release 0.2.0 are done with a schedule; 0 if none runs it."""
+        """Return the last run time that clients of release 0.2.0 track for a schedule here, or 0 if none."""
         current = self._current(name)
         if current is None or current.deadline_ms or current.owner:
             return 0
@@ -293,16 +295,16 @@ class Variables(ObjectKind[Variable]):
         )
 
     def set_schedule_marker(self, name: bytes, done_ms: int, *, overwrite: bool) -> None:
-        """Tell programs of release 0.2.0 until when a schedule is done.
+        """Store a schedule's last run time for clients of release 0.2.0.
 
         Args:
-            is_free: whether the variable has such a time already; otherwise it must be unset.
+            overwrite: write even if the variable is set, because it is known to hold a marker.
         """
         if overwrite or self._current(name) is None:
             self._assign(name, pack_value(done_ms), 0)
 
     def clear_schedule_marker(self, name: bytes, done_ms: int) -> None:
-        """Unset what `note_schedule` has set."""
+        """Unset the variable if it still holds the marker `done_ms`."""
         if done_ms and self.schedule_marker_ms(name) == done_ms:
             self._unset(self.table[name])
             self.serve(name)
@@ -321,7 +323,7 @@ class Variables(ObjectKind[Variable]):
         return None
 
     def matches(self, name: bytes, condition: Condition, comparator: ValueComparator) -> bool:
-        """Whether a variable is as expected; a command has one comparison for all its conditions."""
+        """Whether a variable meets a condition. All conditions of a command share one comparator's budget."""
         current = self._current(name)
         if condition is None or current is None or current.value is None:
             return condition is None and current is None
@@ -358,7 +360,7 @@ class Variables(ObjectKind[Variable]):
         wait_queues = (variable.waiters,) if variable.waiters else ()
         return ObjectView(variable.size_bytes, variable.revision, holders, wait_queues, variable.value)
 
-    # Waiting.
+    # Waits.
 
     def _wait(self, session: Session, sequence: int, operation: Get | Watch) -> Result:
         variable = self.get_or_create(operation.name, Variable)
@@ -367,7 +369,7 @@ class Variables(ObjectKind[Variable]):
         return self.wait_for(Variable, session, sequence, operation)
 
     def _serve_all(self, variable: Variable) -> None:
-        """Answer all waits: invariant 2."""
+        """Complete all waits, which are all ready by invariant 2."""
         assert variable.waiters is not None
         self.end_waits(variable.waiters, (OK, variable.state))
         variable.waiters = None
@@ -384,7 +386,8 @@ class Variables(ObjectKind[Variable]):
             return
         schedule = None if variable.value is not None else self.context.kinds["schedules"].table.get(name)
         if schedule is not None and schedule.last_ms:
-            # Else a program of release 0.2.0 that comes before the next turn would begin to count anew.
+            # Restore the marker, or a 0.2.0 client that starts before the next run would restart the
+            # schedule.
             self.set_schedule_marker(name, schedule.last_ms, overwrite=True)
         if variable.waiters is not None and self._can_serve(variable, next(iter(variable.waiters.values()))):
             self._serve_all(variable)
@@ -412,7 +415,9 @@ class Variables(ObjectKind[Variable]):
         self.recent.reset(self.context.number)
 
     def load(self, stored: Iterable[list[Any]]) -> None:
-        """A store may have millions of variables, and most have only a value: these take the short way."""
+        """Load variables from a snapshot, with a fast path for plain values, of which there can be
+        millions.
+        """
         load, mark, loaded_bytes = self.table.load, self.context.cow.generation, 0
         for fields in stored:
             name, value, revision, waiters, deadline_ms, owner = fields
@@ -439,5 +444,5 @@ class Variables(ObjectKind[Variable]):
 
 
 def _deadline_of_limit(until_us: int) -> int:
-    """Return when `reserve` lets a variable expire: once nothing is taken any more."""
+    """Return when a variable written by `reserve` expires: when its bucket is full again."""
     return max(1, -(-until_us // 1000))

@@ -1,4 +1,4 @@
-"""The parts of a synchronous variable that are written by hand; `sync.py` has signatures and docstrings."""
+"""The hand-written parts of the synchronous `Variable` and `Service`. `sync.py` has the public signatures."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _V = TypeVar("_V")
 
 
 class SyncVariable(SyncTypedHandle):
-    """Runs the function of an update, and a loop over changes, in the caller's thread."""
+    """Runs `update` functions and `watch` loops in the caller's thread."""
 
     _aio: Variable
 
@@ -33,7 +33,8 @@ class SyncVariable(SyncTypedHandle):
             return Versioned(super()._converted(answer.value), answer.revision)
         return super()._converted(answer)
 
-    def _add(self, n: float, timeout: Timeout, *, ttl: Timeout) -> _V:  # type: ignore[type-var]  # as `Variable` says
+    # typed by `Variable`
+    def _add(self, n: float, timeout: Timeout, *, ttl: Timeout) -> _V:  # type: ignore[type-var]
         pack = pack_value if self._converters is None else self._converters[0]
         number = pack(handle.checked_number(n))
         total: _V = self._client.run(handle.add_packed(self._aio, number, timeout, ttl), self._value)
@@ -45,7 +46,7 @@ class SyncVariable(SyncTypedHandle):
         deadline = Deadline(timeout, self._client.aio.clock.now, f"variable {self.name!r}")
         placeholder = (
             default if default is NOT_GIVEN else UNSET
-        )  # the loop thread copies no value of the user
+        )  # copy the user's default in this thread, never on the event loop
         current = run(handle.read_for_update(aio, placeholder, deadline.left_s()), self._value)
         while True:
             if current.value is UNSET:
@@ -69,7 +70,7 @@ class SyncVariable(SyncTypedHandle):
 
 
 class SyncService(SyncHandle):
-    """Is registered for a `with` block."""
+    """Keeps the service registered for the duration of a `with` block."""
 
     _aio: Service
 
