@@ -20,5 +20,5 @@ def cluster_id(founders: Mapping[str, str]) -> str:
 
 def describe_cluster(founders: Mapping[str, str]) -> str:
     """Return the cluster id followed by the names of the initial members."""
-    names = f" (began with {', '.join(sorted(founders))})" if founders else ""
+    names = f" (initial members: {', '.join(sorted(founders))})" if founders else ""
     return cluster_id(founders) + names
