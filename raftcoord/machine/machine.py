@@ -272,7 +272,9 @@ class Machine:
             kind.expire(name)
 
     def _apply_command(self, command: Command[Any]) -> Result:
-        context, operation, sequence = self._context, command.operation, command.sequence
+        context = self._context
+        operation = command.operation
+        sequence = command.sequence
         session = context.sessions.get(command.session)
         if session is None or session.is_ending:
             return self._apply_without_session(command.session, operation)

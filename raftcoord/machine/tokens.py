@@ -62,7 +62,10 @@ class StoredToken:
     __slots__ = ("keys", "mark", "name", "rights", "size_bytes")
 
     def __init__(self, name: str, rights: Permissions, keys: tuple[SealedKey, ...], mark: int) -> None:
-        self.name, self.rights, self.keys, self.mark = name, rights, keys, mark
+        self.name = name
+        self.rights = rights
+        self.keys = keys
+        self.mark = mark
         self.size_bytes = 0
 
     def __repr__(self) -> str:

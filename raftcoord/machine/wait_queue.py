@@ -53,8 +53,12 @@ class Waiter:
         operation: Operation[Any],
         started_ms: int = 0,
     ) -> None:
-        self.kind, self.name, self.started_ms = kind, name, started_ms
-        self.session, self.sequence, self.operation = session, sequence, operation
+        self.kind = kind
+        self.name = name
+        self.started_ms = started_ms
+        self.session = session
+        self.sequence = sequence
+        self.operation = operation
         self.encoded = [session, sequence, operation, *([started_ms] if started_ms else ())]
         self.size_bytes = SLOT_BYTES + size_of(self.encoded)
 

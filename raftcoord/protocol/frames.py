@@ -145,7 +145,10 @@ class FrameDecoder:
         else:
             source = data  # nothing is buffered, so avoid a copy
         messages, decode = [], self.decode
-        position, end, length_max, length_at = 0, len(source), self.frame_bytes_max, _LENGTH.unpack_from
+        position = 0
+        end = len(source)
+        length_max = self.frame_bytes_max
+        length_at = _LENGTH.unpack_from
         while (start := position + HEADER_BYTES) <= end:
             stop = start + length_at(source, position)[0]
             if stop - start > length_max:

@@ -138,7 +138,9 @@ class RateLimits(ObjectKind[RateLimit]):
 
     def _open(self, options: _Options) -> RateLimit | None:
         """Get or create the limit, ready to modify, with the rate in `options`. None if the table is full."""
-        permits, per_ms, is_new = options.limit, options.per_ms, options.name not in self.table
+        permits = options.limit
+        per_ms = options.per_ms
+        is_new = options.name not in self.table
         limit = self.get_or_create(options.name, lambda name, mark: RateLimit(name, permits, per_ms, mark))
         if limit is None:
             return None

@@ -47,7 +47,9 @@ class Announcement:
     """
 
     def __init__(self, election: Handle, hold: Hold, value: bytes, *, has_value: bool) -> None:
-        self._election, self._hold, self._has_value = election, hold, has_value
+        self._election = election
+        self._hold = hold
+        self._has_value = has_value
         self._client, self._key = election._client, election._key
         self._set = Set(self._key, value, ephemeral=True)
         self._attempt: asyncio.Task[int] | None = None

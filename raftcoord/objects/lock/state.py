@@ -65,7 +65,9 @@ class Request(Waiter):
         self, kind: Locks, session: int, sequence: int, operation: Acquire, mark: int, started_ms: int = 0
     ) -> None:
         super().__init__(kind, _NO_NAME, session, sequence, operation, started_ms)
-        self.names, self.count, self.shared = operation.names, operation.count, operation.shared
+        self.names = operation.names
+        self.count = operation.count
+        self.shared = operation.shared
         self.mark = mark
         self.size_bytes = OBJECT_BYTES + size_of(operation)  # snapshots store a request as an object
         self.order = 0

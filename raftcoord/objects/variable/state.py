@@ -418,7 +418,9 @@ class Variables(ObjectKind[Variable]):
         """Load variables from a snapshot, with a fast path for plain values, of which there can be
         millions.
         """
-        load, mark, loaded_bytes = self.table.load, self.context.cow.generation, 0
+        load = self.table.load
+        mark = self.context.cow.generation
+        loaded_bytes = 0
         for fields in stored:
             name, value, revision, waiters, deadline_ms, owner = fields
             if value is None or waiters or deadline_ms or owner:

@@ -42,7 +42,9 @@ class SyncVariable(SyncTypedHandle):
 
     def _update(self, function: Callable[[T], T | Unset], timeout: Timeout, *, default: T, ttl: Timeout) -> T:
         check_function(function, "update")
-        aio, run, ttl_ms = self._aio, self._client.run, handle.parse_ttl_ms(ttl)
+        aio = self._aio
+        run = self._client.run
+        ttl_ms = handle.parse_ttl_ms(ttl)
         deadline = Deadline(timeout, self._client.aio.clock.now, f"variable {self.name!r}")
         placeholder = (
             default if default is NOT_GIVEN else UNSET
