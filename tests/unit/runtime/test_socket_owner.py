@@ -24,9 +24,9 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="other systems do 
 
 
 @pytest.fixture(params=["_query_netlink", "_scan_proc_net"])
-def _way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def lookup_method(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Use either way to find out."""
-    monkeypatch.setattr(socket_owner, "_select_lookup", lambda: getattr(socket_owner, request.param))
+    monkeypatch.setattr(socket_owner, "lookup_method", lambda: getattr(socket_owner, request.param))
 
 
 @pytest.fixture(params=["127.0.0.1", "::1", "::ffff:127.0.0.1"])
@@ -48,7 +48,7 @@ def ends(request: pytest.FixtureRequest) -> Iterator[tuple[socket.socket, socket
 
 
 @on_linux
-@pytest.mark.usefixtures("_select_lookup")
+@pytest.mark.usefixtures("lookup_method")
 def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket, socket.socket]) -> None:
     client, accepted = ends
     known = accepted.getpeername(), accepted.getsockname()
@@ -59,7 +59,7 @@ def test_the_system_knows_who_has_opened_a_connection(ends: tuple[socket.socket,
 
 
 @on_linux
-@pytest.mark.usefixtures("_select_lookup")
+@pytest.mark.usefixtures("lookup_method")
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="only root can be another user")
 def test_a_socket_of_another_user(ends: tuple[socket.socket, socket.socket]) -> None:
     first, accepted = ends
