@@ -1,7 +1,7 @@
-"""For all tests: how many examples they try, `--rewrite`, interrupts, limits, and who runs beside whom.
+"""Configuration shared by all tests: Hypothesis profiles, timeouts, the `slow` mark and parallel scheduling.
 
-With `pytest tests/transcripts --rewrite`, the transcripts are rewritten from what the machine answers now.
-Read the diff afterwards.
+`pytest tests/transcripts --rewrite` regenerates the transcripts from the state machine's current results.
+Review the diff afterwards.
 """
 
 from __future__ import annotations
@@ -21,37 +21,60 @@ from raftcoord.client import client
 from raftcoord.local.ports import ReservedPort
 from raftcoord.sync import client as sync_client
 
-# These start clusters of real processes. The tests of such a folder run one after the other, so that few
-# clusters run at a time. They come first, the longest folder before all: all others are given to the workers
-# file by file, and fill the time that is left.
+# Suites that start clusters of real processes. Each runs serially on one worker, so that few clusters are up
+# at a time. They are scheduled first, longest first; all other tests fill the remaining time file by file.
 WITH_PROCESSES: Final = ("integration", "manual", "dask", "jepsen")
-# One worker would need longer for `integration` than the others for all the rest. Two share it, from here on.
+# `integration` alone would keep one worker busy after the others finish, so it is split in two at this file.
 SECOND_HALF: Final = "test_first_release.py"
 
-# A test that hangs fails after this time with the stacks of all threads, and ends what it started. No test is
-# near it, also on a busy machine. If that does not end it, `faulthandler_exit_on_timeout` ends the process.
+# Directories and files that get the `slow` mark: `make test` leaves them out, and `make test-all` adds them.
+SLOW: Final = frozenset(
+    {
+        "accidents",
+        "dask",
+        "jepsen",
+        "manual",
+        "mutation",
+        "integration/test_alerts_fire.py",
+        "integration/test_backup.py",
+        "integration/test_celery_workers.py",
+        "integration/test_first_release.py",
+        "integration/test_other_systems.py",
+        "integration/test_own_backups.py",
+        "integration/test_reconnect_storm.py",
+        "integration/test_releases.py",
+        "integration/test_service.py",
+        "simulation/test_broken_variants.py",
+        "simulation/test_operations.py",
+        "simulation/test_same_as.py",
+        "simulation/test_slow_leader.py",
+    }
+)
+
+# A test that hangs fails after this long, with the stacks of all threads, and its fixtures clean up. No test
+# comes close, even on a busy machine. If the signal does not end it, `faulthandler_exit_on_timeout` does.
 LIMIT_S: Final = 600
 
 WORKERS_MAX: Final = 8
 
-# A shell that runs the tests in the background has them ignore SIGINT. The processes that they start would
-# inherit that, and could not be interrupted.
+# A shell starts background jobs with SIGINT ignored. Child processes would inherit that, and the tests could
+# not interrupt them.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite", action="store_true", help="rewrite the transcripts from what happens now")
+    parser.addoption("--rewrite", action="store_true", help="regenerate the transcripts")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Say how many examples Hypothesis tries, unless a test says another number: others in each run."""
+    """Set how many random examples Hypothesis tries by default."""
     if all(Path(__file__).with_name("accidents") in Path(one).resolve().parents for one in config.args):
-        return  # each of these tests starts a pytest of its own, and none needs Hypothesis
+        return  # these tests start pytest in subprocesses, and none needs Hypothesis
     from hypothesis import settings
 
-    # A busy machine makes an example slow, which is no failure.
+    # No deadline: a slow example on a busy machine is not a failure.
     settings.register_profile("everyday", max_examples=10, deadline=None)
     settings.register_profile("thorough", max_examples=100, deadline=None)
     settings.load_profile("everyday")
@@ -59,7 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Modules and tests stay until the end: searching them for garbage again and again finds none."""
+    """Disable the garbage collector during collection, which creates only long-lived objects."""
     gc.disable()
     try:
         return (yield)
@@ -69,27 +92,27 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
-    """Tests with processes wait much of their time: three workers keep two cores busy."""
+    """Oversubscribe the cores by half, because tests with real processes mostly wait."""
     cores = yield
     return min(cores + (cores + 1) // 2, WORKERS_MAX)
 
 
-def folder_of(item: pytest.Item) -> str:
+def suite_of(item: pytest.Item) -> str:
     return group_of(item.path)[0]
 
 
 @functools.cache
 def group_of(path: Path) -> tuple[str, str]:
-    """Return the folder of a file of tests below this one, and the file's name."""
-    folder, *_, file = path.relative_to(Path(__file__).parent).parts
-    return folder, file
+    """Return a test file's top-level directory under `tests`, and its name."""
+    suite, *_, file = path.relative_to(Path(__file__).parent).parts
+    return suite, file
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
-    """After the last test of a folder, end the clusters that its tests share: idle ones need time, too."""
-    folder = folder_of(item)
-    if nextitem is None or folder not in WITH_PROCESSES or folder_of(nextitem) == folder:
+    """Tear down shared clusters after the last test of a suite, because idle replicas use CPU too."""
+    suite = suite_of(item)
+    if nextitem is None or suite not in WITH_PROCESSES or suite_of(nextitem) == suite:
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     runtestprotocol(item, nextitem=None)
@@ -97,25 +120,28 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     return True
 
 
+@pytest.hookimpl(tryfirst=True)  # `-m` must see the marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    order = {folder: place for place, folder in enumerate(WITH_PROCESSES)}
-    items.sort(key=lambda item: order.get(folder_of(item), len(order)))
-    has_limit = config.pluginmanager.hasplugin("timeout")  # the tool for mutations has limits of its own
+    order = {suite: place for place, suite in enumerate(WITH_PROCESSES)}
+    items.sort(key=lambda item: order.get(suite_of(item), len(order)))
+    has_limit = config.pluginmanager.hasplugin("timeout")  # the mutation tester has its own timeouts
     for item in items:
         if has_limit and item.get_closest_marker("timeout") is None:
-            # By a signal, and not by a thread that ends the process: other tests go on, fixtures clean up.
+            # The signal method lets fixtures clean up and the other tests continue.
             item.add_marker(pytest.mark.timeout(LIMIT_S, method="signal"))
-        folder, file = group_of(item.path)
-        half = "-2" if folder == "integration" and file >= SECOND_HALF else ""
-        item.add_marker(pytest.mark.xdist_group(folder + half if folder in WITH_PROCESSES else file))
+        suite, file = group_of(item.path)
+        if suite in SLOW or f"{suite}/{file}" in SLOW:
+            item.add_marker(pytest.mark.slow)
+        half = "-2" if suite == "integration" and file >= SECOND_HALF else ""
+        item.add_marker(pytest.mark.xdist_group(suite + half if suite in WITH_PROCESSES else file))
 
 
 @pytest.fixture(autouse=True, scope="module")
 def no_client_is_left() -> Iterator[None]:
-    """Objects of later files would use it, or it would call at a port that has become another server's."""
+    """Fail if a test file leaks a client: later tests would adopt it, or it would dial a reused port."""
     yield
     left: list[object] = []
-    shared = {each.aio for each in sync_client.registry._shared.values()}  # by objects with an address
+    shared = {each.aio for each in sync_client.registry._shared.values()}  # owned by handles
     for registry in (client.registry, sync_client.registry):
         left += registry.clients
         registry.forget_all()
@@ -127,7 +153,7 @@ def no_client_is_left() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def nobody() -> Iterator[str]:
-    """An address that refuses connections. Its port is kept, so that no other program can be there."""
+    """An address that refuses connections. The port is reserved, so no other process can listen on it."""
     with contextlib.closing(ReservedPort()) as kept:
         yield kept.address
 
