@@ -1,1 +1,1 @@
-"""What the brokers for Celery and Dramatiq share. Neither library is imported here."""
+"""Code shared by the Celery and Dramatiq brokers. It imports neither library."""

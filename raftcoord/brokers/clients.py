@@ -1,9 +1,9 @@
-"""From the URL of a broker to the client that a process has for it.
+"""Parses broker URLs, and caches one client per configuration.
 
 Invariants:
-  1. A process has one client for each URL and settings. A forked child goes on with a session of its own.
-  2. No error and no text for display contains the token of a URL.
-  3. A URL without hosts never starts a cluster: each worker would have one that nobody else reaches.
+  1. A process has one client per URL and settings. A forked child continues with its own session.
+  2. The token in a URL never appears in an error or in displayed text.
+  3. A URL without hosts never starts a cluster, because each worker would get its own isolated cluster.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _URL_FORMAT: Final = f"{SCHEME}host:7400,host:7400,host:7400/namespace"
 
 
 class BrokerConfig(NamedTuple):
-    """What a URL says, and how its client behaves.
+    """A parsed broker URL and the client's settings.
 
     Attributes:
-        address: "" if the URL names no host.
-        token: None takes that of the environment.
+        address: the replica addresses, or "" if the URL has no hosts.
+        token: the access token. None uses the token from the environment.
     """
 
     address: str
@@ -41,37 +41,37 @@ class BrokerConfig(NamedTuple):
 
 
 def parse_url(url: str, namespace: str) -> BrokerConfig:
-    """Read `raftcoord://[:token@][host[:port],…][/namespace]`. Raises ValueError.
+    """Parse `raftcoord://[:token@][host[:port],…][/namespace]`. Raise ValueError if it is invalid.
 
     Args:
-        namespace: if the URL names none.
+        namespace: the default, used if the URL has no namespace.
     """
     if not url.startswith(SCHEME):
-        raise ValueError(f"the URL of a broker must begin with {SCHEME}, as in {_URL_FORMAT}")
+        raise ValueError(f"the broker URL must start with {SCHEME}, as in {_URL_FORMAT}")
     user, _, rest = url.removeprefix(SCHEME).rpartition("@")
     if "?" in rest:
-        raise ValueError(f"the URL of a broker takes no options after '?': write {_URL_FORMAT}")
+        raise ValueError(f"the broker URL does not accept query parameters: use {_URL_FORMAT}")
     hosts, _, path = rest.partition("/")
     try:
         address = ",".join(parse_addresses(hosts)) if hosts else ""
-    except ValueError:  # its text may quote a token whose @ is missing
-        raise ValueError(f"the hosts in the URL of the broker are not valid: write {_URL_FORMAT}") from None
+    except ValueError:  # its message could leak a token that lacks the trailing @
+        raise ValueError(f"the broker URL has an invalid host list: use {_URL_FORMAT}") from None
     return BrokerConfig(
         address, unquote(path.strip("/")) or namespace, unquote(user.rpartition(":")[2]) or None
     )
 
 
 def redact_url(url: str, mask: str = "**") -> str:
-    """Return a URL that may be shown."""
+    """Return the URL with its token masked."""
     _, has_token, rest = url.removeprefix(SCHEME).rpartition("@")
     return f"{SCHEME}:{mask}@{rest}" if has_token else url
 
 
-_clients: Final[dict[BrokerConfig, Client]] = {}  # no lock: a fork could inherit it while it is held
+_clients: Final[dict[BrokerConfig, Client]] = {}  # no lock: a forked child could inherit it locked
 
 
 def client_for_config(config: BrokerConfig) -> Client:
-    """Return the client of this process. Raises ConnectionError if there is no address."""
+    """Return this process's client for `config`. Raise ConnectionError if no address is known."""
     client = _clients.get(config)
     if client is not None and not client.closed:
         return client
@@ -88,7 +88,7 @@ def client_for_config(config: BrokerConfig) -> Client:
         timeout=config.timeout,
         set_as_default=False,
     )
-    return _clients.setdefault(config, new)  # if another thread was quicker: this one has no connection yet
+    return _clients.setdefault(config, new)  # if another thread won, `new` has no connection to close
 
 
 def _default_address() -> str:
@@ -97,16 +97,16 @@ def _default_address() -> str:
     address = address_from_environment() or find_cluster()
     if address is None:
         raise ConnectionError(
-            f"the broker's URL names no host: write {_URL_FORMAT}, set RAFTCOORD_ADDRESS, or run `raftcoord up`"
+            f"the broker URL has no host: use {_URL_FORMAT}, set RAFTCOORD_ADDRESS, or run `raftcoord up`"
         )
     return address
 
 
 @contextlib.contextmanager
 def raise_outages_as(kind: type[Exception] = ConnectionError) -> Iterator[None]:
-    """Raise this kind of error for all that may succeed later. Refusals of the cluster stay what they are.
+    """Re-raise transient errors as `kind`. Rejections propagate unchanged.
 
-    Most errors of an outage are a `TimeoutError`, which the loops of Celery take for "no message yet".
+    Most outage errors are a `TimeoutError`, which Celery's event loops would mistake for "no message yet".
     """
     try:
         yield

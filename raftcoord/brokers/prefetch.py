@@ -1,11 +1,15 @@
-"""Claims messages ahead for a worker, on the loop thread, while the worker's own threads do other things.
+"""Message prefetching: claims messages on the loop thread while the worker's threads process tasks.
+
+To settle a message is to end its claim, by acknowledging, requeueing or dead-lettering it.
 
 Invariants:
-  1. There is one wait in the cluster, however many queues there are. Among equal priorities they take turns.
-  2. A message that was claimed is in `held` until it is settled. So `close` can give all of them back.
-  3. No more are claimed than `prefetch` permits. If that falls, the wait that has begun still counts.
-  4. An acknowledgement that lingers is sent before the process ends in an orderly way.
-  5. A forked child never touches what its parent has claimed.
+  1. A prefetcher has one waiter in the cluster, however many queues it consumes. Queues are served
+     round-robin among equal priorities.
+  2. A claimed message stays in `_held` until it is settled, so `close` can requeue all of them.
+  3. No more messages are claimed than the prefetch limit allows. Lowering it does not affect a request in
+     flight.
+  4. Lingering acknowledgements are sent before a clean exit.
+  5. A forked child never touches its parent's claims.
 """
 
 from __future__ import annotations
@@ -37,10 +41,10 @@ from raftcoord.sync.loop_thread import is_exiting, loop_thread
 
 logger = get_logger(__name__)
 
-BUFFERED_MAX: Final = 100  # messages that are claimed and not yet taken
-HELD_MAX: Final = 10_000  # messages that are not yet settled, whatever `prefetch` says
-# Acknowledgements wait for so long, or until half of the prefetch is done. Then they and the next claim share
-# one entry of the log: for short tasks, the syncs of three replicas would cost more than the work.
+BUFFERED_MAX: Final = 100  # claimed but not yet taken by the worker
+HELD_MAX: Final = 10_000  # hard limit on unsettled messages, whatever the prefetch limit
+# Acknowledgements linger this long, or until half of the prefetch limit is reached. They then share one log
+# entry with the next claim: for short tasks, an fsync on three replicas would cost more than the work.
 LINGER_S: Final = 0.005
 
 Claim = aio.Claim[Any]
@@ -48,31 +52,31 @@ SettleAction = Callable[[Claim], Coroutine[Any, Any, object]]
 
 
 async def acknowledge(claim: Claim) -> None:
-    """End a claim whose message is done."""
+    """Settle a claim by acknowledging its message."""
     await claim.ack()
 
 
 async def requeue_claim(claim: Claim) -> None:
-    """End a claim whose message is for another worker."""
+    """Settle a claim by requeueing its message for immediate redelivery."""
     await claim.nack(delay=0)
 
 
 class Prefetcher:
-    """The messages that one consumer has claimed. Any thread may call its methods, but not the loop thread.
+    """Claims and buffers messages for one consumer. Call its methods from any thread except the loop thread.
 
     Args:
-        wake: is called on the loop thread when `take` has something new.
+        wake: called on the loop thread when `take` has a new message or an error.
     """
 
     def __init__(self, client: Client, wake: Callable[[], object]) -> None:
         self._client, self._wake = client, wake
         self._generation = forking.generation
         self._buffered: deque[Claim] = deque()
-        self._pending_acks: deque[Claim] = deque()  # whose acknowledgement lingers
+        self._pending_acks: deque[Claim] = deque()  # lingering acknowledgements
         self._is_ack_scheduled = False
         self._prefetch = 0
         self._failure: RaftcoordError | None = None
-        # All that follows belongs to the loop thread.
+        # The remaining attributes are used only on the loop thread.
         self._held: set[Claim] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._has_room = asyncio.Event()
@@ -82,26 +86,28 @@ class Prefetcher:
         _prefetchers.add(self)
 
     def consume(self, queues: Iterable[str]) -> None:
-        """Claim from these queues from now on. Give back what has arrived from others, and was not taken.
+        """Set the queues to claim from, and requeue buffered messages from any other queue.
 
         Raises:
-            ValueError: they are more than one wait takes, or a name is too long.
+            ValueError: there are more than `GROUP_QUEUES_MAX` queues, or a name is too long.
         """
         handles = [aio.Queue[Any](name, client=self._client.aio) for name in queues]
         if len(handles) > GROUP_QUEUES_MAX:
-            raise ValueError(f"a worker consumes at most {GROUP_QUEUES_MAX} queues: share them among workers")
+            raise ValueError(
+                f"a worker can consume at most {GROUP_QUEUES_MAX} queues: split them among several workers"
+            )
         self._run(self._consume(handles))
 
     def set_prefetch(self, count: int) -> None:
-        """Hold at most so many messages that are not settled; 0 for no bound."""
+        """Limit the number of unsettled messages. 0 leaves only the hard limit, `HELD_MAX`."""
         self._prefetch = count
         _on_loop(self._has_room.set)
 
     def take(self) -> Claim | None:
-        """Return the next message that has arrived; None if there is none.
+        """Return the next buffered message, or None if the buffer is empty.
 
         Raises:
-            RaftcoordError: the cluster has refused something, once for each time.
+            RaftcoordError: the cluster rejected a background call. Each failure is raised once.
         """
         if self._failure is not None:
             failure, self._failure = self._failure, None
@@ -115,15 +121,18 @@ class Prefetcher:
         return claim
 
     def take_now(self, queue: str) -> Claim | None:
-        """Ask the cluster for the first message of a queue, whatever the prefetch says."""
+        """Claim a queue's next message, bypassing the buffer and the prefetch limit.
+
+        Return None if it is empty.
+        """
         return self._client.run(self._claim_now(queue))
 
     def settle(self, claim: Claim, action: SettleAction) -> None:
-        """End a claim, and wait for the answer. If the cluster refuses that, `take` raises."""
+        """Settle a claim and wait for the response. A rejection is raised by the next `take`."""
         self._run(self._settle(claim, action))
 
     def acknowledge_soon(self, claim: Claim) -> None:
-        """Acknowledge a message within `LINGER_S`, and do not wait for the answer."""
+        """Acknowledge a message within `LINGER_S`, without waiting for the response."""
         self._pending_acks.append(claim)
         if len(self._pending_acks) >= min(self._prefetch or BUFFERED_MAX, BUFFERED_MAX) // 2:
             _on_loop(self._send_pending_acks)
@@ -132,19 +141,18 @@ class Prefetcher:
             _on_loop(self._schedule_acks)
 
     def flush(self) -> None:
-        """Send the acknowledgements that linger, and wait for all answers."""
+        """Send lingering acknowledgements, and wait for all responses."""
         if self._pending_acks or self._settle_tasks:
             self._run(self._flush())
 
     def close(self) -> None:
-        """Claim nothing more, give back all that is not settled, and wait for all answers."""
+        """Stop claiming, requeue all unsettled messages, and wait for all responses."""
         self.consume(())
         self._run(self._requeue_all())
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        if (
-            self._generation == forking.generation and not is_exiting()
-        ):  # the end of the session gives all back
+        # At exit, ending the session requeues everything.
+        if self._generation == forking.generation and not is_exiting():
             self._client.run(coroutine)
         else:
             coroutine.close()
@@ -159,11 +167,11 @@ class Prefetcher:
             for claim in self._buffered.copy():
                 if claim.name not in names and self._remove_buffered(claim):
                     self._start_settling(claim, requeue_claim)
-            if names:  # in a context of its own: the call that starts it ends long before it does
+            if names:  # detached, because the task outlives the call that starts it
                 self._claim_task = _create_detached_task(self._claim_loop(deque(queues)))
 
     def _remove_buffered(self, claim: Claim) -> bool:
-        """Return whether a message has arrived and was not taken; then it never will be."""
+        """Remove a claim from the buffer, and return whether it was still there."""
         try:
             self._buffered.remove(claim)
         except ValueError:
@@ -182,11 +190,11 @@ class Prefetcher:
                 await self._has_room.wait()
             try:
                 claims = await aio.QueueGroup(queues, client=self._client.aio).claim_many(self._free_slots())
-            except (QueueClosed, SessionLost):  # the next wait is for a new queue, or in a new session
+            except (QueueClosed, SessionLost):  # retry on the recreated queue, or in a new session
                 if not self._client.closed:
                     continue
                 return
-            except (LimitReached, Overloaded) as error:  # too many wait: ask now and then instead
+            except (LimitReached, Overloaded) as error:  # too many waiters: poll with backoff
                 await asyncio.sleep(retry.next_delay_s(error))
                 continue
             except RaftcoordError as error:
@@ -211,10 +219,11 @@ class Prefetcher:
     def _send_pending_acks(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+        # Reset before draining, so that a concurrent ack starts a new timer.
         self._timer, self._is_ack_scheduled = (
             None,
             False,
-        )  # first: what a thread adds from now on starts a new timer
+        )
         while self._pending_acks:
             self._start_settling(self._pending_acks.popleft(), acknowledge)
         self._client.aio._cork_writes()
@@ -224,20 +233,20 @@ class Prefetcher:
             await task
 
     def _start_settling(self, claim: Claim, action: SettleAction) -> asyncio.Task[None] | None:
-        if claim not in self._held:  # it was given back
+        if claim not in self._held:  # already settled
             return None
         self._held.remove(claim)
         task = _create_detached_task(self._run_settle_action(claim, action))
         self._settle_tasks.add(task)
         task.add_done_callback(self._settle_tasks.discard)
-        self._has_room.set()  # the next claim travels with this call
+        self._has_room.set()  # the next claim is batched with this request
         return task
 
     async def _run_settle_action(self, claim: Claim, action: SettleAction) -> None:
         try:
             await action(claim)
         except (LockLost, QueueClosed, ClientClosed, OutcomeUnknown) as error:
-            # Another worker has the message, or nobody needs it, or the client repeats the call.
+            # The message was redelivered or deleted, or the client is still retrying the call.
             logger.info("message_not_settled queue=%r error=%r", claim.name, error)
         except RaftcoordError as error:
             self._fail(error)
@@ -267,7 +276,7 @@ def _flush_all() -> None:
         prefetcher.flush()
 
 
-call_at_exit(_flush_all)  # before the clients close
+call_at_exit(_flush_all)  # runs before the clients close
 
 
 def _on_loop(function: Callable[[], object]) -> None:

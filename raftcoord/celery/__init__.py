@@ -1,12 +1,12 @@
-"""Celery on raftcoord: a broker, a result backend and a scheduler for beat.
+"""Celery integration: a broker, a result backend and a beat scheduler.
 
     import raftcoord.celery
 
     app = Celery("shop", broker="raftcoord://a,b,c", backend="raftcoord://")
     app.conf.beat_scheduler = "raftcoord"
 
-Celery finds the backend and the scheduler by their entry points. kombu has none for brokers, so a program
-must import this package.
+Celery finds the backend and the scheduler through entry points. kombu has no entry points for transports, so
+the application must import this package to register the broker.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ try:
     from celery import group, signals
     from kombu.transport import TRANSPORT_ALIASES
 except ImportError as error:
-    raise ImportError("raftcoord.celery needs Celery: pip install 'raftcoord[celery]'") from error
+    raise ImportError("raftcoord.celery requires Celery: pip install 'raftcoord[celery]'") from error
 
 from raftcoord.celery.publishing import pipeline
 
@@ -31,13 +31,13 @@ _apply_group = group.apply_async
 
 @functools.wraps(_apply_group)
 def _apply_group_in_pipeline(*args: Any, **kwargs: Any) -> Any:
-    """Celery publishes the tasks of a group one by one, and has no hook around that."""
-    with pipeline():  # which other brokers do not notice
+    """Pipeline a group's tasks. Celery publishes them one at a time and offers no hook for batching."""
+    with pipeline():  # has no effect on other brokers
         return _apply_group(*args, **kwargs)
 
 
 def _prepare_worker(**_: Any) -> None:
-    from raftcoord.celery.worker import prepare  # a program that only publishes does not load Celery's worker
+    from raftcoord.celery.worker import prepare  # producers need not import Celery's worker
 
     prepare()
 

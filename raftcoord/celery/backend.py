@@ -1,8 +1,8 @@
-"""The result backend: each result is a variable below `results/`, with a time to live.
+"""The Celery result backend. Each result is a variable with a TTL under the prefix `results/`.
 
 Invariants:
-  1. A result with the state SUCCESS is never replaced, also if two workers run the same task at once.
-  2. What a worker writes is repeated through an outage, as the retry policy says. Each write bears that.
+  1. A SUCCESS result is never overwritten, even if two workers run the same task concurrently.
+  2. Writes are retried during an outage according to the retry policy, so every write is idempotent.
 """
 
 from __future__ import annotations
@@ -30,13 +30,16 @@ from raftcoord.protocol.errors import StoreFull, ValueTooLarge
 logger = get_logger(__name__)
 
 RESULTS: Final = "results/"
-_READS_MAX: Final = 1000  # at a time
+_READS_MAX: Final = 1000  # concurrent reads
 
 _T = TypeVar("_T")
 
 
 class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
-    """Keeps the results of tasks. The URL `raftcoord://` means the cluster of the broker, if that is one."""
+    """Stores task results in raftcoord.
+
+    A bare `raftcoord://` URL reuses the broker's cluster, if it has one.
+    """
 
     key_t = staticmethod(bytes_to_str)
     supports_autoexpire = supports_native_join = persistent = True
@@ -63,25 +66,25 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     @property
     def client(self) -> Client:
-        """The client of this process."""
+        """This process's raftcoord client."""
         return client_for_config(self._config)
 
     def variable(self, key: str) -> aio.Variable[Any]:
-        """Return the variable of a key of Celery."""
+        """Return the variable that stores a Celery key."""
         return aio.Variable(RESULTS + bytes_to_str(key), client=self.client.aio)
 
     def exception_safe_to_retry(self, error: Exception) -> bool:
         return isinstance(error, ConnectionError)
 
     def with_retries(self, write: Callable[[], _T]) -> _T:
-        """Call a function until it meets no outage, or the retry policy ends."""
+        """Call `write`, retrying during an outage until the retry policy is exhausted."""
 
         def attempt() -> _T:
             with raise_outages_as():
                 return write()
 
         def pause_s(error: Exception, pauses_s: Any, attempts: int) -> Any:
-            logger.warning("The result backend does not answer, attempt %d: %s", attempts + 1, error)
+            logger.warning("The result backend is unavailable (attempt %d): %s", attempts + 1, error)
             return next(pauses_s)
 
         result: _T = retry_over_time(attempt, ConnectionError, errback=pause_s, **self._retry_policy)
@@ -90,7 +93,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     def _write(self, write: Callable[[], Coroutine[Any, Any, object]]) -> None:
         self.with_retries(lambda: self.client.run(write()))
 
-    # Keys and values
+    # Key-value interface
 
     def _read(self, keys: Iterable[str]) -> list[StoredResult | None]:
         variables = [self.variable(key) for key in keys]
@@ -99,7 +102,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         return [None if value is None else StoredResult(*value) for value in values]
 
     def read_results(self, task_ids: Iterable[str]) -> list[StoredResult | None]:
-        """Return what is known of tasks."""
+        """Return the stored result of each task, or None for a task that has none."""
         return self._read(map(self.get_key_for_task, task_ids))
 
     def get(self, key: str) -> Any:
@@ -122,7 +125,7 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
         self.result_consumer.cancel_for(task_id)
 
     def iter_native(self, result: Any, no_ack: bool = True, **options: Any) -> Iterator[tuple[str, Any]]:
-        """Iterate over the members of a group as they end. Celery may miss those that other threads learn."""
+        """Yield a group's results as they complete, including any that another thread received."""
         remaining = {member.id: member for member in result.results}
         for task_id, meta in super().iter_native(result, no_ack, **options):
             remaining.pop(task_id, None)
@@ -175,7 +178,10 @@ async def _read_values(variables: list[aio.Variable[Any]]) -> list[Any]:
 async def _set_unless_succeeded(
     variable: aio.Variable[Any], stored: StoredResult, ttl_s: float | None
 ) -> None:
-    """Invariant 1. Most tasks store one state only, and that takes one round trip."""
+    """Store a result unless the task already succeeded (invariant 1).
+
+    The first write takes one round trip.
+    """
     value = list(stored)
     if await variable.compare_and_set(UNSET, value, ttl=ttl_s):
         return
@@ -190,4 +196,4 @@ async def _set_unless_succeeded(
 
 
 class _AlreadySucceeded(Exception):
-    """Ends an update without a change."""
+    """Aborts an update, leaving the variable unchanged."""

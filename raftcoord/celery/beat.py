@@ -1,12 +1,13 @@
-"""The scheduler for `celery beat`. It may run on every machine, and most entries need none at all.
+"""The `celery beat` scheduler. Any number of beat processes can run, and most entries need none.
 
-An entry that the cluster can express becomes the kept schedule `beat/APP/ENTRY`, whose item is the message of
-its task. Any other entry stays with beat: the variable `sent/APP/ENTRY` says when it was sent last.
+An entry that the cluster can express becomes the cluster-run schedule `beat/APP/ENTRY`, whose item is the
+task message. Any other entry is local: beat sends it, and records its last run in the variable
+`sent/APP/ENTRY`.
 
 Invariants:
-  1. The beat that started last decides: it removes the schedules of its app that it does not have.
-  2. For an entry that stays with beat, one transaction moves the variable and puts the task. So each due time
-     has one task, whichever beat crashes when.
+  1. The most recently started beat wins: it deletes any schedule of its app that it does not define.
+  2. For a local entry, one transaction updates the variable and enqueues the task. Each scheduled run
+     therefore enqueues one task, no matter when a beat process crashes.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ logger = get_logger(__name__)
 
 RETRY_S: Final = 1.0
 _TRANSIENT_ERRORS: Final = (ConnectionError, OperationalError, NotApplied, Indeterminate, StoreFull)
-_PER_RUN_OPTIONS: Final = frozenset({"countdown", "eta", "task_id"})  # options that a schedule cannot repeat
-_TEMPLATE_ID: Final = "of each turn"  # so that all beats store the same
+_PER_RUN_OPTIONS: Final = frozenset({"countdown", "eta", "task_id"})  # specific to a single run
+_TEMPLATE_ID: Final = "of each turn"  # a fixed placeholder, so that every beat stores the same item
 _FIELDS: Final = {
     "minute": range(60),
     "hour": range(24),
@@ -53,30 +54,35 @@ _FIELDS: Final = {
 
 
 class NotSchedulable(Exception):
-    """The cluster cannot express an entry; the text says why."""
+    """The cluster cannot run this entry, so it stays local. The message gives the reason."""
 
 
 def schedule_arguments(when: Any, app: Any) -> dict[str, Any]:
-    """Return the arguments of `Schedule` for a schedule of Celery. Raises StaysWithBeat."""
+    """Translate a Celery schedule into `Schedule` arguments.
+
+    Raise NotSchedulable if there is no equivalent.
+    """
     if type(when) not in (schedules.schedule, schedules.crontab) or when.nowfun is not None:
-        raise NotSchedulable("its times are computed in Python")
+        raise NotSchedulable("its run times are computed in Python")
     if isinstance(when, schedules.schedule):
         if when.relative or when.seconds < 1:
-            raise NotSchedulable("it is relative, or due more than once a second")
+            raise NotSchedulable("its interval is relative or shorter than one second")
         return {"every": when.seconds}
     fields = {name: _cron_field(getattr(when, name), values) for name, values in _FIELDS.items()}
     if "*" not in (fields["day_of_month"], fields["day_of_week"]):
-        raise NotSchedulable("it names a day of the month and a weekday, of which cron would take either")
+        raise NotSchedulable(
+            "it restricts both the day of the month and the weekday, and cron would match either"
+        )
     if app.conf.beat_cron_starting_deadline is not None:
         raise NotSchedulable("beat_cron_starting_deadline is set")
     zone = "UTC" if when.tz is UTC else getattr(when.tz, "key", None)
     if zone is None:
-        raise NotSchedulable("its time zone has no name")
+        raise NotSchedulable("its time zone has no IANA name")
     return {"cron": " ".join(fields.values()), "tz": zone}
 
 
 def _cron_field(chosen: Iterable[int], values: range) -> str:
-    """Return a field of a cron expression, as one would write it."""
+    """Format a set of values as a compact cron field."""
     ordered = sorted(chosen)
     if ordered == list(values):
         return "*"
@@ -92,18 +98,19 @@ def _cron_field(chosen: Iterable[int], values: range) -> str:
 
 
 def _copy_entry(entry: Any) -> Any:
-    """Not `copy.copy`: that takes the app, and so the time zone, from the schedule that both entries have."""
+    """Copy an entry. `copy.copy` would reset the app, and with it the time zone, of the shared schedule."""
     return type(entry)(**dict(entry))
 
 
 class Scheduler(beat.Scheduler):
-    """`celery beat --scheduler raftcoord`, or `beat_scheduler = "raftcoord"`."""
+    """The beat scheduler.
+
+    Select it with `celery beat --scheduler raftcoord` or `beat_scheduler = "raftcoord"`.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._synced_entries: dict[str, Any] | None = None  # the entries as they were then
-        self._local_entries: dict[
-            str, float | None
-        ] = {}  # those that stay, with their variables as last seen
+        self._synced_entries: dict[str, Any] | None = None  # the entries at the last sync
+        self._local_entries: dict[str, float | None] = {}  # the cached last run time of each local entry
         super().__init__(*args, **kwargs)
 
     @property
@@ -114,7 +121,7 @@ class Scheduler(beat.Scheduler):
         return f"{top}/{quote(self.app.main or 'celery', safe='')}/"
 
     def _stored_names(self, top: str, kind: str) -> set[str]:
-        """Return the entries of this app that have an object of a kind."""
+        """Return the names of this app's entries that have an object of `kind` under the prefix `top`."""
         prefix = self._prefix(top)
         return {str(info.name).removeprefix(prefix) for info in self._client.names(prefix, kind=kind)}
 
@@ -129,30 +136,33 @@ class Scheduler(beat.Scheduler):
     def setup_schedule(self) -> None:
         if not isinstance(self.connection.transport, Transport):
             raise ImproperlyConfigured(
-                "the scheduler of raftcoord needs its broker: set broker_url to raftcoord://…"
+                "the raftcoord scheduler requires the raftcoord broker: set broker_url to raftcoord://…"
             )
         self.merge_inplace(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
 
     def tick(self, *_: Any, **__: Any) -> float:
-        """Send what is due; return the seconds until something is due again."""
+        """Sync the schedules and send the local entries that are due.
+
+        Return the seconds until the next tick.
+        """
         try:
             if not self.schedules_equal(self._synced_entries, self.schedule):
                 self._sync_schedules()
         except _TRANSIENT_ERRORS as error:
-            logger.error("beat: The cluster has not taken the entries, and is asked again: %s", error)
+            logger.error("beat: Cannot store the schedules in the cluster, will retry: %s", error)
             return RETRY_S
         return min([self.max_interval, *map(self._tick_entry, list(self._local_entries))])
 
     def _sync_schedules(self) -> None:
-        """Make the schedules of the cluster those of this app."""
+        """Store this app's entries as cluster schedules, and delete obsolete schedules (invariant 1)."""
         local_entries: dict[str, float | None] = {}
         for name, entry in self.schedule.items():
             try:
                 self._make_schedule(entry).start()
-                logger.info("beat: The cluster runs %s, also without beat.", name)
+                logger.info("beat: %s is scheduled by the cluster and runs even without beat.", name)
             except NotSchedulable as reason:
-                logger.info("beat: %s needs a beat that runs, because %s.", name, reason)
+                logger.info("beat: %s requires a running beat process, because %s.", name, reason)
                 local_entries[name] = None
         for name in self._stored_names("beat", "schedule") - (self.schedule.keys() - local_entries.keys()):
             Schedule(self._prefix("beat") + name, client=self._client).stop()
@@ -164,7 +174,7 @@ class Scheduler(beat.Scheduler):
         )
 
     def _make_schedule(self, entry: Any) -> Schedule:
-        """Raises StaysWithBeat."""
+        """Build the cluster schedule for an entry. Raise NotSchedulable if the entry must stay local."""
         times = schedule_arguments(entry.schedule, self.app)
         arguments = (*(entry.args or ()), *entry.kwargs.values())
         if any(isinstance(argument, beat.BeatLazyFunc) for argument in arguments):
@@ -172,17 +182,18 @@ class Scheduler(beat.Scheduler):
         if _PER_RUN_OPTIONS & entry.options.keys() or isinstance(
             entry.options.get("expires"), datetime | str
         ):
-            raise NotSchedulable("its options name a time or an id")
+            raise NotSchedulable("its options specify a time or a task id")
         messages = [
             candidate
             for candidate in self._collect_messages(entry, task_id=_TEMPLATE_ID)
             if is_task(candidate.payload)
         ]
         if len(messages) != 1 or messages[0].options.keys() != {"priority"}:
-            raise NotSchedulable("it is not one plain task in one queue")
+            raise NotSchedulable("it does not send exactly one plain task to one queue")
         message, missed = messages[0], entry.options.get("missed", "last")
-        if message.payload["properties"]["delivery_info"]["exchange"]:  # a broadcast, with one worker so far
-            raise NotSchedulable("it goes through an exchange, whose queues may change")
+        # a broadcast that has only one consumer so far
+        if message.payload["properties"]["delivery_info"]["exchange"]:
+            raise NotSchedulable("it is routed through an exchange, whose bindings may change")
         try:
             return Schedule(
                 self._prefix("beat") + entry.name,
@@ -194,10 +205,13 @@ class Scheduler(beat.Scheduler):
                 **times,
             )
         except ValueError as error:
-            raise NotSchedulable(f"of this: {error}") from error
+            raise NotSchedulable(f"it is not a valid cluster schedule: {error}") from error
 
     def _collect_messages(self, entry: Any, **options: Any) -> list[OutgoingMessage]:
-        """Return what Celery would publish for an entry; nothing if it is wrong, such as its arguments."""
+        """Return the messages that Celery would publish for an entry.
+
+        An invalid entry is logged and has none.
+        """
         entry = _copy_entry(entry)
         entry.options = {name: value for name, value in entry.options.items() if name != "missed"} | options
         with collect_messages() as messages:
@@ -210,25 +224,25 @@ class Scheduler(beat.Scheduler):
         return messages
 
     def _tick_entry(self, name: str) -> float:
-        """Send an entry that stays with beat, if it is due; return the seconds until the next look."""
+        """Send a local entry if it is due. Return the seconds until it must be checked again."""
         try:
             return self._send_if_due(self.schedule[name])
-        except Exception as error:  # the other entries go on
-            logger.error("beat: %s was not sent, and is tried again: %r", name, error)
+        except Exception as error:  # one failing entry must not stop the others
+            logger.error("beat: Cannot send %s, will retry: %r", name, error)
             self._local_entries[name] = None
             return RETRY_S
 
     def _send_if_due(self, entry: Any) -> float:
         last = self._last_run_variable(entry.name)
         last_s = self._local_entries[entry.name]
-        if last_s is None:  # also after an error, such as that another beat has deleted the variable
-            last.compare_and_set(UNSET, entry.last_run_at.timestamp())  # the first beat begins to count
+        if last_s is None:  # also after an error, such as another beat deleting the variable
+            last.compare_and_set(UNSET, entry.last_run_at.timestamp())  # the first beat sets the baseline
             last_s = self._local_entries[entry.name] = last.get(0)
         entry.last_run_at = datetime.fromtimestamp(last_s, self.app.timezone)
         is_due, next_s = entry.is_due()
         if not is_due:
             return self.max_interval if next_s is None else next_s  # type: ignore[no-any-return]
-        if (newest_s := last.get(0)) != last_s:  # another beat was quicker
+        if (newest_s := last.get(0)) != last_s:  # another beat sent this run
             self._local_entries[entry.name] = newest_s
             return 0.0
         messages, now_s = self._collect_messages(entry), entry.default_now().timestamp()

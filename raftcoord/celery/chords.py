@@ -1,20 +1,21 @@
-"""Chords: the members note their results, and whichever worker finds them complete sends the callback.
+"""Celery chords: each member records its result, and a worker that finds the set complete sends the callback.
 
-What is below `chords/GROUP/`:
+A chord's objects are under the prefix `chords/GROUP/`:
 
-| name | kind | what |
+| name | kind | contents |
 |---|---|---|
-| `parts` | queue | the result of each member that has ended, with its task id as the key |
-| `size` | variable | how many members were sent |
-| `added` | queue | an item for each member that a task has added, with its task id as the key |
+| `parts` | queue | the result of each finished member, deduplicated by task id |
+| `size` | variable | the number of members sent |
+| `added` | queue | one item per dynamically added member, deduplicated by task id |
 | `ending` | lock | held while a worker sends the callback |
-| `ended` | variable | set when the callback, or its error, is on its way |
+| `ended` | variable | set once the callback or its error has been sent |
 
 Invariants:
-  1. A member counts once, however often it runs. No step conflicts with another member's.
-  2. A member that runs again after a crash completes what its first run left undone. So with `acks_late` no
-     callback is lost. It is sent twice only if a worker crashes between sending it and setting `ended`.
-  3. Each member that ends gives all of the chord a new time to live. So a chord may take longer than that.
+  1. A member counts once, however often it runs. Steps of different members never conflict.
+  2. A member that is redelivered after a crash finishes what its first run left undone, so with `acks_late`
+     no callback is lost. The callback is sent twice only if a worker crashes between sending it and setting
+     `ended`.
+  3. Each finishing member renews the TTL of all the chord's objects, so a chord may run longer than the TTL.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ from raftcoord import Lock, LockLost, Queue, ValueTooLarge, Variable, aio
 
 logger = get_logger(__name__)
 
-_LAST_INDEX: Final = 2**62  # the place of a member that has none
+_LAST_INDEX: Final = 2**62  # sorts members without a group index last
 
 
 class Chord:
-    """One chord, as a `Backend` keeps it."""
+    """The stored state of one chord."""
 
     def __init__(self, backend: Any, group_id: str) -> None:
         self._backend, self._group_id, self._client = backend, group_id, backend.client
@@ -52,28 +53,31 @@ class Chord:
         return Queue(self._prefix + name, client=self._client)
 
     def prepare(self, header: Any) -> None:
-        """No member is sent yet. If the header has groups within, store it: their results become lists."""
-        self._variable("ended").delete()  # a task that runs again sends its chord again
-        if type(header[1]) in (list, tuple):  # else a generator, whose tasks must be sent while it runs
+        """Reset the chord before its members are sent.
+
+        Save a header with nested groups, whose results are lists.
+        """
+        self._variable("ended").delete()  # a redelivered task sends its chord again
+        if type(header[1]) in (list, tuple):  # a generator must stay lazy: its tasks are sent as it runs
             group = self._backend.app.GroupResult(*header)
             if any(isinstance(member, GroupResult) for member in group.results):
                 group.save(backend=self._backend)
                 self._client.run(self._renew_header())
 
     def set_size(self, size: int) -> None:
-        """Say how many members there are, before the last of them is sent."""
+        """Record the number of members. Called before the last member is sent."""
         self._variable("size").set(size, ttl=self._ttl_s)
 
     def add_member(self, task_id: str) -> None:
-        """Wait for one more member."""
+        """Add a member that the callback must also wait for."""
         self._client.run(self._put("added", None, task_id))
 
     def record_part(self, request: Any, state: str, result: Any) -> None:
-        """A member has ended."""
+        """Record a finished member's result, and send the callback if the chord is complete."""
         index = _LAST_INDEX if request.group_index is None else request.group_index
         try:
             is_complete = self._store_part(request.id, index, state, result)
-        except ValueTooLarge as error:  # else the callback would wait for ever
+        except ValueTooLarge as error:  # record a failure, or the callback would never be sent
             is_complete = self._store_part(request.id, index, states.FAILURE, ChordError(str(error)))
         if is_complete:
             with contextlib.suppress(LockLost), Lock(self._prefix + "ending", client=self._client):
@@ -91,7 +95,7 @@ class Chord:
         await asyncio.gather(*puts, *renewals)
 
     async def _put_and_count(self, item: Any, key: str) -> bool:
-        """Return whether the chord may be complete, or has ended."""
+        """Store a part and renew the TTLs. Return whether the chord may be complete or has already ended."""
         client = self._client.aio
         size_variable = aio.Variable[int](self._prefix + "size", client=client)
         added_queue = aio.Queue[Any](self._prefix + "added", client=client)
@@ -109,7 +113,7 @@ class Chord:
         return bool(ended or (size is not None and parts >= size + added))
 
     async def _renew_header(self) -> None:
-        """Keep the header, if it is stored, as long as the chord, and no shorter than any result."""
+        """Renew the TTL of the saved header, if any, so that it outlasts the chord and its results."""
         backend = self._backend
         ttl_s = max(self._ttl_s, backend.expires) if self._ttl_s and backend.expires else None
         await backend.variable(backend.get_key_for_group(self._group_id)).touch(ttl_s)
@@ -118,7 +122,8 @@ class Chord:
         ended, parts, added = self._variable("ended"), self._queue("parts"), self._queue("added")
         if not ended.get(default=False):
             items = [item.value for item in parts.items()]
-            # After the parts: a member adds others before it notes its own.
+            # Read the counts after the parts. A member adds new members before it records its own part, so
+            # the opposite order could see that part and miss the additions.
             size = self._variable("size").get(default=None)
             if size is None or len(items) < size + added.qsize():
                 return
@@ -130,13 +135,13 @@ class Chord:
         added.close()
 
     def _send_callback(self, callback: Any, parts: list[Any]) -> None:
-        """Send the callback with the results, or mark it as failed."""
+        """Send the callback with the members' results, or mark it as failed."""
         try:
             callback.delay(self._results(parts))
         except Exception as error:
-            # What a member has raised is of any type, but has no cause: it was stored, and made anew.
+            # A member's exception can have any type, but it was deserialized, so it has no `__cause__`.
             if isinstance(error, ConnectionError | OperationalError) and error.__cause__ is not None:
-                raise ConnectionError(str(error)) from error  # an outage: the backend repeats all of this
+                raise ConnectionError(str(error)) from error  # an outage: the backend retries the whole step
             logger.exception("Chord %r raised: %r", self._group_id, error)
             failure = error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
             self._backend.chord_error_from_stack(callback, failure)

@@ -1,11 +1,11 @@
-"""A message of kombu as the item of a queue, and back.
+"""Converts between kombu messages and queue items.
 
-An item is [envelope, body]: the envelope has headers and properties as kombu's JSON, and the body is what the
-serializer made. Nothing here decodes a body.
+An item is `[envelope, body]`. The envelope holds the headers and properties as kombu JSON. The body is the
+serializer's output, and is never decoded here.
 
 Invariants:
-  1. The id of a scheduled task follows from its schedule and its due time alone. So each delivery of one turn
-     has the same id, and no other turn has it.
+  1. A scheduled task's id depends only on its schedule and run time. Every delivery of a run has the same id,
+     and no other run shares it.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from raftcoord.protocol.operation import TTL_MS_MAX
 
 Payload: TypeAlias = dict[str, Any]  # body, headers, properties, content-type, content-encoding
 
-_RUN_ID_NAMESPACE: Final = uuid.UUID("6f1d0c52-8f5e-4c0b-9a57-3b1f7d2e64a9")  # the namespace of their ids
+_RUN_ID_NAMESPACE: Final = uuid.UUID("6f1d0c52-8f5e-4c0b-9a57-3b1f7d2e64a9")  # for UUIDv5 task ids
 _SECONDS_MAX: Final = TTL_MS_MAX / 1000
 
 
 def encode_message(payload: Payload) -> list[Any]:
-    """Return what is stored of a message."""
+    """Convert a message to a queue item."""
     envelope = dict(payload)
     body = envelope.pop("body")
     return [json.dumps(envelope), body]
 
 
 def decode_message(item: Any) -> Payload:
-    """Return the message in an item. Raises ValueError if it is none."""
+    """Convert a queue item to a message. Raise ValueError if it is not a kombu message."""
     try:
         envelope, body = item
         payload: Payload = {**json.loads(envelope), "body": body}
@@ -44,11 +44,11 @@ def decode_message(item: Any) -> Payload:
             return payload
     except (KeyError, TypeError, ValueError):
         pass
-    raise ValueError("the item is no message of kombu")
+    raise ValueError("the item is not a kombu message")
 
 
 def delivered_payload(claim: Claim) -> Payload:
-    """Return the message of a claim, as its consumer gets it. Raises ValueError."""
+    """Return a claim's message as the consumer receives it. Raise ValueError if it is not a kombu message."""
     payload = decode_message(claim.value)
     payload["properties"]["delivery_info"]["redelivered"] = claim.deliveries > 1
     labels = claim.headers
@@ -58,7 +58,7 @@ def delivered_payload(claim: Claim) -> Payload:
 
 
 def _stamp_scheduled_run(payload: Payload, schedule: str, due: str) -> None:
-    """A schedule puts the same item each time: make it the task of one due time."""
+    """Give a schedule's template message the task id and expiry of one run (invariant 1)."""
     headers, properties = payload["headers"], payload["properties"]
     task_id = str(uuid.uuid5(_RUN_ID_NAMESPACE, f"{schedule} {due}"))
     headers["id"] = headers["root_id"] = properties["correlation_id"] = task_id
@@ -69,20 +69,20 @@ def _stamp_scheduled_run(payload: Payload, schedule: str, due: str) -> None:
 
 
 def is_task(payload: Payload) -> bool:
-    """Whether a message is a task of Celery's protocol 2, the default since Celery 4."""
+    """Return whether a message is a task in Celery's protocol 2, the default since Celery 4."""
     return "task" in payload["headers"] and "id" in payload["headers"]
 
 
 def put_options(payload: Payload, queue_ttl_ms: int | None) -> ItemOptions:
-    """Return how a message is put.
+    """Return the priority, delay and TTL with which to enqueue a message.
 
     Args:
-        queue_ttl_ms: how long the messages of its queue live.
+        queue_ttl_ms: the queue's message TTL, or None.
     """
     properties = payload["properties"]
     options: ItemOptions = {"priority": max(0, min(int(properties.get("priority") or 0), PRIORITY_MAX))}
     ttls_ms = [] if queue_ttl_ms is None else [queue_ttl_ms]
-    if is_task(payload):  # a worker marks an expired task as revoked; else its caller would wait for ever
+    if is_task(payload):  # ignore `expiration`: a worker must revoke an expired task, or its caller hangs
         if (delay_s := _delay_s(payload["headers"].get("eta"))) > 0:
             options["delay"] = min(delay_s, _SECONDS_MAX)
     elif "expiration" in properties:
@@ -95,6 +95,6 @@ def put_options(payload: Payload, queue_ttl_ms: int | None) -> ItemOptions:
 def _delay_s(eta: Any) -> float:
     try:
         due = datetime.fromisoformat(eta)
-    except (TypeError, ValueError):  # there is none, or the worker says what is wrong with it
+    except (TypeError, ValueError):  # no ETA, or an invalid one that the worker will report
         return 0.0
     return (due if due.tzinfo else due.replace(tzinfo=UTC)).timestamp() - time.time()

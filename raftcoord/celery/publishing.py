@@ -1,8 +1,9 @@
-"""Where the messages go that a thread publishes: into their queues at once, into a pipeline, or into a list.
+"""Per-thread publishing modes: enqueue immediately, enqueue through a pipeline, or collect in a list.
 
 Invariants:
-  1. Outside of a block of this file, `publish` returns after a majority of the replicas has the message.
-  2. The outermost block decides. So a group within `pipeline` waits at the end of that block only.
+  1. Outside `pipeline` and `collect_messages`, `publish` returns only after a quorum has the message.
+  2. Within nested blocks, the outermost block decides. A group inside `pipeline` waits only at the end of
+     that block.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftcoord.objects.queue.options_handle import ItemOptions
 
 
 class OutgoingMessage(NamedTuple):
-    """A message for one queue."""
+    """A message addressed to one queue."""
 
     payload: Payload
     queue: Queue[Any]
@@ -33,14 +34,14 @@ class OutgoingMessage(NamedTuple):
 
 
 class Publisher:
-    """Puts messages at once."""
+    """The default publisher, which waits until each message is committed."""
 
     def bindings(self, client: Client, exchange: str) -> list[Binding]:
         """Return the bindings of an exchange."""
         return [binding for _, binding in iter_bindings(client, exchange)]
 
     def send(self, client: Client, messages: list[OutgoingMessage], timeout: Timeout) -> None:
-        """Put a message into its queues."""
+        """Enqueue the copies of a message, one per target queue."""
         if len(messages) == 1:
             messages[0].queue.put(messages[0].item, timeout, **messages[0].options)
         elif messages:
@@ -54,11 +55,10 @@ def _put(writes: Pipeline, messages: list[OutgoingMessage]) -> None:
 
 
 class _PipelinePublisher(Publisher):
-    """Puts messages without waiting for the answers. It reads bindings again only if this process binds."""
+    """Publishes without waiting for responses. Bindings are cached until this process adds a binding."""
 
-    bindings_version: ClassVar[int] = (
-        0  # of all threads: they share connections, each of which declares a queue once
-    )
+    # Process-wide: threads share connections, which declare each queue only once.
+    bindings_version: ClassVar[int] = 0
 
     def __init__(self, exit_stack: contextlib.ExitStack) -> None:
         self._exit_stack = exit_stack
@@ -97,9 +97,8 @@ class _ThreadState(threading.local):
 
 
 _thread_state: Final = _ThreadState()
-forking.call_in_child(
-    lambda: setattr(_thread_state, "publisher", _DIRECT_PUBLISHER)
-)  # a child may never end its parent's block
+# A child may never exit its parent's block.
+forking.call_in_child(lambda: setattr(_thread_state, "publisher", _DIRECT_PUBLISHER))
 
 
 @contextlib.contextmanager
@@ -113,14 +112,15 @@ def _use_publisher(publisher: Publisher) -> Iterator[None]:
 
 @contextlib.contextmanager
 def pipeline() -> Iterator[None]:
-    """Publish without waiting for each answer: `with pipeline(): for order in orders: ship.delay(order)`.
+    """Publish tasks in bulk: `with pipeline(): for order in orders: ship.delay(order)`.
 
-    It counts for the tasks that this thread publishes in the block. They arrive in their order. When the
-    block has ended, a majority of the replicas has all of them. Groups and chords do this by themselves.
+    Inside the block, the current thread publishes without waiting for each response. The tasks are enqueued
+    in order, and all are committed when the block exits. Groups and chords are pipelined automatically.
 
     Raises:
-        kombu.exceptions.OperationalError: no replica answered in time. Some first tasks may have arrived.
-        RaftcoordError: the cluster has refused a task, and none after it was published.
+        kombu.exceptions.OperationalError: no replica responded in time. A prefix of the tasks may have been
+            enqueued.
+        RaftcoordError: the cluster rejected a task, and no later task was published.
     """
     if _thread_state.publisher is not _DIRECT_PUBLISHER:
         yield
@@ -131,19 +131,22 @@ def pipeline() -> Iterator[None]:
 
 @contextlib.contextmanager
 def collect_messages() -> Iterator[list[OutgoingMessage]]:
-    """Put nothing that this thread publishes in the block, but list it."""
+    """Collect the messages that this thread publishes inside the block, instead of enqueueing them."""
     collector = _Collector()
     with _use_publisher(collector):
         yield collector.messages
 
 
 def invalidate_bindings() -> None:
-    """A binding was stored. A pipeline that went by what it had read would drop the messages for it."""
+    """Invalidate the cached bindings.
+
+    With a stale cache, a pipeline would drop messages for a new binding.
+    """
     _PipelinePublisher.bindings_version += 1
 
 
 def matching_targets(client: Client, exchange: str, routing_key: str) -> list[Target]:
-    """Return the queues that get a message of an exchange, each of them once."""
+    """Return the distinct queues to which an exchange routes `routing_key`."""
     bindings = _thread_state.publisher.bindings(client, exchange)
     return list(
         {binding.target.name: binding.target for binding in bindings if binding.matches(routing_key)}.values()
@@ -151,7 +154,7 @@ def matching_targets(client: Client, exchange: str, routing_key: str) -> list[Ta
 
 
 def publish(client: Client, payload: Payload, targets: list[Target], timeout: Timeout) -> None:
-    """Put a message into queues."""
+    """Publish a message to the target queues with the current thread's publisher."""
     item = encode_message(payload)
     messages = [
         OutgoingMessage(

@@ -1,11 +1,12 @@
-"""The queues of the broker, and which of them get a message that is published to an exchange.
+"""Exchange routing for the Celery broker: queues and their bindings.
 
-A queue of kombu is the queue `queues/NAME`. Each binding is a variable below `bindings/EXCHANGE/`. An
-exchange is nothing but its bindings: each of them says how it matches, so a publisher need not know the type.
+The kombu queue NAME is the raftcoord queue `queues/NAME`. Each binding is a variable under
+`bindings/EXCHANGE/`. An exchange is only its bindings: each records the exchange type, so publishers need not
+know it.
 
 Invariants:
-  1. A binding of a temporary queue ends with the session that made it. Each connection has its own, so that
-     one which ends takes no other's binding along.
+  1. A temporary queue's binding is deleted when the session that created it ends. Each connection has its own
+     binding, so closing one connection does not unbind another.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from urllib.parse import quote
 from raftcoord import Client, Queue, StoreFull, Variable
 
 QUEUES: Final = "queues/"
-TEMPORARY_MS: Final = 3_600_000  # a temporary queue without `expires` stays for so long after its last use
+TEMPORARY_MS: Final = 3_600_000  # idle TTL of a temporary queue that has no `expires`
 _BINDINGS: Final = "bindings/"
 _HANDLES_MAX: Final = 1024
 
@@ -27,8 +28,8 @@ class Target(NamedTuple):
     """A queue as it was declared.
 
     Attributes:
-        message_ttl_ms: how long its messages live.
-        unused_ttl_ms: how long it stays after its last use.
+        message_ttl_ms: the TTL of its messages, or None.
+        unused_ttl_ms: the idle time after which the queue is deleted, or None.
     """
 
     name: str
@@ -37,7 +38,7 @@ class Target(NamedTuple):
 
 
 class Binding(NamedTuple):
-    """Says which messages of an exchange go to a queue."""
+    """A rule that routes an exchange's matching messages to a queue."""
 
     exchange: str
     exchange_type: str
@@ -45,15 +46,15 @@ class Binding(NamedTuple):
     target: Target
 
     def matches(self, routing_key: str) -> bool:
-        """Whether the queue gets a message with this key."""
+        """Return whether this binding matches a routing key."""
         if self.exchange_type == "topic":
             return _matches_topic(self.routing_key, routing_key.split("."))
         return self.exchange_type == "fanout" or self.routing_key == routing_key
 
 
 def _matches_topic(pattern: str, words: list[str]) -> bool:
-    """As in AMQP: `*` stands for one word, and `#` for any number of them."""
-    matched = {0}  # how many words the pattern so far can stand for
+    """Match an AMQP topic pattern, in which `*` matches one word and `#` matches zero or more."""
+    matched = {0}  # the word counts that the pattern so far can match
     for part in pattern.split("."):
         if part == "#" and matched:
             matched = set(range(min(matched), len(words) + 1))
@@ -64,10 +65,10 @@ def _matches_topic(pattern: str, words: list[str]) -> bool:
 
 @functools.lru_cache(maxsize=_HANDLES_MAX)
 def queue_handle(client: Client, target: Target) -> Queue[Any]:
-    """Return the queue. If a put makes it anew, it goes by itself again."""
+    """Return a cached handle for the queue. If a put recreates the queue, it gets its idle TTL again."""
     unused_ttl_s = None if target.unused_ttl_ms is None else target.unused_ttl_ms / 1000
     queue = Queue[Any](QUEUES + target.name, client=client, unused_ttl=unused_ttl_s)
-    queue._aio._declared_options.stop_enforcing()  # the newest declaration counts, not what a publisher knows
+    queue._aio._declared_options.stop_enforcing()  # the latest declaration wins over a publisher's
     return queue
 
 
@@ -76,24 +77,24 @@ def _exchange_prefix(exchange: str) -> str:
 
 
 def bind(client: Client, binding: Binding, connection: str | None) -> Variable[Any]:
-    """Store a binding; return its variable.
+    """Store a binding and return its variable.
 
     Args:
-        connection: to which it belongs, if its queue is temporary.
+        connection: the id of the owning connection if the queue is temporary, otherwise None.
     """
     parts = (binding.target.name, binding.routing_key, *([] if connection is None else [connection]))
     name = _exchange_prefix(binding.exchange) + "/".join(quote(part, safe="@*#") for part in parts)
     variable, value = Variable[Any](name, client=client), [*binding[:3], *binding.target]
     try:
         variable.set(value, ephemeral=connection is not None)
-    except StoreFull:  # a worker binds its queues before it consumes, which is what makes room
+    except StoreFull:  # a worker must get past binding in order to consume, which frees space
         if variable.get(default=None) != value:
             raise
     return variable
 
 
 def iter_bindings(client: Client, exchange: str | None = None) -> Iterator[tuple[Any, Binding]]:
-    """Iterate over the bindings of an exchange, or of all, each with the name of its variable."""
+    """Yield `(variable name, binding)` for one exchange, or for all exchanges if `exchange` is None."""
     prefix = _BINDINGS if exchange is None else _exchange_prefix(exchange)
     for info in client.names(prefix, kind="variable", values=True):
         if info.revision:

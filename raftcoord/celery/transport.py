@@ -1,14 +1,14 @@
-"""The broker: a transport of kombu. A message that is not acknowledged is a claim of its worker's session.
+"""The Celery broker, as a kombu transport. An unacknowledged message is a claim of the worker's session.
 
-All connections of a process share one client, which finds a new leader below Celery. So a connection here is
-lost only if that client's session ends.
+All connections in a process share one client, which handles leader failover transparently. A kombu connection
+is lost only when that client's session ends.
 
 Invariants:
   1. A message leaves the cluster when it is acknowledged or rejected. If its channel closes or its session
-     ends before, it returns to its queue.
-  2. If the session ends, a connection that consumes raises `ConnectionError` before it delivers anything
-     more. Celery then drops what it had reserved, and binds its temporary queues again.
-  3. A forked child that closes an inherited connection changes nothing in the cluster.
+     ends first, it is requeued.
+  2. If the session ends, a consuming connection raises `ConnectionError` before it delivers anything else.
+     Celery then drops its reserved tasks and rebinds its temporary queues.
+  3. Closing an inherited connection in a forked child has no effect on the cluster.
 """
 
 from __future__ import annotations
@@ -54,16 +54,16 @@ _tags: Final = itertools.count(1)
 
 
 def with_transport_options(config: BrokerConfig, options: dict[str, Any]) -> BrokerConfig:
-    """Return a place with what transport options say about its client."""
+    """Return `config` with the `session_ttl` and `timeout` transport options applied."""
     return config._replace(**{name: options[name] for name in ("session_ttl", "timeout") if name in options})
 
 
 def connection_config(connection: Any) -> BrokerConfig:
-    """Return where a `kombu.Connection` leads. Raises ValueError."""
+    """Return the broker configuration of a `kombu.Connection`. Raise ValueError if its URL is invalid."""
     url = connection.hostname or SCHEME
     if "://" in url:
         config = parse_url(url, NAMESPACE)
-    else:  # kombu has taken it apart: it is one of several URLs
+    else:  # one of several failover URLs, which kombu has already parsed
         address = join_address(url, connection.port or PORT_DEFAULT)
         namespace = connection.virtual_host.strip("/") or NAMESPACE
         config = BrokerConfig(address, namespace, connection.password or connection.userid)
@@ -77,15 +77,15 @@ class _Consumer(NamedTuple):
 
 
 class Channel(virtual.Channel):
-    """Publishes and consumes. Of kombu's own class it keeps exchanges, and the form of messages."""
+    """A kombu channel. Only exchange declarations and the message format come from the base class."""
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self._transport, self._client = connection, connection.raftcoord
         self._by_tag: dict[str, _Consumer] = {}
-        # By `no_ack`: the prefetch does not count for consumers that acknowledge nothing.
+        # Keyed by `no_ack`, because the prefetch limit does not apply to consumers that never acknowledge.
         self._prefetchers: dict[bool, Prefetcher] = {}
-        self._dirty_prefetchers: set[bool] = set()  # those that do not know of their newest consumers yet
+        self._dirty_prefetchers: set[bool] = set()  # prefetchers whose queue list is out of date
         self._unacknowledged: dict[int, Claim] = {}
 
     # Queues and bindings
@@ -106,9 +106,7 @@ class Channel(virtual.Channel):
         exchange = exchange or "amq.direct"
         exchange_type = self.state.exchanges.get(exchange, {}).get("type", "direct")
         if exchange_type not in _EXCHANGE_TYPES:
-            raise ValueError(
-                f"raftcoord has no exchanges of type {exchange_type!r}: use direct, topic or fanout"
-            )
+            raise ValueError(f"exchange type {exchange_type!r} is not supported: use direct, topic or fanout")
         self._transport.bind(
             Binding(exchange, exchange_type, routing_key or "", self._transport.declared(queue))
         )
@@ -154,7 +152,7 @@ class Channel(virtual.Channel):
             publishing.publish(self._client, message, targets, self._transport.config.timeout)
 
     def create_publish_batch(self, max_size: int) -> _Batch:
-        """Return what publishes within `Producer.batch`."""
+        """Return the batch object that `Producer.batch` publishes through."""
         return _Batch(self, max_size)
 
     # Consuming
@@ -172,7 +170,7 @@ class Channel(virtual.Channel):
     ) -> None:
         self._transport.listen()
         self._by_tag[consumer_tag] = _Consumer(queue, bool(no_ack), callback)
-        if options.get("nowait"):  # more queues follow, and one of them may have a more urgent message
+        if options.get("nowait"):  # defer: a queue that is added next may hold a higher priority
             self._dirty_prefetchers.add(bool(no_ack))
             self._transport.wake()
         else:
@@ -192,7 +190,7 @@ class Channel(virtual.Channel):
         return bool(self._by_tag)
 
     def deliver(self) -> bool:
-        """Call the consumer of a message that has arrived; return whether there was one."""
+        """Deliver one prefetched message to its consumer. Return False if there was none."""
         for no_ack in list(self._dirty_prefetchers):
             self._sync_consumers(no_ack=no_ack)
         for no_ack, prefetcher in list(self._prefetchers.items()):
@@ -205,7 +203,7 @@ class Channel(virtual.Channel):
                 consumers = (
                     candidate for candidate in list(self._by_tag.values()) if candidate[:2] == (queue, no_ack)
                 )
-                if (consumer := next(consumers, None)) is None:  # another thread has just cancelled it
+                if (consumer := next(consumers, None)) is None:  # just cancelled by another thread
                     prefetcher.settle(claim, requeue_claim)
                 elif (message := self._make_message(claim, no_ack=no_ack)) is not None:
                     consumer.callback(message)
@@ -220,12 +218,12 @@ class Channel(virtual.Channel):
         return None
 
     def _make_message(self, claim: Claim, *, no_ack: bool) -> Any:
-        """Return a `kombu.Message`; None if the item is something else, which is dropped."""
+        """Build a `kombu.Message`. Drop the item and return None if it is not a kombu message."""
         prefetcher = self._prefetcher(no_ack=no_ack)
         try:
             payload = delivered_payload(claim)
-        except (ValueError, RaftcoordError):  # as Celery does; each worker in turn would fail at it
-            logger.error("item_dropped queue=%r reason='it is no message of kombu'", claim.name)
+        except (ValueError, RaftcoordError):  # drop it as Celery does, or it would fail on every worker
+            logger.error("item_dropped queue=%r reason='not a kombu message'", claim.name)
             prefetcher.acknowledge_soon(claim)
             return None
         payload["properties"]["delivery_tag"] = tag = next(_tags)
@@ -262,7 +260,10 @@ class Channel(virtual.Channel):
 
 
 class _Batch:
-    """What kombu's `Producer.batch` publishes through: messages wait here, so that an error discards them."""
+    """The buffer behind kombu's `Producer.batch`.
+
+    Messages that are not yet flushed can be discarded on error.
+    """
 
     def __init__(self, channel: Channel, size_max: int) -> None:
         self.channel, self._size_max = channel, size_max
@@ -286,10 +287,10 @@ class _Batch:
 
 
 class Transport(virtual.Transport):
-    """One connection of kombu. The loop thread claims messages, and a pair of sockets tells the worker.
+    """A kombu connection. The loop thread claims messages and wakes the worker through a socket pair.
 
     Attributes:
-        raftcoord: the client of this process, once the connection is established.
+        raftcoord: this process's client, set once the connection is established.
     """
 
     Channel = Channel
@@ -312,9 +313,9 @@ class Transport(virtual.Transport):
         super().__init__(client, **kwargs)
         self._id, self._generation = uuid.uuid4().hex, forking.generation
         self._declared: dict[str, Target] = {}
-        self._temporary: set[str] = set()  # queues
-        self._temporary_bindings: set[Any] = set()  # the variables of those
-        self._sockets: tuple[socket.socket, socket.socket] | None = None  # to read, to write
+        self._temporary: set[str] = set()  # names of temporary queues
+        self._temporary_bindings: set[Any] = set()  # variable names of their bindings
+        self._sockets: tuple[socket.socket, socket.socket] | None = None  # read end, write end
         self._hub: Any = None
         self._round_robin = itertools.count()
         self._is_session_lost = False
@@ -339,8 +340,8 @@ class Transport(virtual.Transport):
             self.raftcoord.connect(self.client.connect_timeout or None)
         if (self.raftcoord.aio.cluster_version or CLUSTER_VERSION_MIN) < CLUSTER_VERSION_MIN:
             raise UnsupportedVersion(
-                f"Celery needs version {CLUSTER_VERSION_MIN} of the cluster: update the replicas, and run "
-                "`raftcoord upgrade`"
+                f"Celery requires cluster version {CLUSTER_VERSION_MIN}: upgrade the replicas, then "
+                "run `raftcoord upgrade`"
             )
         return super().establish_connection()
 
@@ -349,20 +350,20 @@ class Transport(virtual.Transport):
         bindings, self._temporary_bindings, self._is_session_lost = self._temporary_bindings, set(), False
         if self._sockets is not None:
             self.raftcoord.aio.remove_listener(self._on_state)
-        if self._generation != forking.generation:  # the hub shares its poll set with the parent
+        if self._generation != forking.generation:  # forked: the hub's poll set is shared with the parent
             return
         self.unregister_from_event_loop(connection, self._hub)
         for end in self._sockets or ():
             end.close()
         self._sockets = None
         if bindings and self.raftcoord.state is ClientState.CONNECTED and not is_exiting():
-            with contextlib.suppress(RaftcoordError):  # then they go with the session
+            with contextlib.suppress(RaftcoordError):  # otherwise they expire with the session
                 self._delete(bindings)
 
     # Queues and bindings
 
     def declare(self, queue: str, declared: dict[str, Any]) -> Target:
-        """Remember what is said of a queue."""
+        """Record a queue's declaration on this connection, and return it."""
         arguments = declared.get("arguments") or {}
         is_temporary = declared.get("auto_delete") or declared.get("exclusive")
         if is_temporary:
@@ -372,16 +373,16 @@ class Transport(virtual.Transport):
         return target
 
     def declared(self, queue: str) -> Target:
-        """Return what this connection knows of a queue."""
+        """Return this connection's declaration of a queue, or the defaults if it has none."""
         return self._declared.get(queue) or Target(queue)
 
     def forget(self, queue: str) -> None:
-        """The queue is deleted."""
+        """Discard the declaration of a deleted queue."""
         self._declared.pop(queue, None)
         self._temporary.discard(queue)
 
     def bind(self, binding: Binding) -> None:
-        """Store a binding."""
+        """Store a binding. A temporary queue's binding is tied to the session."""
         is_temporary = binding.target.name in self._temporary
         with raise_outages_as():
             if is_temporary:
@@ -392,7 +393,7 @@ class Transport(virtual.Transport):
             self._temporary_bindings.add(variable.name)
 
     def unbind(self, exchange: str | None, predicate: Callable[[Binding], bool]) -> None:
-        """Delete some bindings of an exchange, or of all."""
+        """Delete the bindings that match `predicate`, in one exchange or, if `exchange` is None, in all."""
         with raise_outages_as():
             names = {
                 name
@@ -410,7 +411,7 @@ class Transport(virtual.Transport):
     # Waiting for messages
 
     def listen(self) -> socket.socket:
-        """Learn of messages, and of the end of the session, from now on; return the socket that tells."""
+        """Start watching for messages and session loss. Return the socket that becomes readable on either."""
         if self._sockets is None:
             self._sockets = socket.socketpair()
             self._sockets[1].setblocking(False)
@@ -424,21 +425,21 @@ class Transport(virtual.Transport):
             self.wake()
 
     def wake(self) -> None:
-        """End the wait of `drain_events` or of the hub; from any thread."""
+        """Wake up `drain_events` or the hub. Thread-safe."""
         if (sockets := self._sockets) is not None:
-            with contextlib.suppress(OSError):  # it is full, and so readable; or it was just closed
+            with contextlib.suppress(OSError):  # full, and therefore already readable, or just closed
                 sockets[1].send(b"!")
 
     def _deliver_one(self) -> bool:
         if self._is_session_lost:
             self._is_session_lost, self._temporary_bindings = False, set()
-            raise ConnectionError("the session has ended, and its messages have returned to their queues")
+            raise ConnectionError("the session has ended, and its unacknowledged messages were requeued")
         channels = deque(self.channels)
-        channels.rotate(next(self._round_robin))  # so that a busy channel holds up no other
+        channels.rotate(next(self._round_robin))  # so that a busy channel cannot starve the others
         return any(channel.deliver() for channel in channels)
 
     def _wait(self, timeout_s: float | None) -> bool:
-        """Return whether `wake` was called, after a wait of at most so long."""
+        """Wait up to `timeout_s` for `wake`, and return whether it was called."""
         wake_socket = self.listen()
         wake_socket.settimeout(timeout_s)
         try:
@@ -451,7 +452,7 @@ class Transport(virtual.Transport):
         end = None if timeout is None else time.monotonic() + timeout
         while not self._deliver_one():
             if not self._wait(None if end is None else max(0.0, end - time.monotonic())):
-                raise TimeoutError("no message came in time")
+                raise TimeoutError("timed out waiting for a message")
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._hub = loop
@@ -466,7 +467,7 @@ class Transport(virtual.Transport):
     def _on_readable(self) -> None:
         self._wait(0)
         try:
-            for _ in range(BUFFERED_MAX):  # the hub has timers, and the pool's answers, too
+            for _ in range(BUFFERED_MAX):  # bounded: the hub also serves timers and pool results
                 if not self._deliver_one():
                     return
         except BaseException:

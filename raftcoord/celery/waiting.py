@@ -1,9 +1,10 @@
-"""Waiting for results: the loop thread follows the variable of each result that a program waits for.
+"""Waits for Celery results without polling: the loop thread watches the variable of each awaited result.
 
 Invariants:
-  1. Nothing is followed before somebody waits. A program that only publishes costs the cluster no wait.
-  2. A process has at most `WATCHES_MAX` waits for the members of groups. If it needs more, they take turns.
-  3. `cancel_for` takes no lock of this file: Celery calls it in `__del__`, at any moment, on any thread.
+  1. No result is watched until a caller waits for it, so a pure producer adds no waiters to the cluster.
+  2. A process has at most `WATCHES_MAX` watches on group members. Beyond that, the watches are time-sliced.
+  3. `cancel_for` takes no lock from this module, because Celery calls it from `__del__`, at any time and on
+     any thread.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ from raftcoord.sync.loop_thread import submit
 
 WATCHES_MAX: Final = 1000
 WATCH_SLICE_S: Final = 10.0
-_PAUSE_S: Final = 0.1  # after an outage
-_READ_FIRST_BELOW_S: Final = 1.0  # a wait that is longer needs no read of its own
+_PAUSE_S: Final = 0.1  # retry delay during an outage
+_READ_FIRST_BELOW_S: Final = 1.0  # with a longer timeout, the watch alone is enough
 
 _watch_slots: Final[LoopLocal[asyncio.Semaphore]] = LoopLocal()
 
 
 class StoredResult(NamedTuple):
-    """The value of a result's variable. Its state can be read without running a serializer of the user."""
+    """The value of a result variable. `state` is readable without running the user's deserializer."""
 
     state: str | None
     encoded: Any
@@ -47,7 +48,7 @@ class StoredResult(NamedTuple):
 
 
 class ResultConsumer(BaseResultConsumer):
-    """The results that the threads of a program wait for, through one backend."""
+    """Tracks the results that an application's threads are waiting for on one backend."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -55,17 +56,16 @@ class ResultConsumer(BaseResultConsumer):
 
     def on_after_fork(self) -> None:
         self._generation = forking.generation
-        self._wanted: dict[str, None] = {}  # task ids that are not followed yet, in their order
+        self._wanted: dict[str, None] = {}  # ordered set of task ids that are not watched yet
         self._watches: dict[str, Future[None]] = {}
-        self._updates: deque[tuple[str, StoredResult | Exception | None]] = (
-            deque()
-        )  # None: its client has closed
+        # An update of None means that the client was closed.
+        self._updates: deque[tuple[str, StoredResult | Exception | None]] = deque()
         self._changed = threading.Condition()
         self._changes = 0
-        self._thread_state = threading.local()  # how many of them it has `seen`
+        self._thread_state = threading.local()  # `seen`: the last `_changes` that this thread saw
 
     def _check_fork(self) -> None:
-        """Celery tells only its own children of a fork."""
+        """Reset after a fork. Celery calls `on_after_fork` only in its own child processes."""
         if self._generation != forking.generation:
             wanted = [*self._wanted, *self._watches]
             self.on_after_fork()
@@ -88,16 +88,16 @@ class ResultConsumer(BaseResultConsumer):
             watch.cancel()
 
     def on_wait_for_pending(self, result: Any, timeout: float | None = None, **_: Any) -> None:
-        """Take what is ready: a wait that times out at once would not look."""
+        """Report results that are already available, which a wait with a very short timeout would miss."""
         self._check_fork()
         members = [member for member in _members(result) if not member.on_ready.ready]
         for member in members:
-            if member.backend is not self.backend:  # a group waits through the backend of the present thread
+            if member.backend is not self.backend:  # a group waits on the current thread's backend
                 self.backend.add_pending_result(member, weak=True).on_ready.then(
                     self.backend.remove_pending_result
                 )
         task_ids = [member.id for member in members]
-        self._wanted.update(dict.fromkeys(task_ids))  # again, if an earlier wait has failed
+        self._wanted.update(dict.fromkeys(task_ids))  # an earlier wait may have failed and removed them
         if task_ids and not isinstance(result, ResultSet):
             self._watch(result.id, is_time_sliced=False)
             if timeout is None or timeout >= _READ_FIRST_BELOW_S:
@@ -110,19 +110,19 @@ class ResultConsumer(BaseResultConsumer):
         self._check_fork()
         for task_id in list(self._wanted):
             self._watch(task_id, is_time_sliced=True)
-        with self._changed:  # another thread may have taken the result for which this one waits
+        with self._changed:  # also wake if another thread consumed this thread's result
             seen = getattr(self._thread_state, "seen", None)
             if not self._changed.wait_for(lambda: self._changes != seen or self._updates, timeout):
-                raise TimeoutError("no result came in time")
+                raise TimeoutError("timed out waiting for a result")
             self._thread_state.seen = self._changes
         while self._updates:
             try:
                 task_id, update = self._updates.popleft()
             except IndexError:
                 return
-            if isinstance(update, Exception):  # not as it is: Celery would take an OSError for an outage
+            if isinstance(update, Exception):  # wrap it: Celery would mistake an OSError for an outage
                 self.cancel_for(task_id)
-                raise BackendError(f"the result of task {task_id} cannot be read: {update}") from update
+                raise BackendError(f"cannot read the result of task {task_id}: {update}") from update
             if task_id not in self._watches:
                 continue
             if update is None:
@@ -132,7 +132,7 @@ class ResultConsumer(BaseResultConsumer):
                 self._report_state(task_id, update)
 
     def _report_state(self, task_id: str, stored: StoredResult) -> None:
-        """Tell Celery the state of a task."""
+        """Pass a task's new state to Celery, and wake the waiting threads."""
         if stored.is_ready:
             self.cancel_for(task_id)
         self.on_state_change(self.backend.decode_result(stored.encoded), None)
@@ -152,7 +152,7 @@ class ResultConsumer(BaseResultConsumer):
             )
 
     async def _watch_loop(self, task_id: str, variable: aio.Variable[Any], *, is_time_sliced: bool) -> None:
-        """Runs on the loop thread, until the task is ready."""
+        """Watch a result variable until the task is ready. Runs on the loop thread."""
         if _watch_slots.value is None:
             _watch_slots.value = asyncio.Semaphore(WATCHES_MAX)
         slot = _watch_slots.value if is_time_sliced else contextlib.nullcontext()

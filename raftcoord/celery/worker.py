@@ -1,4 +1,4 @@
-"""What a worker of Celery does otherwise because the cluster holds its delayed tasks."""
+"""Adapts the Celery worker to a broker that holds delayed (ETA) tasks itself."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from raftcoord.celery.messages import decode_message, is_task
 from raftcoord.celery.routing import Target, queue_handle
 from raftcoord.celery.transport import Transport
 
-LISTED_MAX: Final = 1000  # delayed tasks in one answer
-LISTED_BYTES_MAX: Final = 256 * 1024  # of their items: the answer is a message, too
-_ETA_PRIORITY: Final = 6  # which Celery's own timer gives to such tasks
+LISTED_MAX: Final = 1000  # delayed tasks per reply
+LISTED_BYTES_MAX: Final = 256 * 1024  # the reply is itself a message of limited size
+_ETA_PRIORITY: Final = 6  # the priority that Celery's own timer gives ETA tasks
 
 
 def prepare() -> None:
-    """Change the worker of this process; one with another broker notices nothing."""
-    # A new worker must learn from the others which tasks are revoked: it may get one that was delayed.
+    """Patch this process's worker. Workers that use another broker are not affected."""
+    # Enable mingle: a new worker must learn the revoked task ids, because it may receive a delayed task.
     Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
     control.inspect_command(name="scheduled", alias="dump_schedule")(_scheduled)
 
@@ -38,9 +38,9 @@ def _scheduled(state: Any, **options: Any) -> list[dict[str, Any]]:
 
 
 def _iter_delayed_tasks(consumer: Any) -> Iterator[dict[str, Any]]:
-    """Iterate over the first delayed tasks in the queues of a worker."""
+    """Yield the delayed tasks in the worker's queues, up to `LISTED_BYTES_MAX` in total."""
     client, channel = consumer.connection.transport.raftcoord, consumer.connection.default_channel
-    accepted = prepare_accept_content(consumer.app.conf.accept_content)  # a body is decoded only if it may be
+    accepted = prepare_accept_content(consumer.app.conf.accept_content)  # never decode other content types
     bytes_left = LISTED_BYTES_MAX
     for name in consumer.app.amqp.queues.consume_from:
         for item in queue_handle(client, Target(name)).items(delayed=True):

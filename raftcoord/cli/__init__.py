@@ -1,6 +1,6 @@
-"""The command `raftcoord`: parsing and printing; the work is done by the packages below.
+"""The `raftcoord` command-line interface: argument parsing and output. Lower layers do the work.
 
-Nothing is imported before the command runs, so that a missing extra gives a message and not a traceback.
+Imports are deferred, so that a missing `cli` extra produces an installation hint instead of a traceback.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ _EXTRA_MODULES = frozenset({"click", "rich"})
 
 
 def main() -> None:
-    """Run `raftcoord` with the arguments of this process and exit with its status."""
+    """Run `raftcoord` with `sys.argv` and exit with its status."""
     run_command_line("raftcoord.cli.app")
 
 
 def run_command_line(module: str) -> None:
-    """Run the `run` of a module with the arguments of this process, and exit with its status."""
+    """Import `module`, call its `run` function with the process arguments, and exit with the result."""
     try:
-        status = importlib.import_module(module).run(sys.argv[1:])  # which loads the module of the command
+        status = importlib.import_module(module).run(sys.argv[1:])  # also imports the subcommand's module
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in _EXTRA_MODULES:
             raise
         print(
-            'raftcoord: the command line needs more packages: pip install ".[cli]" in a clone of raftcoord',
+            'raftcoord: the CLI needs extra packages: run pip install ".[cli]" in a clone of raftcoord',
             file=sys.stderr,
         )
         sys.exit(2)
-    gc.freeze()  # the end of Python would search all modules for garbage, for as long as a short command runs
+    gc.freeze()  # skip the garbage collection at exit, which takes as long as a short command
     sys.exit(status)

@@ -1,4 +1,4 @@
-"""`python -m raftcoord.cli`: the same as the command `raftcoord`."""
+"""Entry point for `python -m raftcoord.cli`, which is equivalent to `raftcoord`."""
 
 from raftcoord.cli import main
 

@@ -1,4 +1,4 @@
-"""The command `raftcoord` with its subcommands; the only place where errors become exit codes."""
+"""The root `raftcoord` command. This is the only place where exceptions become exit codes."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ Examples:
 
 \b
 Exit codes:
-  0  done
-  1  unset, clear, empty, full, timed out, no leader
-  2  wrong usage
-  3  no cluster can be reached
+  0  success
+  1  failure: unset, clear, empty, full, timed out, no leader
+  2  usage error
+  3  cluster unreachable
 """
 
-# The module of each command. The others are not loaded, which would take longer than most commands do.
+# The module that defines each command. Importing all of them would take longer than most commands run.
 _MODULES: Final = {
     "auth": "token_commands",
     "backup": "backup_commands",
@@ -67,7 +67,7 @@ _MODULES: Final = {
 
 
 class _Commands(Mapping[str, click.Command]):
-    """The subcommands, each loaded when it is looked up."""
+    """A mapping of subcommands that imports each one on first lookup."""
 
     def __getitem__(self, name: str) -> click.Command:
         module = import_module(f"raftcoord.cli.{_MODULES[name]}")
@@ -88,32 +88,32 @@ class _Commands(Mapping[str, click.Command]):
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.option(
-    "--address", metavar="HOST:PORT,…", help=f"Addresses of the replicas.  [env: {ADDRESS_ENVIRONMENT}]"
+    "--address",
+    metavar="HOST:PORT,…",
+    help=f"Comma-separated replica addresses.  [env: {ADDRESS_ENVIRONMENT}]",
 )
-@click.option(
-    "--namespace", metavar="TEXT", help="Namespace of the objects, as in Client(namespace=TEXT) of a program."
-)
+@click.option("--namespace", metavar="TEXT", help="Namespace for object names, as in Client(namespace=TEXT).")
 @click.option(
     "--token-file",
     metavar="FILE",
-    help=f"File with the token that this command proves.  [env: {TOKEN_FILE_ENVIRONMENT}]",
+    help=f"Read the access token from FILE.  [env: {TOKEN_FILE_ENVIRONMENT}]",
 )
 @click.version_option(__version__, message="raftcoord %(version)s")
 def cli(address: str | None, namespace: str | None, token_file: str | None) -> None:
-    """Variables, queues, locks and topics that programs on many machines share."""
-    if token_file is not None:  # also for the programs that `lock` and others run
+    """Distributed locks, work queues, pub/sub and shared state, replicated with Raft."""
+    if token_file is not None:  # through the environment, so that child processes inherit it
         os.environ[TOKEN_FILE_ENVIRONMENT] = token_file
         os.environ.pop(TOKEN_ENVIRONMENT, None)
 
 
 def run(arguments: list[str]) -> int:
-    """Run one command line and return its exit code."""
-    # Without a handler, Python would print warnings of the library between the output for users.
+    """Run a command line and return its exit code."""
+    # Without a handler, `logging` would mix the library's warnings into the command's output.
     logging.getLogger("raftcoord").addHandler(logging.NullHandler())
     escape_unencodable_output()
     try:
         code = int(cli.main(arguments, prog_name="raftcoord", standalone_mode=False) or 0)
-        sys.stdout.flush()  # at the end of Python, a failure would be a traceback
+        sys.stdout.flush()  # a flush that fails at interpreter exit would print a traceback
         return code
     except EXPECTED_ERRORS as error:
         return report_error(error)

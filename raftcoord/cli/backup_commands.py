@@ -1,4 +1,4 @@
-"""`raftcoord backup`, `restore` and `recover`."""
+"""Backup and disaster recovery: `raftcoord backup`, `restore` and `recover`."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.runtime.clock import wall_clock_ms
 
-RETRY_S: Final = 60.0  # after a backup failed, if --every is longer than that
+RETRY_S: Final = 60.0  # delay after a failed backup, unless --every is shorter
 
 
 class _TakeByDefault(click.Group):
-    """`backup FILE` takes one; `backup inspect FILE` reads it."""
+    """A group whose default subcommand is `take`, so that `backup FILE` takes a backup."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         return super().parse_args(ctx, args if args[:1] == ["inspect"] else ["take", *args])
 
 
 class _Take(click.Command):
-    """Does not show the name that nobody needs to type."""
+    """The default subcommand. Its usage line omits the implicit name `take`."""
 
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         formatter.write_usage("raftcoord backup", " ".join(self.collect_usage_pieces(ctx)))
@@ -48,7 +48,7 @@ class _Take(click.Command):
 
 @click.group(cls=_TakeByDefault, add_help_option=False)
 def backup() -> None:
-    """Copy the running store to a file, or inspect such a file."""
+    """Back up a running cluster, or inspect a backup file."""
 
 
 @backup.command(
@@ -58,30 +58,34 @@ def backup() -> None:
     "  raftcoord backup store.backup --every 1h --keep 24\n  raftcoord backup inspect store.backup",
 )
 @click.argument("file", type=click.Path(dir_okay=False))
-@click.option("--every", type=Duration(), help="Take a backup again and again until Ctrl-C.")
+@click.option("--every", type=Duration(), help="Take a backup at this interval until interrupted.")
 @click.option(
-    "--keep", type=click.IntRange(min=1), help="With --every: keep this many backups, and delete older ones."
+    "--keep",
+    type=click.IntRange(min=1),
+    help="With --every: number of backups to keep. Older backups are deleted.",
 )
 @operator_options
 def take(file: str, every: float | None, keep: int | None) -> None:
-    """Copy the running store to FILE, with everything that was acknowledged before.
+    """Back up a running cluster to FILE.
 
-    Clients can continue to work meanwhile. An older FILE is replaced when the new one is complete.
-    With --every, each name gets the time: store.backup becomes store-20261231T235959Z.backup.
+    The backup contains every write that was acknowledged before the command started, and clients keep working
+    while it runs. An existing FILE is replaced only once the new backup is complete.
+
+    With --every, a timestamp is added to each file name: store.backup becomes store-20261231T235959Z.backup.
     """
     if every is None and keep is not None:
-        raise click.UsageError("--keep needs --every")
+        raise click.UsageError("--keep requires --every")
     if every is not None and every < 1:
         raise click.UsageError("--every must be at least 1s")
     admin = make_admin()
-    signal.signal(signal.SIGTERM, interrupt)  # so that an unfinished file is removed
+    signal.signal(signal.SIGTERM, interrupt)  # unwind, so that a partial file is removed
     if every is not None:
         _take_periodically(admin, file, every, keep)
     _print_backup_info(file, _take_backup(admin, file))
 
 
 def _take_periodically(admin: Admin, file: str, every_s: float, keep: int | None) -> NoReturn:
-    """Take one backup after the other until the process is stopped."""
+    """Take a backup every `every_s` seconds until the process is stopped."""
     check_target(file)
     rotation = Rotation(file, keep or sys.maxsize)
     while True:
@@ -92,9 +96,7 @@ def _take_periodically(admin: Admin, file: str, every_s: float, keep: int | None
             info = _take_backup(admin, str(path))
         except (RaftcoordError, OSError) as error:
             pause_s = min(every_s, RETRY_S)
-            echo_best_effort(
-                f"raftcoord: no backup was taken: {error}; next try in {pause_s:g} s", sys.stderr
-            )
+            echo_best_effort(f"raftcoord: backup failed: {error}; retrying in {pause_s:g} s", sys.stderr)
         else:
             _print_backup_info(str(path), info)
             _prune_backups(rotation, path)
@@ -102,20 +104,24 @@ def _take_periodically(admin: Admin, file: str, every_s: float, keep: int | None
 
 
 def _prune_backups(rotation: Rotation, newest: Path) -> None:
-    """Remove the oldest backups, unless the newest one does not continue them."""
+    """Delete the oldest backups, but only if `newest` continues their history.
+
+    Otherwise backups of an empty or unrelated cluster would rotate out the good ones.
+    """
     try:
         lineage_error = rotation.lineage_error(newest)
         if lineage_error is not None:
             echo_best_effort(
-                f"raftcoord: WARNING: {newest} does not continue the backups before it: {lineage_error}. "
-                "None was removed. Check the addresses. After a restore, delete the older ones yourself",
+                f"raftcoord: WARNING: {newest} does not continue the history of the earlier backups: "
+                f"{lineage_error}. No backup was removed. Check the addresses. After a restore, "
+                "delete the older backups manually",
                 sys.stderr,
             )
             return
         for removed in rotation.remove_oldest(newest):
             echo_best_effort(f"removed {removed}")
     except OSError as error:
-        echo_best_effort(f"raftcoord: older backups were not removed: {error}", sys.stderr)
+        echo_best_effort(f"raftcoord: cannot remove older backups: {error}", sys.stderr)
 
 
 def _take_backup(admin: Admin, path: str) -> BackupInfo:
@@ -132,7 +138,10 @@ def _print_backup_info(path: str, info: BackupInfo) -> None:
 @backup.command("inspect", epilog="\b\nExample:\n  raftcoord backup inspect store.backup")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
 def inspect(file: str) -> None:
-    """Verify the backup in FILE, and print what is in it. Exit code 1 if it is damaged."""
+    """Verify a backup file and summarize its contents.
+
+    Exits with 1 if FILE is corrupt.
+    """
     with open_backup(file) as opened:
         info, contents = opened.info, opened.examine()
     counts = dict(contents.counts)
@@ -144,8 +153,8 @@ def inspect(file: str) -> None:
         "cluster": describe_cluster(info.founders),
         "log": f"up to entry {info.index} of term {info.term}",
         "objects": _format_counts(counts),
-        "sessions": f"{sessions}, which end when it is restored",
-        "state": f"whole, {info.size_bytes:,} bytes",
+        "sessions": f"{sessions} (ended on restore)",
+        "state": f"intact, {info.size_bytes:,} bytes",
     }
     if "version" in contents.facts:
         lines["version"] = str(contents.facts["version"])
@@ -155,7 +164,7 @@ def inspect(file: str) -> None:
 
 
 def _format_counts(counts: dict[str, int]) -> str:
-    """Return the numbers of objects; "store" has what the store notes for itself."""
+    """Format the object counts by kind, omitting the internal kind "store"."""
     shown = (f"{count} {kind}" for kind, count in counts.items() if count and kind != "store")
     return ", ".join(shown) or "none"
 
@@ -164,37 +173,37 @@ without_options = combine_options(
     click.option(
         "--without-tokens",
         is_flag=True,
-        help="Begin without the old tokens: some may have been removed since.",
+        help="Do not restore access tokens, since some may have been revoked later.",
     ),
     click.option(
         "--without-schedules",
         is_flag=True,
-        help="Begin without the old schedules, such as in a copy for tests.",
+        help="Do not restore schedules, for example in a copy for testing.",
     ),
 )
 
 
 @click.command(
-    short_help="Begin a new cluster with a backup.",
+    short_help="Create a new cluster from a backup.",
     epilog="\b\nExample:\n  raftcoord restore store.backup --data-dir data --name r1\n"
     "  raftcoord serve --name r1 --data-dir data",
 )
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
-@click.option(
-    "--data-dir", required=True, type=click.Path(file_okay=False), help="The data folder to create."
-)
-@click.option("--name", required=True, help="The name of the new cluster's first replica.")
+@click.option("--data-dir", required=True, type=click.Path(file_okay=False), help="Data directory to create.")
+@click.option("--name", required=True, help="Name of the new cluster's first replica.")
 @without_options
 def restore(file: str, data_dir: str, name: str, **without: bool) -> None:
-    """Begin a new cluster with the backup in FILE: create the data folder of its first replica.
+    """Create a new cluster from the backup in FILE.
 
-    Start that replica, then let others join it. All sessions have ended, and their locks are released.
-    Replicas of the old cluster cannot join the new one.
+    This writes the data directory of the first replica. Start that replica, then add the others with
+    `raftcoord member add`. All sessions in the backup are ended and their locks are released. Replicas of the
+    old cluster cannot join the new cluster.
     """
     reject_on_windows("replicas run")
     info, new_cluster = restore_to(file, data_dir, name, **without)
     echo(
-        f"restored the store of {format_utc_time(info.taken_at_ms)}: {_format_counts(_object_counts(new_cluster))}"
+        f"restored the backup from {format_utc_time(info.taken_at_ms)}: "
+        f"{_format_counts(_object_counts(new_cluster))}"
     )
     _print_next_steps(new_cluster)
 
@@ -212,70 +221,74 @@ def _print_next_steps(new_cluster: NewCluster) -> None:
         echo(f"{new_cluster.ended_sessions} sessions of the old cluster have ended")
     if new_cluster.tokens:
         echo(
-            f"these tokens count again, also if they were removed since: {', '.join(new_cluster.tokens)}; they need "
-            "the `secret` of the old replicas, as `secret` or `secret_old`. --without-tokens leaves them out"
+            f"restored tokens: {', '.join(new_cluster.tokens)}. They are valid again even if they "
+            "were revoked later, and require the old cluster's secret as `secret` or `secret_old`. "
+            "Use --without-tokens to omit them"
         )
     _print_schedules(new_cluster)
     echo(
         f"start the new cluster: raftcoord serve --name {new_cluster.name} --data-dir {new_cluster.data_dir}"
     )
-    echo('if other replicas have joined it, write their peer addresses into its settings: join = "HOST:PORT"')
+    echo('after other replicas join, add their peer addresses to its configuration: join = "HOST:PORT"')
 
 
 def _print_schedules(new_cluster: NewCluster) -> None:
-    """Say what the new cluster puts into queues as soon as it has started."""
+    """List the schedules that will enqueue items as soon as the new cluster starts."""
     if new_cluster.schedule_count:
         names = ", ".join(map(name_text, new_cluster.schedules))
         others = new_cluster.schedule_count - len(new_cluster.schedules)
         echo(
-            f"these schedules go on in the new cluster: {names}{f' and {others:,} more' if others else ''}; "
-            "`raftcoord schedule rm NAME` removes one there, --without-schedules leaves all out"
+            f"restored schedules: {names}{f' and {others:,} more' if others else ''}. They run in "
+            "the new cluster; remove one with `raftcoord schedule rm NAME`, or use "
+            "--without-schedules to omit them all"
         )
     if new_cluster.denied_count:
         echo(
-            f"schedules that put nothing, because no token permits them any more: {new_cluster.denied_count:,}; "
-            "`raftcoord schedule ls` will show them"
+            f"schedules blocked because no token authorizes them: {new_cluster.denied_count:,}; list "
+            "them with `raftcoord schedule ls`"
         )
 
 
 @click.command(
-    short_help="Save what is left if most replicas are lost.",
+    short_help="Recover from quorum loss using surviving data directories.",
     epilog="\b\nExample:\n  raftcoord recover --data-dir r1 --data-dir r3\n"
     "  raftcoord recover --data-dir r1 --data-dir r3 --yes --to new",
 )
 @click.option(
     "--data-dir", "folders", multiple=True, required=True, type=click.Path(exists=True, file_okay=False),
-    help="A data folder that is left; repeat the option for each.",
+    help="A surviving data directory. Repeat for each directory.",
 )  # fmt: skip
-@click.option("--yes", is_flag=True, help="Begin a new cluster with the folder that has the newest entry.")
-@click.option("--to", type=click.Path(file_okay=False), help="With --yes: the data folder to create.")
-@click.option("--name", help="With --yes: the first replica's name.  [default: that of the old one]")
+@click.option("--yes", is_flag=True, help="Create a new cluster from the most up-to-date directory.")
+@click.option("--to", type=click.Path(file_okay=False), help="With --yes: data directory to create.")
+@click.option("--name", help="With --yes: name of the first replica.  [default: the old name]")
 @without_options
 def recover(folders: tuple[str, ...], yes: bool, to: str | None, name: str | None, **without: bool) -> None:
-    """Save what is left of a cluster that has lost the majority of its replicas.
+    """Recover a cluster that has permanently lost a majority of its replicas.
 
-    Compares the data folders that are left. Shows which one has the newest entry, and what may be missing.
-    The folders are not changed. Stop their replicas first.
+    Compares the surviving data directories, and reports which is the most up to date and whether writes may
+    be missing. With --yes, creates a new cluster from that directory. The old directories are never modified.
+    Stop their replicas first.
     """
     reject_on_windows("replicas run")
     if yes != (to is not None):
-        raise click.UsageError("--yes and --to need each other")
+        raise click.UsageError("--yes and --to must be used together")
     if to is not None and os.path.realpath(to) in map(os.path.realpath, folders):
-        raise click.UsageError(f"{to} is an old folder, which is not changed: give a new one with --to")
+        raise click.UsageError(
+            f"{to} is an old data directory, which is never modified: pass a new directory to --to"
+        )
     with compare_data_directories(folders) as comparison:
         _print_comparison(comparison)
         most_up_to_date = comparison.most_up_to_date
         if to is None:
             options = " ".join(f"--data-dir {data_dir}" for data_dir in folders)
             echo(
-                f"begin a new cluster with {most_up_to_date.path}: raftcoord recover {options} --yes --to NEW_FOLDER"
+                f"create a new cluster from {most_up_to_date.path}: raftcoord recover {options} "
+                "--yes --to NEW_DIR"
             )
             return
         name = name or (None if most_up_to_date.owner is None else most_up_to_date.owner.name)
         if name is None:
-            raise CommandError(
-                "the name of the old replica is not known: give the new one with --name", Exit.USAGE
-            )
+            raise CommandError("cannot determine the old replica's name: pass --name", Exit.USAGE)
         new_cluster = recover_from(most_up_to_date, to, name, **without)
     echo(f"recovered {_format_counts(_object_counts(new_cluster))}")
     _print_next_steps(new_cluster)
@@ -285,8 +298,8 @@ def _print_comparison(comparison: LogComparison) -> None:
     for replica in comparison.replicas:
         term, index = replica.last
         snapshot = f"snapshot up to {replica.snapshot_index}" if replica.snapshot_index else "no snapshot"
-        mark = ", goes furthest" if replica is comparison.most_up_to_date else ""
+        mark = ", most up to date" if replica is comparison.most_up_to_date else ""
         echo(f"{replica.path}: replica {replica.id}, last entry {index} of term {term}, {snapshot}{mark}")
         for defect in replica.defects:
-            echo(f"  damaged or missing: {defect}")
+            echo(f"  corrupt or missing: {defect}")
     echo(comparison.verdict)

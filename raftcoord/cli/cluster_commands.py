@@ -1,4 +1,4 @@
-"""`raftcoord up`, `raftcoord serve` and `raftcoord demo`: commands that run replicas."""
+"""Commands that run replicas: `raftcoord up`, `serve` and `demo`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftcoord.local.shared_cluster import UP, register_cluster
 from raftcoord.runtime.socket_owner import supports_peer_uid
 
 _WATCH_INTERVAL_S: Final = 0.5
-_RESTARTS_MAX: Final = 5  # of a replica that never runs for `_STABLE_S`
+_RESTARTS_MAX: Final = 5  # the count resets when a replica stays up for `_STABLE_S`
 _STABLE_S: Final = 60.0
 
 
@@ -39,19 +39,21 @@ More examples:
     "--replicas", type=click.IntRange(1, 9), default=3, show_default=True, help="Number of replicas."
 )
 @click.option(
-    "--data-dir", type=click.Path(file_okay=False), help="Keep the data in this folder.  [default: keep none]"
+    "--data-dir",
+    type=click.Path(file_okay=False),
+    help="Persist the data in this directory.  [default: discard on exit]",
 )
 @click.option(
     "--port",
     type=click.IntRange(0, 65_526),
-    help=f"Port of the first replica; 0 for any.  [default: {PORT_DEFAULT}, or any if it is in use]",
+    help=f"Port of the first replica; 0 picks a free port.  [default: {PORT_DEFAULT}, or a free port if "
+    "it is taken]",
 )
 def up(replicas: int, data_dir: str | None, port: int | None) -> None:
-    """Run a cluster on this machine until Ctrl-C.
+    """Run a local development cluster until interrupted.
 
-    Prints the address for clients. A replica that ends by itself is started again. Your
-    programs on this machine need no address: `Client()` and this command line find the cluster. With
-    --data-dir, the next run continues with the data of this one.
+    Prints the cluster address and restarts replicas that exit. `Client()` and the CLI discover the cluster
+    automatically when you run them on this machine. With --data-dir, the data is kept for the next run.
     """
     signal.signal(signal.SIGTERM, interrupt)
     try:
@@ -61,18 +63,20 @@ def up(replicas: int, data_dir: str | None, port: int | None) -> None:
             echo_best_effort(f"export {ADDRESS_ENVIRONMENT}={cluster.address}")
             if not register_cluster(UP, cluster.address):
                 echo_best_effort(
-                    "Set this variable for your programs: they cannot find this cluster by themselves."
+                    "Set this variable for your clients: they cannot discover this cluster automatically."
                 )
             if not supports_peer_uid():
-                echo_best_effort("Other users of this machine get in, too, until the cluster has a token.")
+                echo_best_effort(
+                    "Other users of this machine can also connect until the cluster has a token."
+                )
             _supervise(cluster)
     except KeyboardInterrupt:
         return
-    raise CommandError("all replicas have ended")
+    raise CommandError("all replicas have exited")
 
 
 def _supervise(cluster: LocalCluster) -> None:
-    """Start replicas again that end by themselves; return when all have ended too often."""
+    """Restart replicas that exit, with backoff. Return once every replica has used up its restarts."""
     restarts = [0] * cluster.replicas
     restarted_at = [0.0] * cluster.replicas
     down: set[int] = set()
@@ -92,22 +96,22 @@ def _supervise(cluster: LocalCluster) -> None:
             if restarts[index] < _RESTARTS_MAX:
                 restarts[index] += 1
                 restarted_at[index] = now
-                echo_best_effort(f"{what}. It is started again")
-                with contextlib.suppress(OSError):  # then it is still down in the next round
+                echo_best_effort(f"{what}. Restarting it")
+                with contextlib.suppress(OSError):  # the next poll finds it still down
                     cluster.restart(index, wait=False)
             else:
                 down.add(index)
-                echo_best_effort(f"{what}. It ended too often, and stays down until the next `raftcoord up`")
+                echo_best_effort(f"{what}. It failed too often, and stays down until the next `raftcoord up`")
 
 
 def _exit_reason(cluster: LocalCluster, index: int) -> str:
-    """Return why a replica is down. Only one that ended by itself has written the reason."""
+    """Describe why a replica is down. Its last log line explains an exit, but not a kill."""
     code = cluster.exit_code(index)
     if code is None:
         return "could not be started"
     if code < 0:
         return f"was killed by signal {-code}"
-    return f"ended with exit code {code}: {cluster.logs(index, 1)}"
+    return f"exited with code {code}: {cluster.logs(index, 1)}"
 
 
 @click.command(
@@ -117,22 +121,25 @@ def _exit_reason(cluster: LocalCluster, index: int) -> str:
 )
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def serve(arguments: tuple[str, ...]) -> int:
-    """Run one replica of a cluster in the foreground. For its flags: raftcoord serve --help"""
+    """Run a replica in the foreground.
+
+    See `raftcoord serve --help` for its options.
+    """
     reject_on_windows("replicas run")
-    from raftcoord.server.__main__ import main  # the only command that needs the whole server
+    from raftcoord.server.__main__ import main  # no other command needs the server
 
     try:
         return main(list(arguments))
-    except SystemExit as end:  # its own parser ends so, for --help and for wrong flags
+    except SystemExit as end:  # raised by argparse for --help and for invalid flags
         return end.code if isinstance(end.code, int) else Exit.USAGE
 
 
 @click.command(epilog="\b\nExample:\n  raftcoord demo")
 def demo() -> int:
-    """Show ten workers that share objects while leaders are killed.
+    """Demonstrate failover: kill the leader while ten workers run.
 
-    Starts three replicas, kills the leader (SIGKILL) in the middle of every part, and prints the results of
-    the workers. Exit code 0 if nothing was lost, duplicated or stuck.
+    Starts three replicas, kills the leader with SIGKILL in the middle of each part, and prints the workers'
+    results. Exits with 0 if nothing was lost, duplicated or stuck.
     """
     from raftcoord.demo.main import run_demo
 

@@ -1,4 +1,4 @@
-"""`raftcoord completion SHELL`: commands, options and their values at the Tab key."""
+"""`raftcoord completion`: shell tab completion."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ Examples:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(context: click.Context, shell: str) -> None:
-    """Print a script that lets your shell complete commands."""
+    """Print a tab completion script for your shell."""
     kind = get_completion_class(shell)
     assert kind is not None
-    # With this variable set, `raftcoord` itself answers what the shell asks at the Tab key.
+    # The script runs `raftcoord` with this variable set, which makes click print completions.
     print(kind(context.find_root().command, {}, "raftcoord", "_RAFTCOORD_COMPLETE").source())

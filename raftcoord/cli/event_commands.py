@@ -1,4 +1,4 @@
-"""`raftcoord event …`."""
+"""The `raftcoord event` commands."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def event() -> None:
 @click.argument("name")
 @address_option
 def set_(name: str) -> None:
-    """Set an event; this ends all waits for it."""
+    """Set an event, waking all waiters."""
     with connected_client() as client:
         Event(name, client=client).set()
 
@@ -35,10 +35,10 @@ def clear(name: str) -> None:
 
 @event.command("wait", epilog="\b\nExample:\n  raftcoord event wait ready --timeout 1m && ./start.sh")
 @click.argument("name")
-@click.option("--timeout", type=Duration(), help="How long to wait.  [default: for ever]")
+@click.option("--timeout", type=Duration(), help="Maximum time to wait.  [default: no limit]")
 @address_option
 def wait(name: str, timeout: float | None) -> None:
-    """Wait until an event is set. Exit code 1 if that times out."""
+    """Wait until an event is set. Exits with 1 on timeout."""
     with connected_client() as client:
         if not Event(name, client=client).wait(timeout):
             raise CommandError(f"event {name!r} was not set within {timeout:g} s")
@@ -48,7 +48,7 @@ def wait(name: str, timeout: float | None) -> None:
 @click.argument("name")
 @address_option
 def status(name: str) -> int:
-    """Print whether an event is `set` or `clear`. Exit code 1 if it is clear."""
+    """Print `set` or `clear`. Exits with 1 if the event is clear."""
     with connected_client() as client:
         is_set = Event(name, client=client).is_set()
     echo("set" if is_set else "clear")

@@ -1,11 +1,11 @@
-"""Exit codes, and how an error becomes one line on standard error and one of them.
+"""Exit codes and error reporting: each expected error becomes one line on stderr and an exit code.
 
 Invariants:
-  1. A code means the same for every command; those of `lock` do not collide with the others.
-  2. An expected error never shows a traceback, and never takes more than one line.
-  3. It shows no token, whatever was typed.
+  1. An exit code means the same for every command. The codes of `lock` do not collide with the others.
+  2. An expected error never prints a traceback or more than one line.
+  3. An error message never contains a token, whatever was typed.
 
-A command line that was wrong gets an example, or the command that was meant: the texts of commands have both.
+A usage error includes an example from the command's epilog, or suggests the command that was probably meant.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from raftcoord.protocol.sanitize import sanitize_error
 
 
 class Exit(IntEnum):
-    """What the status of the command means."""
+    """Exit codes of the CLI."""
 
     OK = 0
     NO = 1  # unset, empty, full, timed out, no leader
     USAGE = 2  # invalid arguments, names or values
-    UNREACHABLE = 3  # no cluster is known, no replica could be reached, or none leads
+    UNREACHABLE = 3  # no address, no reachable replica, or no leader
     LOCK_TIMEOUT = 124  # `lock`: timed out; the command was not started
     LOCK_LOST = 125  # `lock`: the lock was lost, and the command was killed
-    CANNOT_RUN = 126  # `lock`: the command exists but cannot be executed
-    NOT_FOUND = 127  # `lock`: there is no such command
+    CANNOT_RUN = 126  # `lock`: the command is not executable
+    NOT_FOUND = 127  # `lock`: the command was not found
     INTERRUPTED = 130  # Ctrl-C
 
 
 class CommandError(Exception):
-    """A command cannot go on; the text is one line for the user."""
+    """A command failed. The message is a single line for the user."""
 
     def __init__(self, message: str, code: Exit = Exit.NO) -> None:
         super().__init__(message)
@@ -48,7 +48,7 @@ class CommandError(Exception):
 
 
 _CODE_BY_ERROR: tuple[tuple[type[BaseException], Exit], ...] = (
-    # The first match counts, so subclasses come first.
+    # The first match wins, so subclasses come first.
     (click.ClickException, Exit.USAGE),
     (NotConnected, Exit.UNREACHABLE),
     (LockLost, Exit.LOCK_LOST),
@@ -67,32 +67,32 @@ EXPECTED_ERRORS: tuple[type[BaseException], ...] = (
 
 
 def reject_on_windows(what: str) -> None:
-    """Refuse a command on Windows; `what` is what it would do there. Raises CommandError."""
+    """Raise CommandError on Windows. `what` starts the message, as in "replicas run"."""
     if sys.platform == "win32":
-        raise CommandError(f"{what} on Linux and macOS, also in WSL and Docker")
+        raise CommandError(f"{what} only on Linux and macOS; on Windows, use WSL or Docker")
 
 
 def interrupt(signum: int, frame: FrameType | None) -> NoReturn:
-    """End as Ctrl-C does; for signals."""
+    """Signal handler that raises KeyboardInterrupt, as Ctrl-C does."""
     raise KeyboardInterrupt
 
 
 def report_error(error: BaseException) -> Exit:
-    """Print one of `EXPECTED_ERRORS` in one line and return the exit code that stands for it."""
+    """Print one of `EXPECTED_ERRORS` to stderr and return its exit code."""
     notes = getattr(error, "__notes__", [])
     if isinstance(error, KeyboardInterrupt | click.Abort):
         if notes:
             echo(sanitize_error(f"raftcoord: interrupted. {' '.join(notes)}"), sys.stderr)
         return Exit.INTERRUPTED
     if isinstance(error, BrokenPipeError):
-        # The reader of our output has ended, as `head` does. Nothing more can be printed.
+        # The reader closed the pipe, as `head` does, so nothing more can be printed.
         redirect_to_devnull(sys.stdout)
         return Exit.NO
     if isinstance(error, click.ClickException):
         text = format_usage_error(error)
     else:
         text = str(error) or type(error).__name__
-    # The log of a failed replica is the only text of several lines: it explains more than the exit code.
+    # The one exception to invariant 2: a failed replica's log explains more than its exit code.
     if not isinstance(error, LocalClusterError):
         text = " ".join(text.split())
     if notes:
@@ -103,7 +103,7 @@ def report_error(error: BaseException) -> Exit:
     return next(code for kind, code in _CODE_BY_ERROR if isinstance(error, kind))
 
 
-# Words that people know from elsewhere, and what they are here.
+# Command names familiar from other tools, mapped to their equivalents here.
 _SYNONYMS: Final = {
     "show": ("get", "status"),
     "read": ("get",),
@@ -116,7 +116,7 @@ _UNKNOWN_COMMAND: Final = re.compile(r"No such command '([^']*)'")
 
 
 def format_usage_error(error: click.ClickException) -> str:
-    """Return what is wrong with a command line, and what to type instead."""
+    """Format a usage error, adding an example or a suggestion where one helps."""
     text = error.format_message()
     context = error.ctx if isinstance(error, click.UsageError) else None
     if context is None or isinstance(error, click.NoSuchOption | click.BadOptionUsage):
@@ -126,18 +126,20 @@ def format_usage_error(error: click.ClickException) -> str:
         return f"{text} Example: `{example}`" if example else text
     unknown = _UNKNOWN_COMMAND.match(text)
     if unknown and (suggestions := _suggest_commands(unknown[1], context, context.command)):
-        text = f"{unknown[0]}. Perhaps you mean {' or '.join(f'`{command_path}`' for command_path in suggestions)}."
+        text = (
+            f"{unknown[0]}. Did you mean {' or '.join(f'`{command_path}`' for command_path in suggestions)}?"
+        )
     return f"{text} Commands of `{context.command_path}`: {', '.join(context.command.list_commands(context))}"
 
 
 def _first_example(context: click.Context) -> str | None:
-    """Return the first example of a command."""
+    """Return the first example in the command's epilog, or None if it has none."""
     lines = (line.strip() for line in (context.command.epilog or "").splitlines())
     return next((line for line in lines if line.startswith(f"{context.command_path} ")), None)
 
 
 def _suggest_commands(word: str, context: click.Context, group: click.Group) -> list[str]:
-    """Return the commands that are called so, or like what the word means: in this group, else anywhere."""
+    """Return the commands named `word` or a synonym of it, searching `group` first and then all groups."""
     words = (word, *_SYNONYMS.get(word, ()))
     root = context.find_root()
     own = [f"{context.command_path} {name}" for name in group.list_commands(context) if name in words]
@@ -152,7 +154,7 @@ def _suggest_commands(word: str, context: click.Context, group: click.Group) -> 
 
 
 def _nested_commands(context: click.Context, group: click.Group) -> Iterator[str]:
-    """Yield the commands of the groups in a group."""
+    """Yield the full path of each command in the subgroups of `group`."""
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         if isinstance(command, click.Group):

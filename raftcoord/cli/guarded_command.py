@@ -1,13 +1,16 @@
-"""A command that runs only while a grant is held, for `lock`, `semaphore run`, `queue claim` and others.
+"""Runs a child process only while a lock, lease or claim (the grant) is held.
+
+Used by `lock`, `multilock`, `rwlock`, `semaphore run` and `queue claim`.
 
 Invariants:
-  1. The command starts after the grant, and gets SIGTERM as soon as the grant is lost.
-  2. The command does not outlive this process, however that ends: the store then grants the lock to others.
-  3. A signal from the terminal reaches the command once.
-  4. The grant is released after the command has ended, and with its status.
-  5. After a loss or a forwarded signal, all that the command started has ended as well, unless it has the
-     terminal. It is killed when its time is over.
-  6. A signal that comes after the end of the command does not change what happens to the grant.
+  1. The command starts after the grant is acquired, and receives SIGTERM as soon as the grant is lost.
+  2. The command never outlives this process, even if this process is killed: the cluster then grants the lock
+     to another client.
+  3. A signal from the terminal reaches the command exactly once.
+  4. The grant is released after the command exits, with the command's exit status.
+  5. After a lost grant or a forwarded signal, the command's descendants exit too, unless the command owns the
+     terminal. They are killed when the grace period ends.
+  6. A signal that arrives after the command has exited does not affect what happens to the grant.
 """
 
 from __future__ import annotations
@@ -41,23 +44,23 @@ _FORWARDED_SIGNALS: Final = (
 )
 _SIGNAL_EXIT_BASE: Final = 128
 _DEAD_STATES: Final = (b"Z", b"X")
-_GROUP_POLL_S: Final = 0.05  # nothing reports the end of a process group
-_KILLED_WAIT_S: Final = 1.0  # a process that is killed ends at once, unless the kernel is busy for it
-_DASHES_HINT: Final = "Write the COMMAND after --, as in: NAME -- COMMAND..."
+_GROUP_POLL_S: Final = 0.05  # there is no notification when a process group exits
+_KILLED_WAIT_S: Final = 1.0  # SIGKILL is immediate, unless the process is blocked in the kernel
+_DASHES_HINT: Final = "Put the COMMAND after --, as in: NAME -- COMMAND..."
 
 EXIT_CODES: Final = """\b
 Exit codes:
-  the command's own, or 128 + N when signal N ended it
-    3  no cluster can be reached
+  the command's exit code, or 128 + N if signal N killed it
+    3  cluster unreachable
   124  timed out; the command was not started
-  125  the lock, lease or claim was lost, and the command was ended
-  126  the command cannot be executed
-  127  there is no such command
+  125  the lock, lease or claim was lost, and the command was terminated
+  126  the command is not executable
+  127  the command was not found
 """
 
 
 class HoldOptions(TypedDict):
-    """The options of `hold_options`: durations in seconds."""
+    """The values of `hold_options`, in seconds."""
 
     timeout: float | None
     ttl: float
@@ -65,12 +68,12 @@ class HoldOptions(TypedDict):
 
 
 class Grant(NamedTuple):
-    """A grant for a command.
+    """A lock, lease or claim that is held on behalf of a command.
 
     Attributes:
-        environment: values for the command, by the ends of the names of the variables.
-        give_back: called with the status of the command. Raises LockLost if the grant was lost before.
-        stdin: standard input of the command; None for that of this process.
+        environment: environment variables for the command, keyed by name without the common prefix.
+        release: called with the command's exit status. Raises LockLost if the grant was already lost.
+        stdin: the command's standard input, or None to inherit it.
     """
 
     environment: dict[str, str | bytes]
@@ -82,9 +85,9 @@ Acquire: TypeAlias = Callable[[Client, Callable[[], object], float | None], Gran
 
 
 class CommandAfterDashes(click.Command):
-    """A command with names and options in any order before a `--`, and the COMMAND to run after it.
+    """A click command that takes its own arguments before `--` and a COMMAND to run after it.
 
-    The callback gets the latter as `command`, which may be empty.
+    The callback receives the COMMAND as `command`, which may be empty.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -94,7 +97,7 @@ class CommandAfterDashes(click.Command):
         except click.UsageError as error:
             if end < len(args):
                 raise
-            # What it complains of may be a part of the COMMAND.
+            # Without `--`, the offending argument may have been meant for the COMMAND.
             text = f"{error.format_message().rstrip('.')}. {_DASHES_HINT}"
             raise click.UsageError(text, ctx) from None
         ctx.params["command"] = tuple(args[end + 1 :])
@@ -105,7 +108,7 @@ class CommandAfterDashes(click.Command):
 
 
 class Terminated(BaseException):
-    """A signal to end came before the command was started."""
+    """A termination signal arrived before the command was started."""
 
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
@@ -113,33 +116,33 @@ class Terminated(BaseException):
 
 
 hold_options: Final = combine_options(
-    click.option("--timeout", type=Duration(), help="How long to wait.  [default: for ever]"),
+    click.option("--timeout", type=Duration(), help="Maximum time to wait.  [default: no limit]"),
     click.option(
         "--ttl",
         type=Duration(),
         default="10s",
         show_default=True,
-        help="Time until others get the lock if this process crashes.",
+        help="Session TTL: how long the lock, lease or claim stays held if this process crashes.",
     ),
     click.option(
         "--kill-after",
         type=Duration(),
         default="2s",
         show_default=True,
-        help="If the lock is lost: time from SIGTERM to SIGKILL. After a forwarded signal: time for what "
-        "the command started to end after it.",
+        help="Grace period before SIGKILL: for the command if the lock, lease or claim is lost, and for "
+        "its remaining child processes after a forwarded signal.",
     ),
 )
 
 
 def make_grant(handle: Lock | MultiLock | RWLock | Semaphore, **environment: str) -> Grant:
-    """Return the newest grant of a handle; the command gets its fence besides `environment`."""
+    """Wrap the latest acquisition of `handle`, adding its fencing token to `environment`."""
 
     def release(status: int) -> None:
         try:
             handle.release()
         except OutcomeUnknown:
-            pass  # the command held it to its end, and the end of the session releases it
+            pass  # it was held throughout the command, and closing the session releases it
         except SemaphoreClosed as error:
             raise CommandError(str(error), Exit.LOCK_LOST) from None
 
@@ -159,14 +162,13 @@ def run_while_held(
     """Run a command while holding a grant, and return its exit status.
 
     Args:
-        acquire: acquires the grant, given a client, a callback for its loss, and the timeout; returns None if
-            that times out.
-        what: the name of the object in messages.
-        variables: the beginning of the names of the environment variables.
+        acquire: called with a client, an `on_lost` callback and the timeout. Returns None on timeout.
+        what: describes the object in error messages.
+        env_prefix: prefix of the environment variables that describe the grant.
     """
     if not command:
-        raise click.UsageError(f"There is no COMMAND to run. {_DASHES_HINT}")
-    reject_on_windows("commands run under a lock")  # it cannot end all that a command has started
+        raise click.UsageError(f"Missing COMMAND. {_DASHES_HINT}")
+    reject_on_windows("commands run under a lock")  # cannot kill a command's descendants
     lost = _LossFlag()
     with _exit_on_signal(), connected_client(session_ttl=ttl) as client:
         try:
@@ -174,18 +176,18 @@ def run_while_held(
         except TimeoutError as error:
             raise CommandError(f"{what}: {error}", Exit.LOCK_TIMEOUT) from None
         if grant is None:
-            reason = f"was not acquired within {timeout:g} s" if timeout else "is not free"
+            reason = f"was not acquired within {timeout:g} s" if timeout else "is not available"
             raise CommandError(f"{what} {reason}; the command was not started", Exit.LOCK_TIMEOUT)
         with _stdin_file(grant.stdin) as stdin:
             guarded = _GuardedProcess(command, _build_environment(env_prefix, grant), stdin)
-            # Also while the grant is given back: if a signal ended that, an item whose work is done would
-            # return to its queue.
+            # Keep handling signals during the release (invariant 6). An interrupted ack would requeue an item
+            # that was already processed.
             with _handle_signals(guarded.forward_signal):
                 status = guarded.run(lost, kill_after)
                 try:
                     grant.release(status)
                 except LockLost:
-                    lost.set()  # too late for the command to notice, but it may have run without the grant
+                    lost.set()  # too late to stop the command, but it may have run without the grant
     if lost.is_set:
         raise CommandError(f"{what} was lost", Exit.LOCK_LOST)
     return status
@@ -194,7 +196,7 @@ def run_while_held(
 def _acquire_with_retry(
     acquire: Acquire, client: Client, lost: _LossFlag, deadline: Deadline
 ) -> Grant | None:
-    """Acquire the grant; wait for it again if an outage ends the session meanwhile."""
+    """Acquire the grant, retrying if an outage expires the session. Return None on timeout."""
     while True:
         try:
             remaining_s = deadline.left_s()
@@ -205,7 +207,7 @@ def _acquire_with_retry(
 
 
 def _build_environment(env_prefix: str, grant: Grant) -> dict[str, str | bytes]:
-    """Return our own environment with the variables of this grant, without those of an outer one."""
+    """Return the inherited environment, with this grant's variables replacing an enclosing grant's."""
     prefix = f"{env_prefix}_"
     inherited = {name: text for name, text in os.environ.items() if not name.startswith(prefix)}
     return {**inherited, **{f"{prefix}{name}": text for name, text in grant.environment.items()}}
@@ -213,13 +215,12 @@ def _build_environment(env_prefix: str, grant: Grant) -> dict[str, str | bytes]:
 
 @contextlib.contextmanager
 def _stdin_file(content: bytes | None) -> Iterator[IO[bytes] | None]:
-    """Yield a file, in memory if possible: unlike a pipe, it needs no writer while the command reads."""
+    """Yield `content` as a file, in memory if possible. Unlike a pipe, a file needs no concurrent writer."""
     if content is None:
         yield None
         return
-    memfd_create: Callable[[str], int] | None = getattr(
-        os, "memfd_create", None
-    )  # some builds of Python lack it
+    # Missing from some Python builds.
+    memfd_create: Callable[[str], int] | None = getattr(os, "memfd_create", None)
     with open(memfd_create("stdin"), "w+b") if memfd_create else tempfile.TemporaryFile() as file:
         file.write(content)
         file.seek(0)
@@ -227,7 +228,7 @@ def _stdin_file(content: bytes | None) -> Iterator[IO[bytes] | None]:
 
 
 class _LossFlag:
-    """Whether the grant was lost, and an event for that or for the end of the command."""
+    """Records the loss of the grant. `changed` is set on a loss and when the command exits."""
 
     def __init__(self) -> None:
         self.is_set = False
@@ -239,7 +240,7 @@ class _LossFlag:
 
 
 class _GuardedProcess:
-    """The command as a process, in a group of its own unless it needs the terminal."""
+    """The child process. It runs in its own process group unless it needs the terminal."""
 
     def __init__(
         self, command: tuple[str, ...], environment: dict[str, str | bytes], stdin: IO[bytes] | None
@@ -247,15 +248,15 @@ class _GuardedProcess:
         self._command = command
         self._environment = environment
         self._stdin = stdin
-        # A group of its own lets a signal reach everything that the command started. But only the
-        # foreground group may read the terminal, and that group gets Ctrl-C from it anyway.
+        # A separate process group lets a signal reach all of the command's descendants. But only the
+        # foreground group may read from the terminal, and that group receives Ctrl-C directly.
         self._own_group = not _is_foreground()
-        self._process: subprocess.Popen[bytes] | None = None  # while it runs
+        self._process: subprocess.Popen[bytes] | None = None  # set while the command runs
         self._early_signals: list[int] = []
         self._was_signalled = False
 
     def run(self, lost: _LossFlag, kill_after_s: float) -> int:
-        """Run the command to its end and return its exit status; end it if the grant is lost."""
+        """Run the command and return its exit status. Terminate it if the grant is lost."""
         lifeline = Lifeline(None)
         try:
             process = self._start(lifeline)
@@ -265,7 +266,7 @@ class _GuardedProcess:
                 self._send_signal(signal.SIGTERM)
                 self._wait_or_kill(process, kill_after_s)
             elif self._was_signalled:
-                # A shell ends at once, while the program that it started still handles the signal.
+                # A shell exits immediately, while its child may still be handling the signal.
                 self._wait_or_kill(process, kill_after_s)
             lifeline.forget(process.pid)
         finally:
@@ -275,7 +276,7 @@ class _GuardedProcess:
         return code if code >= 0 else _SIGNAL_EXIT_BASE - code
 
     def forward_signal(self, signum: int, frame: FrameType | None = None) -> None:
-        """Send a signal of this process to the command: when it has started, and not after its end."""
+        """Forward a signal to the command. It is deferred before the start and dropped after the exit."""
         if self._process is None:
             self._early_signals.append(signum)
         elif signum != signal.SIGINT or self._own_group:
@@ -293,8 +294,8 @@ class _GuardedProcess:
             process_group=0 if self._own_group else None,
         )
         self._process = process
-        # Also Ctrl-C: when the terminal sent it, the process may not have existed. If it did, it is still in
-        # `watched.py`, and has ended.
+        # Relay SIGINT too: the process may not have existed when the terminal sent it. If it did exist, it
+        # was still in `watched.py` and has exited, so the command cannot receive the signal twice.
         for signum in self._early_signals:
             self._relay_signal(signum)
         return process
@@ -305,7 +306,7 @@ class _GuardedProcess:
         changed.set()
 
     def _wait_or_kill(self, process: subprocess.Popen[bytes], kill_after_s: float) -> None:
-        """Wait for the end of the command and of its group; kill what is left after that time."""
+        """Wait up to `kill_after_s` for the command and its process group to exit, then send SIGKILL."""
         if sys.platform != "win32" and not self._wait_for_group(process, kill_after_s):
             self._send_signal(signal.SIGKILL)
             self._wait_for_group(process, _KILLED_WAIT_S)
@@ -329,21 +330,21 @@ class _GuardedProcess:
 
 
 def _signal_group(leader: int, signum: int) -> bool:
-    """Send a signal to a process group; return whether it has a process that got it."""
+    """Signal a process group and return whether any process received the signal."""
     if sys.platform == "win32":
         return False
     try:
         os.killpg(leader, signum)
-    except (ProcessLookupError, PermissionError):  # macOS says the latter if all of them have ended
+    except (ProcessLookupError, PermissionError):  # macOS raises EPERM if all members have exited
         return False
     return True
 
 
 def _is_group_alive(leader: int) -> bool:
-    """Return whether a process of a group still runs.
+    """Return whether a process group has a live member, ignoring zombies.
 
-    Linux says that a group exists until somebody has waited for each member. In many containers, process 1
-    does that late or never. macOS has no /proc, and does not count those that have ended.
+    On Linux a group exists until every member is reaped, which PID 1 does late or never in many containers.
+    macOS has no /proc, but it does not count zombies.
     """
     try:
         names = os.listdir("/proc")
@@ -351,7 +352,7 @@ def _is_group_alive(leader: int) -> bool:
         return _signal_group(leader, 0)
     for name in names:
         if name.isdecimal():
-            with contextlib.suppress(OSError):  # it has ended since
+            with contextlib.suppress(OSError):  # the process has just exited
                 with open(f"/proc/{name}/stat", "rb") as file:
                     state, _, group = file.read().rpartition(b")")[2].split()[:3]
                 if int(group) == leader and state not in _DEAD_STATES:
@@ -371,7 +372,10 @@ def _is_foreground() -> bool:
 
 @contextlib.contextmanager
 def _handle_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
-    """Handle the signals that are not ignored; `nohup` ignores one for this process and for the command."""
+    """Install `handler` for the forwarded signals.
+
+    Signals that are ignored, as under `nohup`, stay ignored.
+    """
     handled = [signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) is not signal.SIG_IGN]
     before = {signum: signal.signal(signum, handler) for signum in handled}
     try:
@@ -383,7 +387,7 @@ def _handle_signals(handler: Callable[[int, FrameType | None], None]) -> Iterato
 
 @contextlib.contextmanager
 def _exit_on_signal() -> Iterator[None]:
-    """While waiting for the grant, end in an orderly way on a signal, so that the wait ends as well."""
+    """Turn a signal into a clean exit, so that a pending wait for the grant is cancelled."""
 
     def on_signal(signum: int, frame: FrameType | None) -> None:
         raise Terminated(signum)

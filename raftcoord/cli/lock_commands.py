@@ -1,4 +1,4 @@
-"""`raftcoord lock`, `multilock`, `rwlock` and `semaphore`: run a command that holds one; show its holders."""
+"""`raftcoord lock`, `multilock`, `rwlock` and `semaphore`: run a command under a lock."""
 
 from __future__ import annotations
 
@@ -41,16 +41,19 @@ Examples:
 {EXIT_CODES}"""
 
 
-@click.command(cls=CommandAfterDashes, short_help="Run a command while holding a lock.", epilog=LOCK_EPILOG)
+@click.command(
+    cls=CommandAfterDashes, short_help="Run a command while holding a distributed lock.", epilog=LOCK_EPILOG
+)
 @click.argument("name")
-@click.option("--status", is_flag=True, help="Print the holder of the lock and the waiting clients, as JSON.")
+@click.option("--status", is_flag=True, help="Print the lock's holder and waiters as JSON.")
 @hold_options
 @address_option
 def lock(name: str, command: tuple[str, ...], status: bool, **options: Unpack[HoldOptions]) -> int:
     """Run COMMAND while holding the lock NAME, and exit with its status.
 
-    The command finds the name in RAFTCOORD_LOCK_NAME and the fence, a number that grows with every grant,
-    in RAFTCOORD_LOCK_FENCE. If the lock is lost, the command gets SIGTERM and a little later SIGKILL.
+    RAFTCOORD_LOCK_NAME is set to the lock name, and RAFTCOORD_LOCK_FENCE to the fencing token, which
+    increases with each acquisition. If the lock is lost, the command receives SIGTERM, then SIGKILL after
+    --kill-after.
     """
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
@@ -69,15 +72,15 @@ def lock(name: str, command: tuple[str, ...], status: bool, **options: Unpack[Ho
 
 def _check_no_command(command: tuple[str, ...]) -> None:
     if command:
-        raise click.UsageError("--status runs no command")
+        raise click.UsageError("--status cannot be combined with a COMMAND")
 
 
 @click.command(
     cls=CommandAfterDashes, short_help="Run a command while holding several locks.", epilog=MULTILOCK_EPILOG
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@click.option("--num-locks", type=click.IntRange(min=1), help="How many locks are needed.  [default: all]")
-@click.option("--status", is_flag=True, help="Print the holders of the locks, as JSON.")
+@click.option("--num-locks", type=click.IntRange(min=1), help="Number of locks to acquire.  [default: all]")
+@click.option("--status", is_flag=True, help="Print the lock holders as JSON.")
 @hold_options
 @address_option
 def multilock(
@@ -87,11 +90,11 @@ def multilock(
     status: bool,
     **options: Unpack[HoldOptions],
 ) -> int:
-    """Run COMMAND while holding all the locks NAME..., or any --num-locks of them, and exit with its status.
+    """Run COMMAND while holding all of the named locks, or any --num-locks of them, and exit with its status.
 
-    The command finds the names that are held in RAFTCOORD_MULTILOCK_NAMES, a JSON list, and the fence, a
-    number that grows with every grant, in RAFTCOORD_MULTILOCK_FENCE. If they are lost, the command gets
-    SIGTERM and a little later SIGKILL. `raftcoord lock` uses the same names.
+    RAFTCOORD_MULTILOCK_NAMES is set to a JSON list of the locks held, and RAFTCOORD_MULTILOCK_FENCE to the
+    fencing token. If the locks are lost, the command receives SIGTERM, then SIGKILL after --kill-after. The
+    names refer to the same locks as in `raftcoord lock`.
     """
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
@@ -107,14 +110,14 @@ def multilock(
         echo(json_text({name: client_row(holders.get(name)) for name in names}))
         return 0
     if num_locks is not None and num_locks > len(set(names)):
-        raise click.UsageError("--num-locks is larger than the number of names")
+        raise click.UsageError("--num-locks exceeds the number of distinct names")
     what = f"multilock {' '.join(names)!r:.200}"
     return run_while_held(acquire, command, what=what, env_prefix="RAFTCOORD_MULTILOCK", **options)
 
 
 @click.group(no_args_is_help=False)
 def rwlock() -> None:
-    """Run commands that read together, or one that writes alone."""
+    """Run a command while holding a read-write lock."""
 
 
 @rwlock.command(
@@ -126,10 +129,10 @@ def rwlock() -> None:
 @hold_options
 @address_option
 def read(name: str, command: tuple[str, ...], **options: Unpack[HoldOptions]) -> int:
-    """Run COMMAND while holding the lock NAME together with other readers, and exit with its status.
+    """Run a command while holding a shared (read) lock.
 
-    The command finds the name in RAFTCOORD_RWLOCK_NAME and the fence, a number that grows with every grant,
-    in RAFTCOORD_RWLOCK_FENCE. If the lock is lost, the command gets SIGTERM and a little later SIGKILL.
+    Exits with the command's status. RAFTCOORD_RWLOCK_NAME is set to the lock name, and RAFTCOORD_RWLOCK_FENCE
+    to the fencing token. If the lock is lost, the command receives SIGTERM, then SIGKILL after --kill-after.
     """
     return _run_while_locked(name, True, command, options)
 
@@ -143,7 +146,10 @@ def read(name: str, command: tuple[str, ...], **options: Unpack[HoldOptions]) ->
 @hold_options
 @address_option
 def write(name: str, command: tuple[str, ...], **options: Unpack[HoldOptions]) -> int:
-    """Run COMMAND while holding the lock NAME alone, and exit with its status; otherwise like `read`."""
+    """Run a command while holding an exclusive (write) lock.
+
+    Otherwise identical to `raftcoord rwlock read`.
+    """
     return _run_while_locked(name, False, command, options)
 
 
@@ -160,14 +166,14 @@ def _run_while_locked(name: str, shared: bool, command: tuple[str, ...], options
 @click.argument("name")
 @address_option
 def rwlock_status(name: str) -> None:
-    """Print the numbers of writers, readers and waiting calls as JSON."""
+    """Print the number of writers, readers and waiters as JSON."""
     with connected_client() as client:
         echo(json.dumps(RWLock(name, client=client).status()._asdict()))
 
 
 @click.group(no_args_is_help=False)
 def semaphore() -> None:
-    """Limit how many commands run at a time, on all machines."""
+    """Limit how many commands run concurrently across machines."""
 
 
 @semaphore.command(
@@ -181,16 +187,16 @@ def semaphore() -> None:
     type=click.IntRange(min=1),
     default=1,
     show_default=True,
-    help="How many commands may run at a time. All must use the same number.",
+    help="Maximum number of concurrent commands. All clients must use the same value.",
 )
 @hold_options
 @address_option
 def run(name: str, command: tuple[str, ...], max_leases: int, **options: Unpack[HoldOptions]) -> int:
-    """Run COMMAND while holding a lease of the semaphore NAME, and exit with its status.
+    """Run a command while holding a semaphore lease.
 
-    The command finds the name in RAFTCOORD_SEMAPHORE_NAME and the number of the lease, which grows with every
-    grant, in RAFTCOORD_SEMAPHORE_FENCE. If the lease is lost, the command gets SIGTERM and a little later
-    SIGKILL.
+    Exits with the command's status. RAFTCOORD_SEMAPHORE_NAME is set to the semaphore name, and
+    RAFTCOORD_SEMAPHORE_FENCE to the fencing token. If the lease is lost, the command receives SIGTERM, then
+    SIGKILL after --kill-after.
     """
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant | None:
@@ -205,9 +211,9 @@ def run(name: str, command: tuple[str, ...], max_leases: int, **options: Unpack[
 @click.argument("name")
 @address_option
 def semaphore_status(name: str) -> None:
-    """Print as JSON how many leases there are, how many are held, and how many calls wait for one.
+    """Print the capacity, held leases and waiters as JSON.
 
-    Exit code 1 if there is no such semaphore.
+    Exits with 1 if the semaphore does not exist.
     """
     with connected_client() as client:
         found = Semaphore(name=name, client=client).status()
@@ -220,6 +226,9 @@ def semaphore_status(name: str) -> None:
 @click.argument("name")
 @address_option
 def close(name: str) -> None:
-    """Remove a semaphore: its leases become invalid, and commands that wait for one fail."""
+    """Delete a semaphore.
+
+    Its leases become invalid, and commands that are waiting for a lease fail.
+    """
     with connected_client() as client:
         Semaphore(name=name, client=client).close()

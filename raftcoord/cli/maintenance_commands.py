@@ -1,4 +1,4 @@
-"""`raftcoord upgrade` and `raftcoord verify`: what a cluster needs from time to time."""
+"""Cluster maintenance: `raftcoord upgrade` and `verify`."""
 
 from __future__ import annotations
 
@@ -13,58 +13,67 @@ from raftcoord.cli.output import echo
 
 
 @click.command(
-    short_help="Let the cluster use what a new release brought.",
+    short_help="Finalize a rolling upgrade.",
     epilog="\b\nExamples:\n  raftcoord upgrade --check\n  raftcoord upgrade",
 )
-@click.option("--check", is_flag=True, help="Only check whether the version can be raised.")
+@click.option(
+    "--check", is_flag=True, help="Check whether the cluster version can be raised, without raising it."
+)
 @operator_options
 def upgrade(check: bool) -> None:
-    """Raise the cluster's version, after a new release was installed on all replicas.
+    """Finalize a rolling upgrade by raising the cluster version.
 
-    Until then every replica can go back to the old release. Afterwards none can, and clients may use what the
-    new release brought. Exit code 1 if a replica holds the version back.
+    Run this once all replicas run the new release. It enables the new features and is irreversible: until
+    then, any replica can be rolled back. Exits with 1 if a replica blocks the upgrade.
     """
     before, after = make_admin().upgrade(check=check)
     if before == after:
-        echo(f"The cluster has version {after}, the newest one that its releases know.")
+        echo(f"The cluster is at version {after}, the latest that its replicas support.")
     elif check:
-        echo(f"The cluster has version {before}. All replicas know version {after}: run `raftcoord upgrade`.")
+        echo(
+            f"The cluster is at version {before}. All replicas support version {after}: run `raftcoord "
+            "upgrade`."
+        )
     else:
-        echo(f"The cluster has version {after} now. Replicas cannot go back to a release without it.")
+        echo(
+            f"The cluster is now at version {after}. Replicas cannot be rolled back to a release that "
+            "lacks it."
+        )
 
 
 @click.command(epilog="\b\nExample:\n  raftcoord verify")
 @operator_options
 def verify() -> None:
-    """Compare the states of all replicas. They must be equal, byte for byte.
+    """Check that all replicas have identical state.
 
-    If a majority agrees, a replica with another state stops, and must be replaced. Exit code 1 if there is
-    one, if a voter is not connected, or if too few replicas could be compared.
+    A replica whose state differs from the majority stops and must be replaced. Exits with 1 if a replica has
+    diverged, a voter is not connected, or too few replicas could be compared.
     """
     echo(format_verdict(make_admin().verify()))
 
 
 def format_verdict(comparison: Comparison) -> str:
-    """Return what a comparison has found. Raises CommandError if there is something to do."""
+    """Format the result of a corruption check. Raise CommandError if an operator must act."""
     skipped = (
-        f" Not compared: {_join_names(comparison.skipped)}; repeat the command later."
-        if comparison.skipped
-        else ""
+        f" Not compared: {_join_names(comparison.skipped)}; try again later." if comparison.skipped else ""
     )
     if comparison.absent:
-        skipped += f" Not connected: {_join_names(comparison.absent)}; look into the log there, it may have stopped for good."
+        skipped += (
+            f" Not connected: {_join_names(comparison.absent)}; check the logs there for a permanent stop."
+        )
     if comparison.different and comparison.majority:
         replace = " and ".join(
             f"`raftcoord member replace {name} --peer HOST:PORT`" for name in comparison.different
         )
         raise CommandError(
-            f"{_join_names(comparison.different)} differed from {_join_names(comparison.same)}, and stopped for good: "
-            f"keep the data folder for an examination, and run {replace}.{skipped}"
+            f"{_join_names(comparison.different)} diverged from {_join_names(comparison.same)} and "
+            f"stopped permanently: keep the data directory for analysis, and run {replace}.{skipped}"
         )
     if comparison.different:
         raise CommandError(
-            f"{_join_names((*comparison.same, *comparison.different))} differ, and no majority agrees, so none of them "
-            f"stops: make a backup, and report this.{skipped}"
+            f"{_join_names((*comparison.same, *comparison.different))} have diverged, but no "
+            "majority agrees, so no replica was stopped: take a backup and report this as a "
+            f"bug.{skipped}"
         )
     if not comparison.majority:
         raise CommandError(f"too few replicas could be compared.{skipped}")
@@ -75,6 +84,6 @@ def format_verdict(comparison: Comparison) -> str:
 
 
 def _join_names(names: Sequence[str]) -> str:
-    """Return names as in a sentence."""
+    """Join names as in "r1, r2 and r3"."""
     *others, last = names
     return f"{', '.join(others)} and {last}" if others else last

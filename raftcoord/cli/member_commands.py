@@ -1,4 +1,4 @@
-"""`raftcoord member …`: the replicas that belong to the cluster."""
+"""The `raftcoord member` commands: membership changes and leadership transfer."""
 
 from __future__ import annotations
 
@@ -14,20 +14,23 @@ from raftcoord.console.texts import json_text
 
 _COLUMNS = ("replica", "standing", "peer address", "client address", "behind", "problem")
 peer_option = click.option(
-    "--peer", metavar="HOST:PORT", required=True, help="The address at which other replicas reach it."
+    "--peer",
+    metavar="HOST:PORT",
+    required=True,
+    help="Peer address at which other replicas reach this replica.",
 )
 
 
 @click.group(no_args_is_help=False)
 def member() -> None:
-    """Add, remove, replace and move replicas, or let one lead, while the cluster runs."""
+    """Change the cluster membership, or transfer leadership."""
 
 
 @member.command("list", epilog="\b\nExample:\n  raftcoord member list")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON list.")
+@click.option("--json", "as_json", is_flag=True, help="Print the members as JSON.")
 @operator_options
 def list_(as_json: bool) -> None:
-    """Show all members, and the replicas that may join."""
+    """List the members, including replicas that have yet to join."""
     members = make_admin().members()
     if as_json:
         echo(json_text(members))
@@ -36,7 +39,7 @@ def list_(as_json: bool) -> None:
 
 
 def _cells(member: dict[str, Any]) -> tuple[str, ...]:
-    standing = f"{member['standing']}, leads" if member["is_leader"] else str(member["standing"])
+    standing = f"{member['standing']}, leader" if member["is_leader"] else str(member["standing"])
     behind = "?" if member["behind"] is None else f"{member['behind']:,}"
     name = member["name"] if member["id"] in ("", member["name"]) else f"{member['name']} ({member['id']})"
     problem = "" if member["connected"] else member["problem"] or "not connected"
@@ -47,18 +50,20 @@ def _cells(member: dict[str, Any]) -> tuple[str, ...]:
 @click.argument("name")
 @peer_option
 @click.option(
-    "--learner", is_flag=True, help="A replica without a vote: it copies the data and serves subscriptions."
+    "--learner",
+    is_flag=True,
+    help="Add a non-voting replica, which copies the data and serves subscriptions.",
 )
 @operator_options
 def add(name: str, peer: str, learner: bool) -> None:
-    """Let a new replica join.
+    """Add a replica to the cluster.
 
-    Start it with an empty folder, and with the members under `peers` or `join` in its settings.
-    It copies the data first, and becomes a voter by itself once it keeps up.
+    Start the replica with an empty data directory, and with the current members under `peers` or `join` in
+    its configuration file. It copies the data first, and is promoted to voter once it has caught up.
     """
     admin = make_admin()
     _warn(admin.add_member(name, peer, learner=learner))
-    echo(f"{name} may join now: start it at {peer} with an empty folder")
+    echo(f"{name} can now join: start it at {peer} with an empty data directory")
     _print_join(admin)
 
 
@@ -66,9 +71,12 @@ def add(name: str, peer: str, learner: bool) -> None:
 @click.argument("name")
 @operator_options
 def remove(name: str) -> None:
-    """Remove a replica for good. Its process stops, and its data folder cannot be used again."""
+    """Remove a replica permanently.
+
+    Its process stops, and its data directory cannot be reused.
+    """
     _warn(make_admin().remove_member(name))
-    echo(f"{name} is removed")
+    echo(f"removed {name}")
 
 
 @member.command("replace", epilog="\b\nExample:\n  raftcoord member replace r3 --peer host4:7401")
@@ -76,13 +84,14 @@ def remove(name: str) -> None:
 @peer_option
 @operator_options
 def replace(name: str, peer: str) -> None:
-    """Replace a replica by a new one with the same name.
+    """Replace a replica with a new replica of the same name.
 
-    Start the new one with an empty folder, the same name, and the members under `peers` or `join`.
+    Start the replacement with an empty data directory, the same name, and the current members under `peers`
+    or `join`.
     """
     admin = make_admin()
     _warn(admin.replace_member(name, peer))
-    echo(f"{name} may be replaced now: start the new one at {peer} with an empty folder")
+    echo(f"{name} can now be replaced: start its replacement at {peer} with an empty data directory")
     _print_join(admin)
 
 
@@ -91,24 +100,27 @@ def replace(name: str, peer: str) -> None:
 @peer_option
 @operator_options
 def move(name: str, peer: str) -> None:
-    """Tell the other replicas the new address of this one."""
+    """Change the peer address of a replica."""
     _warn(make_admin().move_member(name, peer))
-    echo(f"the other replicas now look for {name} at {peer}")
+    echo(f"the peer address of {name} is now {peer}")
 
 
 @member.command("lead", epilog="\b\nExample:\n  raftcoord member lead r2")
 @click.argument("name")
 @operator_options
 def lead(name: str) -> None:
-    """Let a replica lead, for example before the machine of the present leader restarts."""
+    """Transfer leadership to a replica.
+
+    Use this before you restart the current leader's machine, for example.
+    """
     make_admin().lead_member(name)
-    echo(f"{name} leads")
+    echo(f"{name} is now the leader")
 
 
 def _print_join(admin: Admin) -> None:
-    """Print the line with which a replica that has lost its folder founds no cluster of its own."""
+    """Print the `join` setting, which stops a replica that lost its data from bootstrapping a new cluster."""
     peers = dict.fromkeys(member["peer_address"] for member in admin.members())
-    echo("from now on, the settings of every replica begin with this line:")
+    echo("put this line at the top of every replica's configuration file:")
     echo(f'join = "{",".join(peers)}"')
 
 

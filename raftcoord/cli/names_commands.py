@@ -1,4 +1,4 @@
-"""`raftcoord ls` and `raftcoord rm`: what the store has, by the names."""
+"""`raftcoord ls`, `rm` and `end-session`: list and delete objects, and end a client's session."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftcoord.objects.store.names_handle import KINDS
 
 _DELETE_BATCH_SIZE: Final = 200
 _Delete: TypeAlias = "Callable[[Any, aio.Client], Coroutine[Any, Any, Any]]"
-_DELETE: Final[dict[str, _Delete]] = {  # locks and barriers go with the clients that use them
+_DELETE: Final[dict[str, _Delete]] = {  # locks and barriers end with their clients' sessions
     "variable": lambda name, client: aio.Variable(name, client=client).delete(),
     "queue": lambda name, client: aio.Queue(name, client=client).close(),
     "topic": lambda name, client: aio.Pub(name, client=client).delete(),
@@ -36,15 +36,15 @@ _DELETE: Final[dict[str, _Delete]] = {  # locks and barriers go with the clients
 
 @click.command(epilog="\b\nExamples:\n  raftcoord ls\n  raftcoord ls workers/ --json | jq -r .name")
 @click.argument("prefix", default="")
-@click.option("--kind", type=click.Choice(list(KINDS.values())), help="Show only objects of this kind.")
-@click.option("--values", is_flag=True, help="Show the values of variables, too.")
-@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON for each object.")
+@click.option("--kind", type=click.Choice(list(KINDS.values())), help="List only objects of this kind.")
+@click.option("--values", is_flag=True, help="Include the values of variables.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @address_option
 def ls(prefix: str, kind: str | None, values: bool, as_json: bool) -> None:
-    """List the objects in the store, or those whose names begin with PREFIX, such as workers/.
+    """List objects, optionally filtered by name prefix.
 
-    Each line has the kind, about how many bytes the object takes, its name, who holds it, and how long ago it
-    changed.
+    Each line shows the object's kind, approximate size in bytes, name, holders, and the time since its last
+    change.
     """
     with connected_client() as client:
         for info in client.names(prefix, kind=kind, values=values):
@@ -61,7 +61,7 @@ def _format_object(info: ObjectInfo, values: bool) -> str:
     elif ago:
         line += f"  changed {ago} ago"
     if info.waiting_for_s is not None:
-        line += f"  others wait for {duration_text(info.waiting_for_s)}"
+        line += f"  longest wait {duration_text(info.waiting_for_s)}"
     return line
 
 
@@ -73,19 +73,19 @@ Examples:
   raftcoord rm --prefix cache/ --kind variable --yes"""
 )
 @click.argument("name", default="")
-@click.option("--prefix", default="", help="Delete what has a name that begins so, such as workers/.")
+@click.option("--prefix", default="", help="Delete all objects with this name prefix, such as workers/.")
 @click.option("--kind", type=click.Choice(list(_DELETE)), help="Delete only objects of this kind.")
-@click.option("--yes", is_flag=True, help="Do not ask first.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @address_option
 def rm(name: str, prefix: str, kind: str | None, yes: bool) -> None:
-    """Delete what has this NAME, or a name that begins so. It asks first.
+    """Delete objects by name or prefix.
 
-    That is variables, queues, topics, events and schedules. Objects of other kinds stay: they end with the
-    clients that use them, or with a call of a program.
+    Deletes variables, queues, topics, events and schedules, after asking for confirmation. Other kinds of
+    objects are not affected: they are removed when their clients' sessions end, or through the Python API.
     """
     if bool(name) == bool(prefix):
-        raise click.UsageError("give either a name, or a --prefix that is not empty")
-    selection = f"named {name}" if name else f"whose names begin with {prefix}"
+        raise click.UsageError("pass either a NAME or a non-empty --prefix")
+    selection = f"named {name}" if name else f"with the prefix {prefix}"
     with connected_client() as client:
         viewer = Viewer(client.aio, Admin(cluster_addresses()))
         found = (
@@ -95,7 +95,7 @@ def rm(name: str, prefix: str, kind: str | None, yes: bool) -> None:
         )
         infos = [info for info in found if info.kind in _DELETE and kind in (None, info.kind)]
         if not infos:
-            raise CommandError(f"there is nothing to delete {selection}; `raftcoord ls` shows what there is")
+            raise CommandError(f"found no deletable objects {selection}; list objects with `raftcoord ls`")
         counts = Counter(info.kind for info in infos)
         what = ", ".join(
             f"{count} {object_kind}{'s' if count > 1 else ''}" for object_kind, count in counts.items()
@@ -107,14 +107,14 @@ def rm(name: str, prefix: str, kind: str | None, yes: bool) -> None:
 
 
 def _confirm(question: str) -> None:
-    """Ask, and go on only after a yes. Raises CommandError if nobody is there to answer."""
+    """Ask for confirmation. Raise CommandError if it is not given and stdin is not a terminal."""
     try:
         click.confirm(question, abort=True, err=True)
     except click.Abort:
         if sys.stdin.isatty():
             raise
         raise CommandError(
-            "nothing was deleted, because nobody said yes; --yes deletes without asking"
+            "nothing was deleted because it was not confirmed; pass --yes to skip the confirmation"
         ) from None
 
 
@@ -130,10 +130,11 @@ async def _delete_all(infos: list[ObjectInfo], client: aio.Client) -> None:
 @click.argument("session", type=click.IntRange(min=1))
 @operator_options
 def end_session(session: int) -> None:
-    """End the session of a client, which releases its locks and returns its items to their queues.
+    """End a client's session and release everything it holds.
 
-    `raftcoord lock --status NAME` and `raftcoord ls --json` show the sessions. The client is told that it
-    lost its locks, and goes on with a new session.
+    Its locks are released and its claimed items are requeued. The client is notified that it lost its locks,
+    and continues with a new session. Find session ids with `raftcoord lock --status NAME` or `raftcoord ls
+    --json`.
     """
     with operator_client() as client:
         client.connect(timeout=CONNECT_TIMEOUT_S)
@@ -141,13 +142,14 @@ def end_session(session: int) -> None:
     make_admin().end_session(session)
     if name == "":
         raise CommandError(
-            f"no client has the session {session}; `raftcoord lock --status NAME` shows who holds a lock"
+            f"session {session} does not exist; `raftcoord lock --status NAME` shows the session "
+            "that holds a lock"
         )
     echo(f"ended the session {session if name is None else f'of {name}'}")
 
 
 async def _client_name(session: int, client: aio.Client) -> str | None:
-    """Return the name of the client of a session, "" if there is none, None if the token does not show it."""
+    """Return the session's client name: "" if the session does not exist, None if access is denied."""
     deadline = Deadline(None, asyncio.get_running_loop().time, "the session")
     try:
         (info,) = await client_infos(client, [session], deadline)

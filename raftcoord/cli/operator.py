@@ -1,7 +1,7 @@
-"""How the commands for operators get to the cluster: all by the same options, and with the same proof.
+"""Connection options and credentials that all operator commands share.
 
-That is a token, or the `secret` in the settings of a replica. It counts also where no token is known, such as
-at a replica that has restarted and finds no leader.
+A command authenticates with a token, or with the `secret` from a replica's configuration. The secret also
+works when a replica knows no tokens yet, for example after a restart while there is no leader.
 """
 
 from __future__ import annotations
@@ -35,12 +35,13 @@ def _store_config_option(context: click.Context, parameter: click.Parameter, fil
     context.find_root().params["config"] = file
 
 
-operator_options: Final = combine_options(  # `administrator` and `open_viewer` go by them
+operator_options: Final = combine_options(  # read by `_resolve_target`
     click.option(
         "--config",
         metavar="FILE",
-        help="Settings of a replica: prove their `secret` in place of a token, to the replica there, or to "
-        "those in --address. In a container, the environment has them.",
+        help="Replica configuration file. Authenticates with its `secret` instead of a token, and "
+        "connects to that replica unless --address is given. In a container, the settings are read "
+        "from the environment.",
         expose_value=False,
         callback=_store_config_option,
     ),
@@ -49,7 +50,7 @@ operator_options: Final = combine_options(  # `administrator` and `open_viewer` 
 
 
 class _Target(NamedTuple):
-    """Where the cluster is, and its `secret` if that is to be proved in place of a token."""
+    """The cluster's addresses, and its `secret` if that is used instead of a token."""
 
     addresses: list[str]
     secret: str | None = None
@@ -66,27 +67,25 @@ def _resolve_target(*, needs_secret: bool = False) -> _Target:
     try:
         settings = load_config(argparse.Namespace(config=file)).config
     except ConfigError as error:
-        if file is None and not needs_secret:  # the environment has only a part of them
+        if file is None and not needs_secret:  # the environment has only partial settings
             return _Target(cluster_addresses())
         raise CommandError(str(error), Exit.USAGE) from None
     if needs_secret and not settings.secret:
-        raise CommandError(
-            f"{file or 'the environment'}: has no `secret`, and without one there are no tokens"
-        )
-    # In a container, this variable is about the same cluster; elsewhere, perhaps about another one.
+        raise CommandError(f"{file or 'the environment'}: `secret` is not set, and tokens require it")
+    # In a container, RAFTCOORD_ADDRESS refers to the same cluster. With --config it may refer to another.
     others = address_from_environment() if file is None else None
     text = root_option("address") or ",".join(filter(None, (settings.local_address, others)))
     return _Target(parse_address_option(text), settings.secret or None)
 
 
 def make_admin(*, needs_secret: bool = False) -> Admin:
-    """Return what operates the cluster.
+    """Return an `Admin` for the cluster that the options select.
 
     Args:
-        needs_secret: whether the command is of no use if the replicas have no `secret`.
+        needs_secret: fail if the replica configuration has no `secret`.
 
     Raises:
-        CommandError: no cluster is known, or the settings cannot be used.
+        CommandError: no cluster address is known, or the configuration is invalid.
     """
     target = _resolve_target(needs_secret=needs_secret)
     return Admin(target.addresses, secret=target.secret)
@@ -94,7 +93,7 @@ def make_admin(*, needs_secret: bool = False) -> Admin:
 
 @contextlib.contextmanager
 def operator_client() -> Iterator[Client]:
-    """Yield a client that proves the same as `administrator`. It has no session until it needs one."""
+    """Yield a client with the same credentials as `make_admin`. It opens a session only when it needs one."""
     target = _resolve_target()
     client = Client(target.addresses, namespace=root_option("namespace"), set_as_default=False)
     if target.secret is not None:
@@ -105,15 +104,16 @@ def operator_client() -> Iterator[Client]:
 
 @contextlib.contextmanager
 def open_viewer() -> Iterator[tuple[Client, Viewer]]:
-    """Yield what looks at the cluster, also if it has no leader, and the client that runs it."""
+    """Yield a client and a `Viewer` that runs on it. The viewer works without a leader."""
     with operator_client() as client:
         yield client, Viewer(client.aio, make_admin(), make_command_formatter())
 
 
 def make_command_formatter() -> CommandFormatter:
-    """Return what writes commands for the same cluster, as another shell must have them.
+    """Return a formatter for commands that reach the same cluster when pasted into another shell.
 
-    That shell finds the cluster of `raftcoord up`, and probably knows that of other machines, too.
+    `--address` is omitted for the cluster of `raftcoord up`, which any shell discovers, and for a remote
+    cluster that was not named by option, which the other shell is assumed to know.
     """
     given, found = root_option("address"), ",".join(_resolve_target().addresses)
     is_local_cluster = all(map(is_local, found.split(",")))

@@ -1,4 +1,4 @@
-"""Shared by many commands: the address, durations, and a client with a session."""
+"""Options and helpers that many commands share: addresses, durations and a connected client."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from raftcoord.client.timeouts import parse_timeout
 from raftcoord.local.shared_cluster import find_cluster
 
 CONNECT_TIMEOUT_S: Final = 5.0
-_NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # as in JSON
+_NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?")  # a negative JSON number
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 if TYPE_CHECKING:
     _SecondsType = click.ParamType[float]
 else:
-    _SecondsType = click.ParamType  # before click 8.4 it takes no type in brackets
+    _SecondsType = click.ParamType  # not subscriptable before click 8.4
 
 
 class Duration(_SecondsType):
-    """Seconds, or text such as 200ms, 10s, 2m."""
+    """A duration parameter: a number of seconds, or a string such as 200ms, 10s or 2m."""
 
     name = "duration"
 
@@ -34,21 +34,25 @@ class Duration(_SecondsType):
         try:
             seconds = parse_timeout(value)
         except (TypeError, ValueError):
-            self.fail(f"{value!r} is not a duration; write seconds, or 200ms, 10s, 2m", param, ctx)
+            self.fail(
+                f"{value!r} is not a duration; use a number of seconds, or a unit as in 200ms, 10s, 2m",
+                param,
+                ctx,
+            )
         if seconds is None:
-            self.fail("use --wait to wait for ever", param, ctx)
+            self.fail("use --wait to wait indefinitely", param, ctx)
         return seconds
 
 
 class CommandWithValues(click.Command):
-    """A command that takes values. One that begins with a minus is no option if it is a number.
+    """A command whose arguments are values, so a negative number is not parsed as an option.
 
-    The argument VALUE is None for a minus alone, which stands for standard input.
+    A VALUE of `-` means standard input, and is passed to the callback as None.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         before_dashes = args[: args.index("--")] if "--" in args else list(args)
-        ctx.ignore_unknown_options = True  # click would refuse the numbers as well
+        ctx.ignore_unknown_options = True  # otherwise click rejects negative numbers
         rest = super().parse_args(ctx, args)
         for parameter in self.params:
             if isinstance(parameter, click.Argument):
@@ -59,13 +63,13 @@ class CommandWithValues(click.Command):
                 for value in (given,) if isinstance(given, str) else given:
                     if value in before_dashes and value[:1] == "-" and not _NUMBER.fullmatch(value):
                         if value == "-" and "stdin" in ctx.params:
-                            raise click.UsageError("write --stdin to read values from standard input", ctx)
+                            raise click.UsageError("use --stdin to read values from standard input", ctx)
                         raise click.NoSuchOption(value, ctx=ctx)
         return rest
 
 
 def combine_options(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
-    """Return a decorator that adds these options, in this order."""
+    """Combine several option decorators into one, preserving their order."""
 
     def decorate(command: _F) -> _F:
         for option in reversed(options):
@@ -76,48 +80,50 @@ def combine_options(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
 
 
 def _override_address(context: click.Context, parameter: click.Parameter, address: str | None) -> None:
-    """Let the option of a command override the same one before the command's name."""
+    """Let a subcommand's --address override the root command's."""
     if address:
         context.find_root().params["address"] = address
 
 
-address_option: Final = click.option(  # `addresses` returns it
+address_option: Final = click.option(  # read by `cluster_addresses`
     "--address",
     metavar="HOST:PORT,…",
-    help=f"Addresses of the replicas.  [env: {ADDRESS_ENVIRONMENT}]",
+    help=f"Comma-separated replica addresses.  [env: {ADDRESS_ENVIRONMENT}]",
     expose_value=False,
     callback=_override_address,
 )
-wait_options: Final = combine_options(  # without either, a command does not wait
-    click.option("--timeout", type=Duration(), default=0.0, help="How long to wait (5, 200ms, 2m)."),
-    click.option("--wait", is_flag=True, help="Wait for ever."),
+wait_options: Final = combine_options(  # with neither option, a command does not wait
+    click.option(
+        "--timeout", type=Duration(), default=0.0, help="Maximum time to wait, such as 5, 200ms or 2m."
+    ),
+    click.option("--wait", is_flag=True, help="Wait indefinitely."),
 )
 
 
 def root_option(name: str) -> str | None:
-    """Return an option that counts for all commands, such as `namespace`."""
+    """Return the value of a global option such as `namespace`, or None if it was not given."""
     value: str | None = click.get_current_context().find_root().params.get(name)
     return value
 
 
 def cluster_addresses() -> list[str]:
-    """Return the addresses: from the command line, or where `Client()` finds them.
+    """Return the addresses from --address, or discover them as `Client()` does.
 
     Raises:
-        CommandError: there are none.
-        click.UsageError: they are invalid.
+        CommandError: no address was found.
+        click.UsageError: an address is invalid.
     """
     text = root_option("address") or address_from_environment() or find_cluster()
     if not text:
         raise CommandError(
-            f"no cluster: run `raftcoord up`, use --address HOST:PORT,… or set {ADDRESS_ENVIRONMENT}",
+            f"no cluster found: run `raftcoord up`, pass --address HOST:PORT,… or set {ADDRESS_ENVIRONMENT}",
             Exit.UNREACHABLE,
         )
     return parse_address_option(text)
 
 
 def parse_address_option(text: str) -> list[str]:
-    """Return the addresses in a text. Raises click.UsageError."""
+    """Parse a comma-separated address list. Raise click.UsageError if it is invalid."""
     try:
         return list(parse_addresses(text))
     except ValueError as error:
@@ -126,10 +132,10 @@ def parse_address_option(text: str) -> list[str]:
 
 @contextlib.contextmanager
 def connected_client(**options: Any) -> Iterator[Client]:
-    """Yield a client that has a session.
+    """Yield a client with an open session.
 
     Raises:
-        NotConnected: no leader could be reached within `CONNECT_TIMEOUT_S` seconds.
+        NotConnected: no leader was reached within `CONNECT_TIMEOUT_S`.
     """
     with contextlib.closing(
         Client(cluster_addresses(), namespace=root_option("namespace"), **options)

@@ -1,10 +1,10 @@
-"""What the command line prints to: a terminal of any encoding, and readers that may end before it.
+"""Output helpers that cope with any terminal encoding and with closed pipes.
 
 Invariants:
-  1. Text that was taken from the store is never lost because the terminal lacks a character.
-  2. A command that runs on does not end because nobody can read what it says.
-  3. A terminal obeys nothing that the store or a replica says: commands print with `say` and `announce`, and
-     tables as `tables.py` does, never with `print`.
+  1. Text from the store is never lost because the terminal's encoding lacks a character.
+  2. A long-running command does not exit because its output cannot be written.
+  3. Text from the store or a replica cannot inject terminal control sequences. Commands print with `echo`,
+     `echo_best_effort` or the helpers in `tables.py`, never with `print`.
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ codecs.register_error(_JSON_ESCAPES, _escape_as_json)
 
 
 def escape_unencodable_output() -> None:
-    """Print characters that the encoding of standard output lacks as JSON does: \\u2192 for an arrow."""
+    """Make stdout write unencodable characters as JSON escapes, such as \\u2192 for an arrow."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors=_JSON_ESCAPES)
 
 
 def echo(value: object, stream: TextIO | None = None, *, flush: bool = False) -> None:
-    """Print a line, or several, to standard output or another stream. Raises OSError."""
+    """Print `value` with control characters escaped, to stdout by default. Write errors propagate."""
     print(escape_lines(str(value)), file=stream or sys.stdout, flush=flush)
 
 
 def echo_best_effort(text: str, stream: TextIO | None = None) -> None:
-    """Print a line to standard output, or another stream, if that is possible.
+    """Like `echo`, but flush and ignore write errors.
 
-    For commands whose work goes on, or is done, whether or not somebody reads about it.
+    For commands that must continue, or have already succeeded, whether or not their output is read.
     """
     stream = stream or sys.stdout
     try:
         echo(text, stream, flush=True)
     except BrokenPipeError:
         redirect_to_devnull(stream)
-    except OSError:  # the disk of a log is full: it may have space again for later lines
+    except OSError:  # for example a full disk; later lines may succeed
         pass
 
 
 def redirect_to_devnull(stream: TextIO) -> None:
-    """Drop what is still printed to a stream whose reader has ended; the end of Python would complain."""
+    """Discard further output to a broken pipe, so that the flush at interpreter exit does not fail."""
     with contextlib.closing(io.FileIO(os.devnull, "w")) as devnull:
         os.dup2(devnull.fileno(), stream.fileno())

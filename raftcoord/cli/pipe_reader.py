@@ -1,6 +1,6 @@
-"""The program that reads standard output through a pipe: what it has read, and whether it still runs.
+"""Tracks the process that reads stdout through a pipe: what it has consumed, and whether it is alive.
 
-Only a pipe says so. What is written to a file or a terminal counts as read at once.
+Only a pipe reveals this. Output to a file or a terminal counts as read immediately.
 """
 
 from __future__ import annotations
@@ -19,21 +19,19 @@ from collections.abc import Coroutine, Iterator
 from types import FrameType
 from typing import Any, Final, TypeVar
 
-with contextlib.suppress(ImportError):  # Windows does not have them, or tell who reads a pipe
+with contextlib.suppress(ImportError):  # unavailable on Windows, where readers are not tracked
     import fcntl
     import termios
 
 _T = TypeVar("_T")
-_LAZY_READER_S: Final = (
-    5.0  # who has read nothing for so long may wait for the end of this process before it reads
-)
-_BACKOFF_MIN_S: Final = 0.00005  # where nothing reports that a pipe is empty
+_LAZY_READER_S: Final = 5.0  # a reader that is idle this long may be waiting for this process to exit
+_BACKOFF_MIN_S: Final = 0.00005  # polling, on systems that do not report an empty pipe
 _BACKOFF_MAX_S: Final = 0.002
-_POLL_TIMEOUT_S: Final = 0.1  # where that is reported: how often to look at all else
+_POLL_TIMEOUT_S: Final = 0.1  # on systems that do: interval between checks of the other conditions
 
 
 class PipeReader:
-    """The reader of standard output, as it was when this object was made."""
+    """The reading end of stdout, as it was when this object was created."""
 
     def __init__(self) -> None:
         self._pipe = _stdout_pipe()
@@ -44,9 +42,10 @@ class PipeReader:
 
     @contextlib.contextmanager
     def interrupted_if_unread(self) -> Iterator[None]:
-        """Let ctrl-C end this block only while something is unread, or else after it.
+        """Defer Ctrl-C to the end of the block, unless the pipe holds unread output.
 
-        Between a write and the next look at the pipe, the reader may have taken everything.
+        The reader may consume an item between the write and the next poll. An interrupt at that point would
+        requeue an item that was delivered.
         """
         previous_handler = signal.getsignal(signal.SIGINT)
         may_handle = (
@@ -69,14 +68,14 @@ class PipeReader:
             raise KeyboardInterrupt
 
     def wait_until_read(self) -> None:
-        """Return when the reader has taken everything out of the pipe.
+        """Block until the reader has drained the pipe.
 
-        Some programs read only after this process has ended. So if the reader has not read anything within
-        `_LAZY_READER_S`, this returns then, and at once from then on.
+        Some programs read only after this process exits. If the reader has never read anything after
+        `_LAZY_READER_S`, this call gives up, and later calls return immediately.
 
         Raises:
-            BrokenPipeError: the reader has ended, and has not read everything.
-            KeyboardInterrupt: ctrl-C came while this was printed, and it was not read at once.
+            BrokenPipeError: the reader exited without reading everything.
+            KeyboardInterrupt: Ctrl-C arrived during the write, and the output is still unread.
         """
         if self._pipe is None or self._is_lazy:
             return
@@ -92,16 +91,17 @@ class PipeReader:
                     return
                 time.sleep(pause_s)
                 pause_s = min(pause_s * 2, _BACKOFF_MAX_S)
-        # macOS forgets what nobody can read any more. So the reader has taken it if it still runs now.
+        # macOS discards unread data when the reader exits, so an empty pipe counts only if the reader is
+        # alive.
         if sys.platform == "darwin" and _has_no_reader(self._pipe, wait_ms=0):
             raise BrokenPipeError
         self._has_read = True
 
     async def run_while_open(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
-        """Await what is to be printed, for as long as somebody reads. Always call it on the same event loop.
+        """Await `coroutine` while the pipe has a reader. Always call this on the same event loop.
 
         Raises:
-            BrokenPipeError: the reader has ended; the coroutine was cancelled.
+            BrokenPipeError: the reader exited; the coroutine was cancelled.
         """
         if self._pipe is None:
             return await coroutine
@@ -124,7 +124,7 @@ class PipeReader:
     @staticmethod
     def _wait_for_close(pipe: int, closed: asyncio.Future[None]) -> None:
         if _has_no_reader(pipe, wait_ms=None):
-            with contextlib.suppress(RuntimeError):  # the event loop has ended before
+            with contextlib.suppress(RuntimeError):  # the event loop is already closed
                 closed.get_loop().call_soon_threadsafe(closed.set_result, None)
 
 
@@ -134,15 +134,15 @@ def _stdout_pipe() -> int | None:
     try:
         descriptor = sys.stdout.fileno()
         return descriptor if stat.S_ISFIFO(os.fstat(descriptor).st_mode) else None
-    except (OSError, ValueError):  # it is closed, or was replaced by an object in memory
+    except (OSError, ValueError):  # stdout is closed, or is an in-memory stream
         return None
 
 
 def _unread_bytes(pipe: int) -> int:
-    """Return how much nobody has read yet; on macOS 0 if nobody can read it any more."""
+    """Return the number of unread bytes in the pipe. On macOS it is 0 once the reader has exited."""
     if sys.platform == "win32":
         return 0
-    if sys.platform == "darwin":  # where FIONREAD tells what can be read from this end: never anything
+    if sys.platform == "darwin":  # there, FIONREAD is always 0 on the write end
         return os.fstat(pipe).st_size
     count = array.array("i", [0])
     fcntl.ioctl(pipe, termios.FIONREAD, count)
@@ -151,25 +151,26 @@ def _unread_bytes(pipe: int) -> int:
 
 @contextlib.contextmanager
 def _shrink_to_one_page(pipe: int) -> Iterator[None]:
-    """Have a pipe take one page meanwhile. Then it has room only if it is empty, and Linux reports that.
+    """Temporarily shrink the pipe to one page, so that Linux reports it as writable only when it is empty.
 
-    It gets its size back. Otherwise all would wait for each other if a program reads only after this process.
+    The size is restored afterwards. A small pipe would deadlock with a reader that waits for this process to
+    exit.
     """
     if sys.platform != "linux":
         yield
         return
     size_bytes = fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
-    with contextlib.suppress(OSError):  # more than that is unread
+    with contextlib.suppress(OSError):  # more than one page is unread
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 1)
     try:
         yield
     finally:
-        with contextlib.suppress(OSError):  # this user has too many pipes
+        with contextlib.suppress(OSError):  # the user's pipe buffer limit is reached
             fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, size_bytes)
 
 
 def _is_writable(pipe: int) -> bool:
-    """Wait a moment for room in a pipe; return whether there is some."""
+    """Wait briefly for the pipe to become writable, and return whether it did."""
     if sys.platform == "win32":
         return True
     poll = select.poll()
@@ -178,9 +179,9 @@ def _is_writable(pipe: int) -> bool:
 
 
 def _has_no_reader(pipe: int, wait_ms: int | None) -> bool:
-    """Wait for so long until no process reads a pipe any more; return whether that is so."""
+    """Return whether the pipe's last reader closes it within `wait_ms`. None waits indefinitely."""
     if sys.platform == "win32":
         return False
     poll = select.poll()
-    poll.register(pipe, select.POLLHUP)  # Linux reports this end as an error, and that always
+    poll.register(pipe, select.POLLHUP)  # Linux reports POLLERR instead, whatever the mask
     return bool(poll.poll(wait_ms))

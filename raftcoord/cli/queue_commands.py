@@ -1,4 +1,4 @@
-"""`raftcoord queue …`."""
+"""The `raftcoord queue` commands."""
 
 from __future__ import annotations
 
@@ -45,36 +45,41 @@ from raftcoord.console.texts import json_text
 from raftcoord.objects.queue.operations import DELIVERIES_MAX, PRIORITY_MAX
 from raftcoord.objects.queue.options_handle import ItemsOptions
 
-# Linux allows 128 KiB for one variable with its name; a command with a longer one would not start.
+# Linux limits an environment variable, including its name, to 128 KiB. A larger one makes exec fail.
 _ITEM_VARIABLE_BYTES_MAX: Final = 100_000
 
 _maxsize_option: Final = click.option(
-    "--maxsize", type=click.IntRange(min=0), help="Bound of the queue; 0 for none.  [default: as it is]"
+    "--maxsize",
+    type=click.IntRange(min=0),
+    help="Queue capacity; 0 means unbounded.  [default: current setting]",
 )
 
 
-_retry_options: Final = combine_options(  # what a queue does with items whose delivery failed
+_retry_options: Final = combine_options(  # the queue's policy for failed deliveries
     click.option(
         "--retry-delay",
         type=Duration(),
-        help="Wait after the first failure, doubled with each further one.  [default: 1s]",
+        help="Delay before the first retry; doubles after each further failure.  [default: 1s]",
     ),
     click.option(
         "--max-deliveries",
         type=click.IntRange(min=0, max=DELIVERIES_MAX),
-        help="How often an item is delivered at most; 0 for no limit.",
+        help="Maximum number of deliveries per item; 0 means unlimited.",
     ),
     click.option(
         "--dead-letters",
         metavar="QUEUE",
-        help="Queue for items that were delivered so often.  [default: drop them]",
+        help="Dead-letter queue for items that reach --max-deliveries.  [default: drop them]",
     ),
 )
 
 
 @click.group(no_args_is_help=False)
 def queue() -> None:
-    """Put and take items. Values are JSON, or else text."""
+    """Enqueue, consume and manage work queue items.
+
+    Values are parsed as JSON, and treated as text if they are not valid JSON.
+    """
 
 
 @queue.command(
@@ -91,13 +96,30 @@ Examples:
 @click.argument("values", nargs=-1)
 @stdin_options
 @_maxsize_option
-@click.option("--delay", type=Duration(), help="The items join the end of the line after this time.")
-@click.option("--key", help="Put nothing if an item with this key waits already.")
-@click.option("--once-for", type=Duration(), help="The key also counts until so long after the item is done.")
-@click.option("--priority", type=click.IntRange(0, PRIORITY_MAX), default=0, help="Higher ones go first.")
-@click.option("--header", "headers", metavar="NAME=TEXT", multiple=True, help="Goes with the items.")
-@click.option("--ttl", type=Duration(), help="Drop the items if they still wait so long after they are due.")
-@click.option("--raw", is_flag=True, help="Take the values as text even if they are JSON.")
+@click.option("--delay", type=Duration(), help="Make the items available only after this delay.")
+@click.option("--key", help="Deduplication key: skip the put if an item with this key is already waiting.")
+@click.option(
+    "--once-for",
+    type=Duration(),
+    help="Deduplication window: keep the key for this long after the item is done.",
+)
+@click.option(
+    "--priority",
+    type=click.IntRange(0, PRIORITY_MAX),
+    default=0,
+    help="Items with a higher priority are delivered first.",
+)
+@click.option(
+    "--header",
+    "headers",
+    metavar="NAME=TEXT",
+    multiple=True,
+    help="Attach a header to the items. Can be repeated.",
+)
+@click.option(
+    "--ttl", type=Duration(), help="Drop items that are still waiting this long after they become available."
+)
+@click.option("--raw", is_flag=True, help="Store the values as text, without parsing JSON.")
 @wait_options
 @address_option
 def put(
@@ -116,22 +138,23 @@ def put(
     timeout: float,
     wait: bool,
 ) -> None:
-    """Put items, all or none. Exit code 1 if the queue is (still) full.
+    """Enqueue items atomically.
 
-    With --key, an item that waits already is as good as a new one: the exit code is 0.
+    Exits with 1 if the queue is full and stays full until the timeout. A put that --key skips as a duplicate
+    exits with 0.
 
-    With --stdin, each line is an item. Lines are put as they come: those that come together, up to 10,000,
-    all or none. With --timeout or --wait, a line waits for room in the queue.
+    With --stdin, each line is an item, and lines are enqueued as they arrive, in atomic batches of up to
+    10,000. With --timeout or --wait, lines wait for free capacity.
     """
     check_source(values, stdin)
     if key is not None and (stdin or len(values) > 1):
-        raise click.UsageError("--key is for a single item")
+        raise click.UsageError("--key requires a single VALUE")
     if once_for is not None and key is None:
-        raise click.UsageError("--once-for needs a --key")
+        raise click.UsageError("--once-for requires --key")
     if ttl == 0:
-        raise click.UsageError("--ttl must be above 0")
+        raise click.UsageError("--ttl must be greater than 0")
     if any("=" not in header for header in headers):
-        raise click.UsageError("a --header is NAME=TEXT")
+        raise click.UsageError("--header must have the form NAME=TEXT")
     texts = dict(header.split("=", 1) for header in headers)
     labels = ItemsOptions(delay=delay, priority=priority, headers=texts, ttl=ttl)
     items = [parse_value(value, raw=raw) for value in values]
@@ -149,19 +172,20 @@ def put(
 
 @queue.command("get", epilog="\b\nExample:\n  raftcoord queue get jobs --timeout 1m")
 @click.argument("name")
-@click.option("--count", type=click.IntRange(1, 10_000), help="Take this many items, all or none.")
-@click.option("--all", "drain", is_flag=True, help="Take all present items.")
-@click.option("--raw", is_flag=True, help="Print text without quotes, and bytes as they are.")
+@click.option("--count", type=click.IntRange(1, 10_000), help="Dequeue exactly this many items, or none.")
+@click.option("--all", "drain", is_flag=True, help="Dequeue all available items.")
+@click.option("--raw", is_flag=True, help="Print strings without quotes, and bytes unchanged.")
 @wait_options
 @address_option
 def get(name: str, count: int | None, drain: bool, raw: bool, timeout: float, wait: bool) -> None:
-    """Take items from the head and print them, one a line. Exit code 1 if there are (still) too few.
+    """Dequeue items and print them, one per line.
 
-    An item that is not read returns to the queue, for example if the output is a pipe whose reader has ended.
-    If an item has a type that only a newer release knows, it is printed packed, as {"base64": …}.
+    Exits with 1 if too few items are available by the timeout. An item is requeued if it is not read, for
+    example because the output pipe was closed. An item whose type requires a newer release is printed in
+    serialized form, as {"base64": …}.
     """
     if drain and count is not None:
-        raise click.UsageError("--count and --all exclude each other")
+        raise click.UsageError("--count and --all are mutually exclusive")
     with connected_client() as client:
         if drain:
             print_all_items(client, name, raw=raw)
@@ -182,7 +206,7 @@ Examples:
 )
 @click.argument("name")
 @_retry_options
-@click.option("--raw", is_flag=True, help="Give the command text without quotes, and bytes as they are.")
+@click.option("--raw", is_flag=True, help="Pass strings to the command without quotes, and bytes unchanged.")
 @hold_options
 @address_option
 def claim(
@@ -194,19 +218,19 @@ def claim(
     raw: bool,
     **options: Unpack[HoldOptions],
 ) -> int:
-    """Run COMMAND with the first item of a queue, and exit with its status.
+    """Claim the next item and run a command to process it.
 
-    If the command exits with 0, the item is removed. If it exits with another code, the item returns to the
-    head of the queue after --retry-delay. If this process crashes, it returns after --ttl.
+    Exits with the command's status. If that is 0, the item is acknowledged. Otherwise it returns to the head
+    of the queue after --retry-delay. If this process crashes, the item is redelivered after --ttl. If the
+    claim is lost, the command receives SIGTERM, then SIGKILL after --kill-after. Delivery is at-least-once,
+    so the command should be idempotent.
 
-    --retry-delay, --max-deliveries and --dead-letters belong to the queue. The first command or program that
-    gives one sets it, and `raftcoord queue configure` changes it.
+    --retry-delay, --max-deliveries and --dead-letters are stored with the queue. The first client to pass one
+    sets it; change it with `raftcoord queue configure`.
 
-    The command reads the item from standard input. It also finds it in RAFTCOORD_QUEUE_ITEM, if it has at
-    most 100,000 bytes. Other variables are RAFTCOORD_QUEUE_NAME, RAFTCOORD_QUEUE_DELIVERIES (how often the
-    item was delivered, this time included), RAFTCOORD_QUEUE_HEADERS (as JSON) and RAFTCOORD_QUEUE_FENCE, a
-    number that grows with every grant.
-    If the claim is lost, the command gets SIGTERM and a little later SIGKILL.
+    The command reads the item from standard input, or from RAFTCOORD_QUEUE_ITEM if it is at most 100,000
+    bytes. Also set are RAFTCOORD_QUEUE_NAME, RAFTCOORD_QUEUE_DELIVERIES (the delivery count, starting at 1),
+    RAFTCOORD_QUEUE_HEADERS (JSON) and RAFTCOORD_QUEUE_FENCE (the fencing token).
     """
 
     def acquire(client: Client, on_lost: Callable[[], object], timeout: float | None) -> Grant:
@@ -245,7 +269,7 @@ def _make_claim_grant(claimed: Claim, raw: bool) -> Grant:
             else:
                 claimed.nack()
         except (OutcomeUnknown, QueueClosed) as error:
-            # Not the status of the command: 0 would mean that the item was removed.
+            # Do not exit with the command's status: 0 would imply that the item was acknowledged.
             raise CommandError(str(error), Exit.LOCK_LOST) from None
 
     return Grant(environment, release, content + line_end)
@@ -258,7 +282,9 @@ def _make_claim_grant(claimed: Claim, raw: bool) -> Grant:
 @_maxsize_option
 @_retry_options
 @click.option(
-    "--unused-ttl", type=Duration(), help="Remove the queue if nobody reads it for so long; 0 for never."
+    "--unused-ttl",
+    type=Duration(),
+    help="Delete the queue if no client reads it for this long; 0 means never.",
 )
 @address_option
 def configure(
@@ -269,9 +295,12 @@ def configure(
     dead_letters: str | None,
     unused_ttl: float | None,
 ) -> None:
-    """Change options of a queue for all programs; the others stay."""
+    """Change a queue's options for all clients.
+
+    Options that you omit keep their current values.
+    """
     if all(option is None for option in (maxsize, retry_delay, max_deliveries, dead_letters, unused_ttl)):
-        raise click.UsageError("give at least one option")
+        raise click.UsageError("pass at least one option")
     with connected_client() as client:
         Queue(name, client=client).configure(
             maxsize,
@@ -291,15 +320,15 @@ Examples:
   raftcoord queue items jobs --json | jq .value""",
 )
 @click.argument("name")
-@click.option("--limit", type=click.IntRange(min=1), help="Show at most so many items.")
-@click.option("--dead-letters", is_flag=True, help="Show what the queue could not deliver.")
-@click.option("--delayed", is_flag=True, help="Show only the items that wait for their time.")
-@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON for each item.")
+@click.option("--limit", type=click.IntRange(min=1), help="Maximum number of items to list.")
+@click.option("--dead-letters", is_flag=True, help="List the queue's dead letters instead.")
+@click.option("--delayed", is_flag=True, help="List only delayed items.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @address_option
 def items(name: str, limit: int | None, dead_letters: bool, delayed: bool, as_json: bool) -> None:
-    """Show the items that wait in a queue, in the order in which they will be taken. They stay there.
+    """List the waiting items without removing them.
 
-    Delayed items come last. Claimed ones are not shown.
+    Items are listed in delivery order, with delayed items last. Claimed items are not listed.
     """
     with connected_client() as client:
         source: Queue | None = Queue(name, client=client)
@@ -307,7 +336,7 @@ def items(name: str, limit: int | None, dead_letters: bool, delayed: bool, as_js
             source = source.dead_letters()
         if source is None:
             raise CommandError(
-                f"queue {name!r} drops what it cannot deliver; `raftcoord queue configure` changes that"
+                f"queue {name!r} has no dead-letter queue; set one with `raftcoord queue configure`"
             )
         for item in islice(source.items(delayed=delayed), limit):
             if as_json:
@@ -320,7 +349,10 @@ def items(name: str, limit: int | None, dead_letters: bool, delayed: bool, as_js
 @click.argument("name")
 @address_option
 def clear(name: str) -> None:
-    """Remove the items that wait, delayed ones included, and print how many. Claims and options stay."""
+    """Delete all waiting items and print their number.
+
+    Delayed items are deleted too. Claimed items and the queue's options are kept.
+    """
     with connected_client() as client:
         echo(Queue(name, client=client).clear())
 
@@ -329,6 +361,9 @@ def clear(name: str) -> None:
 @click.argument("name")
 @address_option
 def size(name: str) -> None:
-    """Print how many items wait in a queue, delayed ones included; 0 if it does not exist."""
+    """Print the number of waiting items.
+
+    The count includes delayed items, and is 0 if the queue does not exist.
+    """
     with connected_client() as client:
         echo(Queue(name, client=client).qsize())

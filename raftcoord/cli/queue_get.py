@@ -1,9 +1,11 @@
-"""Takes items out of a queue and prints them.
+"""Dequeues and prints items for `raftcoord queue get`, without losing any that are not read.
+
+Each item is held as a loan (an unacknowledged delivery) until the reader of stdout has consumed it.
 
 Invariants:
-  1. An item leaves its queue for good only after it was printed and the reader of the output has it. If the
-     command ends before, the item returns: because of a reader that ended, a full disk, or a signal.
-  2. What returns is at the head again, in its order. That does not count as a delivery.
+  1. An item is removed permanently only after it was printed and read. If the command fails earlier (a closed
+     pipe, a full disk, a signal), the item is requeued.
+  2. Requeued items return to the head in their original order, and their delivery count is unchanged.
 """
 
 from __future__ import annotations
@@ -24,15 +26,15 @@ from raftcoord.protocol.values import unpack_value
 
 _LOANS_INITIAL: Final = 8
 _LOANS_MAX: Final = 256
-_LOANS_BYTES: Final = 8 * 1024 * 1024  # about: as large as the largest item so far would make them
+_LOANS_BYTES: Final = 8 * 1024 * 1024  # approximate: estimated from the largest item so far
 
 
 class _NotRead(Exception):
-    """The items of a loan return to their queue."""
+    """Raised in the accept hook to requeue the items of a loan."""
 
 
 class _Loan:
-    """Items that one call has taken, and that return unless `keep` is called. Belongs to an event loop."""
+    """The items of one `get` call, which are requeued unless `ack` is called. Bound to one event loop."""
 
     def __init__(self, queue: aio.Queue[Any], timeout: float | None, count: int) -> None:
         loop = asyncio.get_running_loop()
@@ -41,7 +43,7 @@ class _Loan:
         self._call = loop.create_task(self._take(queue, timeout, count))
 
     async def _take(self, queue: aio.Queue[Any], timeout: float | None, count: int) -> None:
-        set_receipt(None)  # the thread that begins the call does not wait for its end
+        set_receipt(None)  # the thread that starts this call does not wait for its result
         with accepted_by(self._accept):
             await queue.get(timeout, count)
 
@@ -51,7 +53,7 @@ class _Loan:
             raise _NotRead
 
     async def wait_for_items(self) -> _Loan:
-        """Return when the items are there. Raises what `Queue.get` does if they do not come."""
+        """Wait for the items and return this loan. Errors of `Queue.get` propagate."""
         try:
             await asyncio.wait((self._call, self.blobs), return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
@@ -62,17 +64,20 @@ class _Loan:
         return self
 
     def ack(self) -> None:
-        """Take the items for good; from any thread."""
+        """Remove the items permanently. Thread-safe."""
         self._was_read.get_loop().call_soon_threadsafe(self._was_read.set_result, True)
 
     def requeue(self) -> None:
-        """Return the items, unless they are kept."""
+        """Requeue the items, unless they were acknowledged."""
         if not self._was_read.done():
             self._was_read.set_result(False)
 
     async def wait_settled(self) -> None:
-        """Wait until the items are kept or given back. Raises SessionLost if they have returned before."""
-        with contextlib.suppress(_NotRead, WrongType):  # `_Printer` has told the latter
+        """Wait until the items are acknowledged or requeued.
+
+        Raise SessionLost if the cluster requeued them first.
+        """
+        with contextlib.suppress(_NotRead, WrongType):  # `_Printer` has reported WrongType
             await self._call
 
 
@@ -81,7 +86,7 @@ async def _borrow(queue: aio.Queue[Any], timeout: float | None, count: int) -> _
 
 
 async def _borrow_each(queue: aio.Queue[Any], count: int) -> list[_Loan]:
-    """Take up to `count` items that are there, each as a loan of its own."""
+    """Take up to `count` items without waiting, each as a separate loan."""
     pending = asyncio.gather(*(_borrow(queue, 0, 1) for _ in range(count)), return_exceptions=True)
     try:
         results = await asyncio.shield(pending)
@@ -97,30 +102,30 @@ async def _borrow_each(queue: aio.Queue[Any], count: int) -> list[_Loan]:
 
 
 async def _settle(loans: Sequence[_Loan]) -> None:
-    """Give back what is not kept. Raises SessionLost if something returned that was read."""
-    for loan in reversed(loans):  # the newest first: each one goes to the head
+    """Requeue all unacknowledged loans. Raise SessionLost if an item was requeued although it was read."""
+    for loan in reversed(loans):  # newest first, because each returns to the head
         loan.requeue()
     await asyncio.gather(*(loan.wait_settled() for loan in loans))
 
 
 def print_items(client: Client, name: str, count: int, timeout: float | None, *, raw: bool) -> None:
-    """Take so many items, all or none, and print them. If they are not read to the end, all return.
+    """Dequeue and print exactly `count` items. All of them are requeued unless all are read.
 
     Raises:
-        CallTimeout: there were too few.
+        CallTimeout: too few items were available.
     """
     printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
     printer.print_loans([client.run(printer.reader.run_while_open(_borrow(queue, timeout, count)))])
 
 
 def print_all_items(client: Client, name: str, *, raw: bool) -> None:
-    """Take as many items as there are, and print them. Those that are not read return."""
+    """Dequeue and print as many items as the queue holds now. Unread items are requeued."""
     printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
     remaining, batch_size, largest_bytes = client.run(queue.qsize()), _LOANS_INITIAL, 1
     while remaining > 0:
         loans = client.run(_borrow_each(queue, min(remaining, batch_size)))
         if not loans:
-            client.run(queue.qsize())  # raises if nothing came because the cluster does not answer
+            client.run(queue.qsize())  # raises if the cause is an unreachable cluster
             return
         remaining -= len(loans)
         largest_bytes = max(largest_bytes, *(len(blob) for loan in loans for blob in loan.blobs.result()))
@@ -129,7 +134,7 @@ def print_all_items(client: Client, name: str, *, raw: bool) -> None:
 
 
 class _Printer:
-    """Prints the items of loans for the reader of standard output."""
+    """Prints loaned items to stdout, keeping pace with the reader."""
 
     def __init__(self, client: Client, *, raw: bool) -> None:
         self.reader = PipeReader()
@@ -138,7 +143,7 @@ class _Printer:
         self._has_warned = False
 
     def print_loans(self, loans: Sequence[_Loan]) -> None:
-        """Print the items one by one, and keep the loans that were read."""
+        """Print the items one at a time, acknowledge the loans that were read, and requeue the rest."""
         try:
             for loan in loans:
                 with self.reader.interrupted_if_unread():
@@ -155,7 +160,8 @@ class _Printer:
         except WrongType as error:
             if not self._has_warned:
                 echo_best_effort(
-                    f"raftcoord: {error}. Items that cannot be read are printed packed", sys.stderr
+                    f"raftcoord: {error}. Items that cannot be decoded are printed in serialized form",
+                    sys.stderr,
                 )
             self._has_warned = True
             items: list[Any] = error.value

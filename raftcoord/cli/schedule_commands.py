@@ -1,4 +1,4 @@
-"""`raftcoord schedule …`."""
+"""The `raftcoord schedule` commands."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ _STATUS_BATCH_SIZE: Final = 100
 
 @click.group(no_args_is_help=False)
 def schedule() -> None:
-    """Put items into queues at given times. The cluster does it, without any program."""
+    """Enqueue items on a cron or interval schedule.
+
+    The cluster runs the schedules itself, so no client needs to be running.
+    """
 
 
 @schedule.command(
@@ -37,10 +40,10 @@ Examples:
   raftcoord schedule ls reports/ --json""",
 )
 @click.argument("prefix", default="")
-@click.option("--json", "as_json", is_flag=True, help="Print one line of JSON for each schedule.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @address_option
 def ls(prefix: str, as_json: bool) -> None:
-    """List the schedules, or those whose names begin with PREFIX: what they do, and when."""
+    """List schedules, optionally filtered by name prefix."""
     table = make_table(COLUMNS)
     with connected_client() as client:
         names = (info.name for info in client.names(prefix, kind="schedule"))
@@ -55,7 +58,7 @@ def ls(prefix: str, as_json: bool) -> None:
 
 
 async def _fetch_schedules(names: list[Name], client: Client) -> list[ScheduleView]:
-    """Look at schedules; leave out those that were removed meanwhile."""
+    """Fetch the status of each schedule, skipping any that were deleted in the meantime."""
     statuses = await asyncio.gather(*(Schedule(name, client=client).status() for name in names))
     return [
         ScheduleView(name, status) for name, status in zip(names, statuses, strict=True) if status is not None
@@ -70,27 +73,29 @@ Examples:
   raftcoord schedule add clean-up --into jobs --every 5m --item '{"do": "clean up"}'""",
 )
 @click.argument("name")
-@click.option("--into", metavar="QUEUE", required=True, help="The queue for its items.")
-@click.option("--cron", metavar="TIMES", help="Such as '0 6 * * mon-fri', or @daily.")
-@click.option("--tz", default="UTC", show_default=True, help="The time zone of --cron.")
-@click.option("--every", type=Duration(), help="Instead of --cron: how often.")
+@click.option("--into", metavar="QUEUE", required=True, help="Queue that receives the items.")
+@click.option("--cron", metavar="TIMES", help="Cron expression, such as '0 6 * * mon-fri' or @daily.")
+@click.option("--tz", default="UTC", show_default=True, help="Time zone for --cron.")
+@click.option("--every", type=Duration(), help="Run at a fixed interval, instead of --cron.")
 @click.option(
     "--missed",
     type=click.Choice(MISSED),
     default=MISSED[0],
     show_default=True,
-    help="Which of the times that passed without an item get one later.",
+    help="Which missed runs to catch up on.",
 )
-@click.option("--item", help="What to put: JSON, or else text.  [default: its name and the due time]")
+@click.option("--item", help="Value to enqueue, as JSON or text.  [default: the schedule name and run time]")
 @address_option
 def add(
     name: str, into: str, cron: str | None, tz: str, every: float | None, missed: Any, item: str | None
 ) -> None:
-    """Store a schedule in the cluster, which goes on by itself. One of this name is changed."""
+    """Create or update a schedule that the cluster runs."""
     if (cron is None) == (every is None):
-        raise click.UsageError("a schedule needs either --cron '0 6 * * *' or --every 5m")
+        raise click.UsageError(
+            "pass exactly one of --cron and --every, as in --cron '0 6 * * *' or --every 5m"
+        )
     if cron is None and tz != "UTC":
-        raise click.UsageError("--tz is for --cron: for each night at two, write --cron '0 2 * * *'")
+        raise click.UsageError("--tz requires --cron; to run at 02:00 every night, use --cron '0 2 * * *'")
     value = None if item is None else parse_value(item, raw=False)
     with connected_client() as client:
         try:
@@ -100,34 +105,40 @@ def add(
             client.run(handle.start())
         except (TypeError, ValueError) as error:
             raise click.UsageError(str(error)) from None
-        echo(f"due next: {time_text(handle.next_due())}")
+        echo(f"next run: {time_text(handle.next_due())}")
 
 
 @schedule.command("rm", epilog="\b\nExample:\n  raftcoord schedule rm report")
 @click.argument("name")
 @address_option
 def rm(name: str) -> None:
-    """Remove a schedule. Programs that run it themselves go on."""
+    """Delete a schedule.
+
+    Clients that run the schedule themselves, with `Schedule.run`, are not affected.
+    """
     with connected_client() as client:
         handle = Schedule(name, client=client.aio)
         if client.run(handle.stop()):
             return
         if client.run(handle.status()) is None:
             raise _not_found_error(name)
-    raise CommandError(f"schedule {name!r} ends with the programs that run it: nothing else keeps it")
+    raise CommandError(f"cannot delete schedule {name!r}: clients are running it, and it ends when they stop")
 
 
 @schedule.command("run", epilog="\b\nExample:\n  raftcoord schedule run report")
 @click.argument("name")
 @address_option
 def run(name: str) -> None:
-    """Put the item of a schedule now, as if it were due. Its next time stays."""
+    """Enqueue a schedule's item now.
+
+    The next scheduled run is not affected.
+    """
     with connected_client() as client:
         queue = client.run(put_now(name, client.aio))
     if queue is None:
         raise _not_found_error(name)
-    echo(f"put into {name_text(queue)}")
+    echo(f"enqueued in {name_text(queue)}")
 
 
 def _not_found_error(name: str) -> CommandError:
-    return CommandError(f"there is no schedule {name!r}; `raftcoord schedule ls` shows what there is")
+    return CommandError(f"schedule {name!r} does not exist; list schedules with `raftcoord schedule ls`")

@@ -1,4 +1,4 @@
-"""`raftcoord status`: the state of all replicas, side by side."""
+"""`raftcoord status`: cluster health and the state of each replica."""
 
 from __future__ import annotations
 
@@ -18,23 +18,25 @@ from raftcoord.protocol.cluster_identity import describe_cluster
 from raftcoord.protocol.sanitize import escape_controls
 
 _QUOTA_NOTES = {
-    "full": ", full: it refuses data",
-    "overfull": ", more than full: it refuses data, and new locks, leases, waits and events",
+    "full": ", full: new data is rejected",
+    "overfull": ", overfull: new data, locks, leases, waits and events are rejected",
 }
 _COLUMNS = ("replica", "address", "role", "term", "commit", "lag", "log", "uptime")
 
 
 @click.command(epilog="\b\nExamples:\n  raftcoord status\n  raftcoord status --json | jq .leader")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@click.option("--json", "as_json", is_flag=True, help="Print the status as JSON.")
 @operator_options
 def status(as_json: bool) -> int:
-    """Show the leader, and the state of each replica. Exit code 1 without a leader, 3 if no replica answers.
+    """Show the leader and the health of each replica.
 
-    The address of one replica is enough: it names the others. If the addresses lead to several clusters, each
-    one is shown apart, and the exit code is 1.
+    One address is enough, because a replica reports its peers. If the addresses belong to several clusters,
+    each cluster is shown separately.
 
-    The lag is the number of log entries that a replica still has to apply. Sessions and objects are those
-    of the leader, or of the most advanced replica if no leader answers.
+    Lag is the number of log entries that a replica has yet to apply. Session and object counts come from the
+    leader, or from the most up-to-date replica if no leader is reachable.
+
+    Exits with 1 if there is no leader or more than one cluster, and with 3 if no replica is reachable.
     """
     summary = summarize_all(make_admin().statuses())
     if as_json:
@@ -52,7 +54,7 @@ def _store_line(summary: dict[str, Any]) -> str:
     if limit:
         line += f" of {limit:,} B ({100 * used // limit} %)"
         if summary["store_limit_of"]:
-            line += f", the limit of {', '.join(summary['store_limit_of'])}"
+            line += f", limited by {', '.join(summary['store_limit_of'])}"
     return line + _QUOTA_NOTES.get(summary["fullness"], "")
 
 
@@ -66,7 +68,9 @@ def _print_clusters(summary: dict[str, Any], commands: CommandFormatter) -> None
         console.print()
     for row in summary["replicas"]:
         console.print(
-            f"no cluster: {row['address']}" if row["reachable"] else f"{replica_role(row)}: {row['error']}"
+            f"not in a cluster: {row['address']}"
+            if row["reachable"]
+            else f"{replica_role(row)}: {row['error']}"
         )
     console.print(summary["problem"])
 
@@ -89,7 +93,7 @@ def _print_summary(summary: dict[str, Any], commands: CommandFormatter = DEFAULT
 
 
 def _format_summary(summary: dict[str, Any]) -> str:
-    """Describe the cluster as those see it who have answered."""
+    """Format the cluster-wide summary, as reported by the reachable replicas."""
     lines = [f"leader: {summary['leader'] or 'none'}   term: {summary['term']}"]
     if summary["is_applied"]:
         objects = ", ".join(f"{count} {kind}" for kind, count in summary["objects"].items()) or "none"
@@ -100,11 +104,11 @@ def _format_summary(summary: dict[str, Any]) -> str:
         upgrade = f"   ({summary['upgrade']})" if summary["upgrade"] else ""
         lines += [f"version: {summary['cluster_version']}{upgrade}", _store_line(summary)]
     else:
-        lines.append("store: not known before a replica leads")
+        lines.append("store: unknown until a leader is elected")
     checked = [
         f"{replica_label(row, summary['replicas'])} {row['disk_checked_ago_s'] / 3600:.0f} h ago"
         for row in summary["replicas"]
-        if row.get("disk_checked_ago_s") is not None  # release 0.1.0 says nothing of it
+        if row.get("disk_checked_ago_s") is not None  # not reported by release 0.1.0
     ]
     if checked:
         lines.append(f"disks checked: {', '.join(checked)}")

@@ -1,10 +1,10 @@
-"""Text on standard input, as any system writes it.
+"""Reads values from standard input, with any platform's line endings and encodings.
 
-A line ends with LF or CRLF. Text is UTF-8, or what its byte-order mark says. For anything else the user names
-the encoding: a guess would change the text.
+Lines end with LF or CRLF. Input is UTF-8 unless it has a byte-order mark or the user names an encoding. The
+encoding is never guessed, because a wrong guess would corrupt the text.
 
 Invariants:
-  1. If a line cannot be read or stored, nothing is done with the lines that came together with it.
+  1. If a line cannot be decoded or stored, no line of the same burst is written.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from raftcoord.runtime.bom import detect_bom
 STDIN: Final = 0
 _BOM: Final = "\ufeff"
 _CHUNK_BYTES: Final = 1024 * 1024
-_BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # packed, it may take twice as much, and must fit into a frame
-_PAUSE_S: Final = 0.1  # lines that come without such a pause belong together
+_BURST_BYTES: Final = 3 * VALUE_BYTES_MAX  # may double when serialized, and must fit in a frame
+_PAUSE_S: Final = 0.1  # a pause of this length ends a burst
 
 
 def check_source(values: tuple[str, ...], stdin: bool) -> None:
-    """Refuse values both as arguments and from standard input, and neither. Raises click.UsageError."""
+    """Raise click.UsageError unless the values come from either the arguments or --stdin."""
     if values and stdin:
-        raise click.UsageError("give the values as arguments or with --stdin, and not both")
+        raise click.UsageError("pass values as arguments or with --stdin, not both")
     if not values and not stdin:
-        raise click.UsageError("Missing argument: give a value, or --stdin to read one from each line")
+        raise click.UsageError("Missing argument: pass a value, or use --stdin to read one value per line")
 
 
 def _check_encoding(context: click.Context, parameter: click.Parameter, name: str | None) -> str | None:
     try:
         if name is not None:
-            "".encode(name)  # refuses codecs that are not for text, too
+            "".encode(name)  # also rejects codecs that are not text encodings
     except LookupError:
-        raise click.BadParameter(f"{name!r} is not an encoding", context, parameter) from None
+        raise click.BadParameter(f"{name!r} is not a known text encoding", context, parameter) from None
     return name
 
 
@@ -53,26 +53,26 @@ encoding_option: Final = click.option(
     "--encoding",
     metavar="NAME",
     callback=_check_encoding,
-    help="Encoding of standard input, such as latin-1.  [default: UTF-8, or that of its byte-order mark]",
+    help="Encoding of standard input, such as latin-1.  [default: UTF-8, or as given by a byte-order mark]",
 )
-stdin_options: Final = combine_options(  # of a command that takes values
-    click.option("--stdin", is_flag=True, help="Read the values from standard input, one a line."),
+stdin_options: Final = combine_options(
+    click.option("--stdin", is_flag=True, help="Read values from standard input, one per line."),
     encoding_option,
 )
 
 
 def read_text(encoding: str | None) -> str:
-    """Return all of standard input, without the end of its last line.
+    """Read all of standard input and strip the final line ending.
 
     Raises:
-        click.UsageError: it is not in this encoding, or has more bytes than any value.
+        click.UsageError: the input cannot be decoded, or is too large for a value.
     """
     parts, size_bytes = [], 0
     while chunk := os.read(STDIN, _CHUNK_BYTES):
         parts.append(chunk)
         size_bytes += len(chunk)
         if size_bytes > _BURST_BYTES:
-            raise click.UsageError(f"standard input has more than {_BURST_BYTES:,} bytes")
+            raise click.UsageError(f"standard input exceeds the limit of {_BURST_BYTES:,} bytes")
     text = _Decoder(encoding).decode(b"".join(parts), is_last=True)
     return text.removeprefix(_BOM).removesuffix("\n").removesuffix("\r")
 
@@ -80,16 +80,16 @@ def read_text(encoding: str | None) -> str:
 def put_lines(
     put: Callable[[list[Any]], object], encoding: str | None, *, raw: bool, may_split: bool = True
 ) -> None:
-    """Read lines until the end of standard input, and put the values that they stand for as they come.
+    """Parse each line of standard input as a value, and write the values in batches as they arrive.
 
-    An error has a note that says how many lines were put before.
+    If a batch fails, the exception gets a note with the number of lines already written.
 
     Args:
-        put: puts several values, all or none.
-        may_split: whether to put fewer at a time if that raises ValueTooLarge.
+        put: writes a batch atomically.
+        may_split: halve the batch and retry if `put` raises ValueTooLarge.
 
     Raises:
-        click.UsageError: a line is not in this encoding, or cannot be stored.
+        click.UsageError: a line cannot be decoded or stored.
     """
     done = 0
     try:
@@ -111,7 +111,7 @@ def put_lines(
                     done += len(batch)
     except BaseException as error:
         if done:
-            error.add_note(f"The first {done:,} lines were put")
+            error.add_note(f"The first {done:,} lines were written")
         raise
 
 
@@ -125,20 +125,22 @@ def _parse_line(line: str, number: int, raw: bool) -> Any:
 
 
 def _read_lines(encoding: str | None) -> Iterator[list[str]]:
-    """Yield the lines that come together."""
+    """Yield the complete lines of each burst."""
     decoder, rest = _Decoder(encoding), ""
     for data, is_last in _read_bursts():
         *lines, rest = (rest + decoder.decode(data, is_last=is_last)).split("\n")
         if len(rest) > _BURST_BYTES:
-            raise click.UsageError(f"a line of standard input has more than {_BURST_BYTES:,} characters")
+            raise click.UsageError(
+                f"a line of standard input exceeds the limit of {_BURST_BYTES:,} characters"
+            )
         if is_last and rest not in ("", _BOM):
             lines.append(rest)
-        # Files that were put together have a mark at the beginning of each part.
+        # Concatenated files have a byte-order mark at the start of each part.
         yield [line.removeprefix(_BOM).removesuffix("\r") for line in lines]
 
 
 def _read_bursts() -> Iterator[tuple[bytes, bool]]:
-    """Yield what comes without a pause, or about `_BURST_BYTES` of it, and whether it is the last."""
+    """Yield `(data, is_last)` for each burst, which ends at a pause or after about `_BURST_BYTES`."""
     data = bytearray()
     while chunk := os.read(STDIN, _CHUNK_BYTES):
         data += chunk
@@ -149,12 +151,15 @@ def _read_bursts() -> Iterator[tuple[bytes, bool]]:
 
 
 def _is_input_idle() -> bool:
-    """Return whether nothing comes for a moment. Windows tells that of sockets only: there, do not wait."""
+    """Return whether stdin stays idle for `_PAUSE_S`.
+
+    Always true on Windows, where `select` needs sockets.
+    """
     return sys.platform == "win32" or not select.select([STDIN], [], [], _PAUSE_S)[0]
 
 
 class _Decoder:
-    """Turns the parts of standard input into text."""
+    """An incremental decoder that tracks the line number for error messages."""
 
     def __init__(self, encoding: str | None) -> None:
         self._encoding = encoding
@@ -162,7 +167,7 @@ class _Decoder:
         self._line = 1
 
     def decode(self, data: bytes, *, is_last: bool) -> str:
-        """Return the text of the next part. Raises click.UsageError, which names the line."""
+        """Decode the next chunk. Raise click.UsageError, with the line number, if it is invalid."""
         if self._decoder is None:
             self._decoder = codecs.getincrementaldecoder(self._encoding or detect_bom(data)[1])()
         try:
@@ -170,13 +175,11 @@ class _Decoder:
         except UnicodeDecodeError as error:
             before = error.object[: error.start].decode(error.encoding, "replace")
             start = before.rpartition("\n")[2][-20:]
-            hint = "" if self._encoding else "; name its encoding, as in --encoding latin-1"
-            problem = (
-                f"is not {error.encoding}: after {start!r} comes the byte 0x{error.object[error.start]:02x}"
-            )
+            hint = "" if self._encoding else "; specify the encoding, for example --encoding latin-1"
+            problem = f"is not valid {error.encoding}: byte 0x{error.object[error.start]:02x} after {start!r}"
             raise self._usage_error(before, problem + hint) from None
         if self._encoding is None and "\0" in text:
-            problem = "has a zero byte; if it is UTF-16, write --encoding utf-16-le"
+            problem = "contains a NUL byte; if the input is UTF-16, pass --encoding utf-16-le"
             raise self._usage_error(text[: text.index("\0")], problem)
         self._line += text.count("\n")
         return text

@@ -1,4 +1,4 @@
-"""How the command line prints tables."""
+"""Table output for the CLI."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _UNLIMITED_WIDTH: Final = 10_000
 
 
 class _Table(Table):
-    """Rich takes away some of the characters that a terminal obeys, and not Escape."""
+    """A table that escapes control characters. Rich strips some of them, but not ESC."""
 
     def add_row(self, *cells: Any, **options: Any) -> None:
         super().add_row(
@@ -23,14 +23,14 @@ class _Table(Table):
 
 
 class _Console(Console):
-    """See `_Table`."""
+    """A console that escapes control characters, which Rich does only in part."""
 
     def print(self, *objects: Any, **options: Any) -> None:
         super().print(*(escape_lines(item) if isinstance(item, str) else item for item in objects), **options)
 
 
 def make_table(columns: Sequence[str], rows: Iterable[Sequence[str]] = ()) -> Table:
-    """Return a table without lines."""
+    """Return a borderless table."""
     table = _Table(*columns, box=None, pad_edge=False, header_style="bold")
     for row in rows:
         table.add_row(*row)
@@ -38,9 +38,8 @@ def make_table(columns: Sequence[str], rows: Iterable[Sequence[str]] = ()) -> Ta
 
 
 def table_console() -> Console:
-    """Return a console that prints each text whole, and as it is.
+    """Return a console that prints text verbatim and leaves line wrapping to the terminal.
 
-    A line that is too long for the terminal goes on in its next line. Rich would cut it. It would also take
-    "[fe80::1]" for markup, and "fe80:a:1" for an emoji.
+    By default, Rich would truncate long lines, parse "[fe80::1]" as markup and find an emoji in "fe80:a:1".
     """
     return _Console(width=_UNLIMITED_WIDTH, highlight=False, markup=False, emoji=False)

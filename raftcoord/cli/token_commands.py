@@ -1,4 +1,4 @@
-"""`raftcoord token …` and `raftcoord auth …`: who may do what, and whether everybody needs a token."""
+"""The `raftcoord token` and `auth` commands: access tokens, permissions and the authentication mode."""
 
 from __future__ import annotations
 
@@ -18,20 +18,26 @@ from raftcoord.protocol.errors import RaftcoordError
 
 _COLUMNS: Final = ("token", "read", "write", "admin", "sessions")
 _AUTH_MODE_TEXTS: Final = {
-    "open": "The cluster is open: nobody needs a token.",
-    "observed": "The cluster is observed: nobody needs a token, and it is noted who would be refused.",
-    "closed": "The cluster is closed: everybody needs a token.",
-    "closed_beyond_loopback": "The cluster is closed: everybody needs a token. While there is none, replicas "
-    "that listen on loopback only let everybody in.",
+    "open": "Authentication is disabled (open): no token is required.",
+    "observed": "Authentication is permissive (observed): no token is required, but would-be denials are "
+    "recorded.",
+    "closed": "Authentication is enforced (closed): every client needs a token.",
+    "closed_beyond_loopback": "Authentication is enforced (closed): every client needs a token. "
+    "Until the first token is added, replicas that listen only on loopback admit all clients.",
 }
 
 
 permission_options: Final = combine_options(
     click.option(
-        "--read", multiple=True, metavar="GRANT", help="A prefix such as jobs/, a whole name, or '*'."
+        "--read",
+        multiple=True,
+        metavar="GRANT",
+        help="Read access to a prefix such as jobs/, an exact name, or '*'. Can be repeated.",
     ),
-    click.option("--write", multiple=True, metavar="GRANT", help="As --read; includes reading."),
-    click.option("--admin", is_flag=True, help="Members, backups, upgrades and tokens."),
+    click.option(
+        "--write", multiple=True, metavar="GRANT", help="Read and write access, in the same form as --read."
+    ),
+    click.option("--admin", is_flag=True, help="Permission to manage members, backups, upgrades and tokens."),
 )
 
 
@@ -41,9 +47,9 @@ def _admin() -> Admin:
 
 @click.group(no_args_is_help=False)
 def token() -> None:
-    """Say which program may read, write or administer what.
+    """Manage access tokens and their permissions.
 
-    A program gets its token in RAFTCOORD_TOKEN, or in a file that RAFTCOORD_TOKEN_FILE names.
+    A client reads its token from RAFTCOORD_TOKEN, or from the file named by RAFTCOORD_TOKEN_FILE.
     """
 
 
@@ -56,15 +62,18 @@ def token() -> None:
 @permission_options
 @operator_options
 def add(name: str, read: list[str], write: list[str], admin: bool) -> None:
-    """Add a token, and print it. Nobody can read it again later."""
+    """Create a token and print it.
+
+    The token is shown only once and cannot be retrieved later.
+    """
     echo(_admin().add_token(name, read=read, write=write, admin=admin))
 
 
 @token.command("list", epilog="\b\nExample:\n  raftcoord token list")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON list.")
+@click.option("--json", "as_json", is_flag=True, help="Print the list as JSON.")
 @operator_options
 def list_(as_json: bool) -> None:
-    """Show what each token permits. No secret is shown."""
+    """List token names and permissions, without their secrets."""
     tokens = _admin().tokens()
     if as_json:
         echo(json_text(tokens))
@@ -82,9 +91,9 @@ def _cells(token: dict[str, Any]) -> tuple[str, ...]:
 @permission_options
 @operator_options
 def grant(name: str, read: list[str], write: list[str], admin: bool) -> None:
-    """Let a token permit more."""
+    """Add permissions to a token."""
     _admin().grant(name, read=read, write=write, admin=admin)
-    echo(f"{name} has these grants now")
+    echo(f"granted the permissions to {name}")
 
 
 @token.command("revoke", epilog="\b\nExample:\n  raftcoord token revoke worker --write jobs/")
@@ -92,31 +101,37 @@ def grant(name: str, read: list[str], write: list[str], admin: bool) -> None:
 @permission_options
 @operator_options
 def revoke(name: str, read: list[str], write: list[str], admin: bool) -> None:
-    """Take grants away from a token. Its sessions end, and their locks are released.
+    """Revoke permissions from a token.
 
-    Exit code 1 if it has none of these grants.
+    The token's sessions end, and their locks are released. Exits with 1 if the token has none of these
+    permissions.
     """
     if not _admin().revoke(name, read=read, write=write, admin=admin):
-        raise CommandError(f"{name} has none of these grants: `raftcoord token list` shows what it has")
-    echo(f"{name} has lost these grants, and its sessions have ended")
+        raise CommandError(
+            f"{name} has none of these permissions; list its permissions with `raftcoord token list`"
+        )
+    echo(f"revoked the permissions from {name} and ended its sessions")
     try:
         dead_letter_routes = _admin().ask_leader("token_buries", name)
-    except RaftcoordError:  # the leader has an older release
+    except RaftcoordError:  # the leader runs an older release
         dead_letter_routes = []
     for queue, dead_letter_queue in dead_letter_routes:
         echo(
-            f"It still puts items into {dead_letter_queue}: they are the dead letters of {queue}, which it may write"
+            f"It can still add items to {dead_letter_queue}, the dead-letter queue of {queue}, to "
+            "which it has write access"
         )
 
 
 @token.command("rotate", epilog="\b\nExample:\n  raftcoord token rotate worker --keep-old 24h")
 @click.argument("name")
-@click.option("--keep-old", type=Duration(), default=0.0, help="How long the old one counts as well.")
+@click.option(
+    "--keep-old", type=Duration(), default=0.0, help="Grace period during which the old token stays valid."
+)
 @operator_options
 def rotate(name: str, keep_old: float) -> None:
-    """Print a new token in place of an old one. Sessions and locks stay.
+    """Rotate a token and print the new value.
 
-    Without --keep-old, programs with the old one are refused from now on.
+    Sessions and locks are not affected. Without --keep-old, the old token is rejected immediately.
     """
     echo(_admin().rotate_token(name, keep_old=keep_old))
 
@@ -125,25 +140,29 @@ def rotate(name: str, keep_old: float) -> None:
 @click.argument("name")
 @operator_options
 def remove(name: str) -> None:
-    """Remove a token. Its sessions end, and their locks are released."""
+    """Delete a token.
+
+    Its sessions end, and their locks are released.
+    """
     if not _admin().remove_token(name):
-        raise CommandError(f"there is no token {name!r}")
-    echo(f"{name} is removed, and its sessions have ended")
+        raise CommandError(f"token {name!r} does not exist")
+    echo(f"removed {name} and ended its sessions")
 
 
 @click.group(no_args_is_help=False)
 def auth() -> None:
-    """Say whether everybody needs a token.
+    """Show or change the authentication mode.
 
-    New clusters need no command: everybody needs a token there, unless the replicas listen on loopback only
-    and there are no tokens. A cluster that began with release 0.1.0 stays open until `raftcoord auth on`.
+    New clusters enforce authentication by default, except while the replicas listen only on loopback and no
+    token exists. A cluster created with release 0.1.0 has authentication disabled until you run `raftcoord
+    auth on`.
     """
 
 
 @auth.command("show", epilog="\b\nExample:\n  raftcoord auth show")
 @operator_options
 def show() -> None:
-    """Show who needs a token, and who would be refused if everybody did."""
+    """Show the authentication mode and would-be denials."""
     _print_auth_mode(_admin().access())
     for denial in _admin().refusals():
         echo(_format_denial(denial))
@@ -152,34 +171,39 @@ def show() -> None:
 @auth.command("observe", epilog="\b\nExample:\n  raftcoord auth observe")
 @operator_options
 def observe() -> None:
-    """Let everybody in, and note who would be refused. `raftcoord auth show` lists them.
+    """Switch to permissive mode.
 
-    A cluster that was closed closes again by itself after 24 hours. The same command gives it 24 more.
+    All clients are admitted, and requests that would be denied are recorded for `raftcoord auth show`. If
+    authentication was enforced, enforcement resumes after 24 hours. Run the command again to restart that
+    period.
     """
     _print_auth_mode(_admin().access("observe"))
 
 
 @auth.command("on", epilog="\b\nExample:\n  raftcoord auth on")
-@click.option("--anyway", is_flag=True, help="Also if programs will be refused.")
+@click.option("--anyway", is_flag=True, help="Enforce authentication even if clients will be denied.")
 @operator_options
 def on(anyway: bool) -> None:
-    """Refuse everybody without a token from now on. Exit code 1 if programs would be refused."""
+    """Enforce authentication: require a token from every client.
+
+    Exits with 1, changing nothing, if clients would be denied.
+    """
     denials = [] if anyway else _admin().refusals()
     if denials:
         listed = "; ".join(map(_format_denial, denials))
         raise CommandError(
-            f"nothing was changed, because programs would be refused: {listed}. Give them tokens, and run "
-            "`raftcoord auth observe` to see whether there are others"
+            f"the mode was not changed, because clients would be denied: {listed}. Give them tokens, "
+            "then run `raftcoord auth observe` to check for others"
         )
     echo(_AUTH_MODE_TEXTS[_admin().access("on")])
 
 
 def _print_auth_mode(access: str) -> None:
-    """Say who needs a token, and for how long that holds."""
+    """Print the authentication mode and, if permissive mode expires, the time remaining."""
     echo(_AUTH_MODE_TEXTS[access])
     seconds = summarize(_admin().statuses())["observed_for_s"] if access == "observed" else None
     if seconds is not None:
-        echo(f"It closes again in {duration_text(seconds)}, or with `raftcoord auth on`.")
+        echo(f"Enforcement resumes in {duration_text(seconds)}, or when you run `raftcoord auth on`.")
 
 
 def _format_denial(denial: Refusal) -> str:

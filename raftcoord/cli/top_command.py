@@ -1,4 +1,4 @@
-"""`raftcoord top`: who holds what and who waits for it, in a table that stays up to date."""
+"""`raftcoord top`: a live table of holders and waiters."""
 
 from __future__ import annotations
 
@@ -22,23 +22,24 @@ from raftcoord.console.schedules import COLUMNS as SCHEDULE_COLUMNS
 from raftcoord.console.texts import json_text, name_text
 from raftcoord.protocol.sanitize import escape_controls
 
-_COLUMNS: Final = ("object", "kind", "length", "held by", "for", "waiting", "who waits")
+_COLUMNS: Final = ("object", "kind", "length", "held by", "for", "waiting", "waiters")
 _INTERVAL_S_MIN: Final = 0.5
-_RESERVED_LINES: Final = 4  # of a screen: the head of the table, and what is around it
-_LINES_BETWEEN: Final = 2  # the head of the second table, and an empty line
-_SCHEDULES_MIN: Final = 3  # as many are shown in any case
+_RESERVED_LINES: Final = 4  # the headline, the table header and spacing
+_LINES_BETWEEN: Final = 2  # a blank line and the header of the schedule table
+_SCHEDULES_MIN: Final = 3  # rows shown even on a full screen
 
 
 @click.command(epilog="\b\nExamples:\n  raftcoord top\n  raftcoord top --json | jq .problems")
-@click.option("--every", type=Duration(), default=2.0, help="How long to wait between two looks (2, 500ms).")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object, and end.")
+@click.option("--every", type=Duration(), default=2.0, help="Refresh interval, such as 2 or 500ms.")
+@click.option("--json", "as_json", is_flag=True, help="Print one snapshot as JSON and exit.")
 @operator_options
 def top(every: float, as_json: bool) -> int:
-    """Show who holds what, and who waits for whom. Ctrl-C ends it.
+    """Show a live view of lock holders, waiters and queues.
 
-    What clients wait for comes first, and of that what they wait for longest. The table has no variables and
-    events. A second one has the schedules. Any replica answers, also without a leader. If standard output is
-    no terminal, it is printed once.
+    Contended objects come first, ordered by the longest wait. Variables and events are omitted, and schedules
+    are listed in a second table. Works without a leader.
+
+    Press Ctrl-C to exit. If standard output is not a terminal, the view is printed once.
     """
     with open_viewer() as (client, viewer):
         overview = client.run(fetch_overview(viewer))
@@ -65,7 +66,7 @@ def _render_to_fit(overview: Overview, console: Console) -> RenderableType:
 
 
 def _render(overview: Overview, *, rows_max: int | None) -> RenderableType:
-    """Return all that is shown. Every text is a `Text`: rich looks for markup in others."""
+    """Render the view. Strings are wrapped in `Text`, so that Rich does not parse them as markup."""
     schedules = _schedule_table(overview, None if rows_max is None else rows_max - len(overview.objects))
     if rows_max is not None and schedules is not None:
         rows_max = max(1, rows_max - schedules.row_count - _LINES_BETWEEN)
@@ -96,7 +97,7 @@ def _render(overview: Overview, *, rows_max: int | None) -> RenderableType:
 
 
 def _schedule_table(overview: Overview, lines_free: int | None) -> Table | None:
-    """Return the table of schedules: at least its first rows, and more if the screen has room."""
+    """Render as many schedules as fit, but at least `_SCHEDULES_MIN`. Return None if there are none."""
     if not overview.schedules:
         return None
     rows_max = None if lines_free is None else max(_SCHEDULES_MIN, lines_free - _LINES_BETWEEN)

@@ -1,4 +1,4 @@
-"""`raftcoord topic …`."""
+"""The `raftcoord topic` commands."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from raftcoord.objects.topic.handle import RETENTION_BYTES, RETENTION_COUNT, STA
 
 @click.group(no_args_is_help=False)
 def topic() -> None:
-    """Publish messages and subscribe to them. Messages are JSON, or else text."""
+    """Publish and subscribe to topics.
+
+    Messages are parsed as JSON, and treated as text if they are not valid JSON.
+    """
 
 
 @topic.command(
@@ -34,22 +37,22 @@ Examples:
 @click.argument("name")
 @click.argument("messages", nargs=-1)
 @stdin_options
-@click.option("--raw", is_flag=True, help="Take the messages as text even if they are JSON.")
+@click.option("--raw", is_flag=True, help="Publish the messages as text, without parsing JSON.")
 @click.option(
     "--retain-count",
     type=click.IntRange(min=1),
     default=RETENTION_COUNT,
     show_default=True,
-    help="How many messages the topic retains.",
+    help="Maximum number of messages to retain.",
 )
 @click.option(
     "--retain-bytes",
     type=click.IntRange(min=1),
     default=RETENTION_BYTES,
     show_default=True,
-    help="How many bytes of messages the topic retains.",
+    help="Maximum total size of retained messages, in bytes.",
 )
-@click.option("--retain-for", type=Duration(), help="How long it retains a message.  [default: for ever]")
+@click.option("--retain-for", type=Duration(), help="Maximum age of retained messages.  [default: no limit]")
 @address_option
 def publish(
     name: str,
@@ -61,10 +64,10 @@ def publish(
     retain_for: float | None,
     encoding: str | None,
 ) -> None:
-    """Publish messages, all or none, and print the offset of the first one.
+    """Publish messages atomically and print the first offset.
 
-    With --stdin, each line is a message. Lines are published as they come: those that come together, up to
-    10,000, all or none.
+    With --stdin, each line is a message, and lines are published as they arrive, in atomic batches of up to
+    10,000.
     """
     check_source(messages, stdin)
     values = [parse_value(message, raw=raw) for message in messages]
@@ -93,12 +96,14 @@ def publish(
     "subscribe", epilog="\b\nExample:\n  raftcoord topic subscribe news | while read message; do …; done"
 )
 @click.argument("name")
-@click.option("--from-start", is_flag=True, help="Begin with the oldest message that is retained.")
-@click.option("--from-offset", type=click.IntRange(min=0), help="Begin at this offset.")
-@click.option("--count", type=click.IntRange(min=1), help="End after this many messages.  [default: never]")
-@click.option("--timeout", type=Duration(), help="End with exit code 1 if no message comes for so long.")
-@click.option("--from-followers", is_flag=True, help="Fetch from a follower, to relieve the leader.")
-@click.option("--raw", is_flag=True, help="Print messages only, text without quotes and bytes as they are.")
+@click.option("--from-start", is_flag=True, help="Start at the oldest retained message.")
+@click.option("--from-offset", type=click.IntRange(min=0), help="Start at this offset.")
+@click.option("--count", type=click.IntRange(min=1), help="Exit after this many messages.  [default: never]")
+@click.option("--timeout", type=Duration(), help="Exit with 1 if no message arrives for this long.")
+@click.option("--from-followers", is_flag=True, help="Read from a follower to reduce load on the leader.")
+@click.option(
+    "--raw", is_flag=True, help="Print only the messages: strings without quotes, and bytes unchanged."
+)
 @address_option
 def subscribe(
     name: str,
@@ -109,13 +114,13 @@ def subscribe(
     from_followers: bool,
     raw: bool,
 ) -> None:
-    """Print messages as they are published, from now on or from an earlier offset.
+    """Print messages as they are published.
 
-    Prints one line of JSON for each: {"offset": …, "message": …}. If the topic has dropped messages before
-    they were read, a line {"missed": …} has their number.
+    Starts with the next message by default. Each message is one line of JSON: {"offset": …, "message": …}. If
+    retention dropped messages before they were read, a {"missed": …} line reports how many.
     """
     if from_start and from_offset is not None:
-        raise click.UsageError("--from-start and --from-offset exclude each other")
+        raise click.UsageError("--from-start and --from-offset are mutually exclusive")
     with connected_client() as client:
         start = START if from_start else from_offset
         reader = PipeReader()
@@ -138,7 +143,7 @@ def subscribe(
 @click.argument("name")
 @address_option
 def status(name: str) -> None:
-    """Print the offsets of the oldest and of the next message, and the bytes retained, as JSON."""
+    """Print the oldest and next offsets and the size as JSON."""
     with connected_client() as client:
         echo(json.dumps(Pub(name, client=client).status()._asdict()))
 
@@ -147,7 +152,10 @@ def status(name: str) -> None:
 @click.argument("name")
 @address_option
 def delete(name: str) -> None:
-    """Delete a topic with its messages. Exit code 1 if it does not exist."""
+    """Delete a topic and its messages.
+
+    Exits with 1 if the topic does not exist.
+    """
     with connected_client() as client:
         if not Pub(name, client=client).delete():
             raise CommandError(f"topic {name!r} does not exist")

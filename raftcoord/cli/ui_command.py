@@ -1,4 +1,4 @@
-"""`raftcoord ui`: a page in the browser that shows the cluster."""
+"""`raftcoord ui`: serves the web UI on loopback."""
 
 from __future__ import annotations
 
@@ -20,47 +20,49 @@ from raftcoord.console.web import WebServer
 
 
 @click.command(epilog="\b\nExamples:\n  raftcoord ui\n  raftcoord ui --no-browser --port 7500")
-@click.option("--port", type=click.IntRange(0, 65_535), default=0, help="Port on loopback.  [default: any]")
-@click.option("--no-browser", is_flag=True, help="Only print the address.")
+@click.option(
+    "--port", type=click.IntRange(0, 65_535), default=0, help="Loopback port to listen on.  [default: any]"
+)
+@click.option("--no-browser", is_flag=True, help="Print the URL without opening a browser.")
 @operator_options
 def ui(port: int, no_browser: bool) -> None:
-    """Show the cluster in the browser, until Ctrl-C.
+    """Open the web UI, and serve it until interrupted.
 
-    The page sees and does what your token permits. Only this machine reaches it, and only with the address
-    that this command prints: it has a secret. With --port 7500, `ssh -L 7500:127.0.0.1:7500 HOST` reaches it
-    from another machine.
+    The UI has the permissions of your token. It listens only on loopback, and the printed URL contains a
+    secret that every request needs. For remote access, pass --port 7500 and run `ssh -L 7500:127.0.0.1:7500
+    HOST`.
     """
     signal.signal(signal.SIGTERM, interrupt)
     with open_viewer() as (client, viewer):
         try:
             server = WebServer(Api(viewer), client.run, port)
         except OSError as error:
-            raise CommandError(f"port {port}: {error.strerror}") from None
+            raise CommandError(f"cannot listen on port {port}: {error.strerror}") from None
         with (
             server,
             _open_in_browser(server.url, no_browser=no_browser),
             contextlib.suppress(KeyboardInterrupt),
         ):
-            echo_best_effort(f"The cluster is at {server.url}\nCtrl-C ends this.")
+            echo_best_effort(f"The web UI is at {server.url}\nPress Ctrl-C to stop it.")
             server.serve_forever()
 
 
 @contextlib.contextmanager
 def _open_in_browser(url: str, *, no_browser: bool) -> Iterator[None]:
-    """Open a page in the browser. Other users see the arguments of its process, so these have no secret."""
+    """Open `url` through a private redirect file, because other users can see the browser's arguments."""
     if no_browser:
         yield
         return
-    if "WSL_DISTRO_NAME" in os.environ:  # where the browser is one of Windows, and finds no files of Linux
+    if "WSL_DISTRO_NAME" in os.environ:  # a Windows browser cannot open Linux files
         webbrowser.open(url)
         yield
         return
-    # Browsers of Ubuntu are snaps, with a /tmp of their own. In the home folder, they see what is not hidden.
+    # Ubuntu's browsers are snaps: they have a private /tmp, but can read non-hidden files in the home
+    # directory.
     home = os.path.expanduser("~")
     parent_dir = home if os.access(home, os.W_OK) else None
-    with tempfile.TemporaryDirectory(
-        prefix="raftcoord-ui-", dir=parent_dir
-    ) as directory:  # only this user may enter
+    # The temporary directory is accessible only to this user.
+    with tempfile.TemporaryDirectory(prefix="raftcoord-ui-", dir=parent_dir) as directory:
         page = Path(directory, "open.html")
         page.write_text(f'<!doctype html><meta http-equiv="refresh" content="0; url={url}">', "utf-8")
         os.chmod(page, 0o600)

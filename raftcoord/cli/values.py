@@ -1,4 +1,4 @@
-"""Values between the command line and the store: JSON on both sides, or plain text with --raw."""
+"""Converts between stored values and CLI text: JSON by default, plain text with --raw."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftcoord.console.texts import json_text, parse_json
 
 
 def parse_value(text: str, *, raw: bool) -> Any:
-    """Return the value that a command-line argument stands for: JSON if it is that, else the text itself."""
+    """Parse an argument as JSON. Return it unchanged if it is not valid JSON or `raw` is set."""
     if raw:
         return text
     try:
@@ -19,19 +19,19 @@ def parse_value(text: str, *, raw: bool) -> Any:
 
 
 def format_value(value: Any, *, raw: bool) -> str | bytes:
-    """Return a value as JSON; with `raw`, text without quotes and bytes as they are."""
+    """Format a value as JSON. With `raw`, return strings and bytes unchanged."""
     if raw and isinstance(value, str | bytes):
         return value
     return json_text(value)
 
 
 def print_value(value: Any, *, raw: bool) -> None:
-    """Print a value as `shown`: text as one line, bytes as they are."""
+    """Print the result of `format_value`: text with a trailing newline, bytes unchanged."""
     content = format_value(value, raw=raw)
     if isinstance(content, bytes):
         sys.stdout.flush()
         sys.stdout.buffer.write(content)
         sys.stdout.buffer.flush()
     else:
-        sys.stdout.write(f"{content}\n")  # at once, so that a reader never sees a line without its end
+        sys.stdout.write(f"{content}\n")  # one write, so that a reader never sees a partial line
         sys.stdout.flush()

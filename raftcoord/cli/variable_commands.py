@@ -1,4 +1,4 @@
-"""`raftcoord variable …`."""
+"""The `raftcoord variable` commands."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ from raftcoord.cli.values import parse_value, print_value
 from raftcoord.console.texts import json_text
 from raftcoord.objects.variable.handle import UNSET, Versioned
 
-_RAW_OUT = click.option("--raw", is_flag=True, help="Print text without quotes, and bytes as they are.")
-_RAW_IN = click.option("--raw", is_flag=True, help="Take the value as text even if it is JSON.")
+_RAW_OUT = click.option("--raw", is_flag=True, help="Print strings without quotes, and bytes unchanged.")
+_RAW_IN = click.option("--raw", is_flag=True, help="Store the value as text, without parsing JSON.")
 
 
 @click.group(no_args_is_help=False)
 def variable() -> None:
-    """Read, write and watch variables. Values are JSON, or else text."""
+    """Read, write and watch shared variables.
+
+    Values are parsed as JSON, and treated as text if they are not valid JSON.
+    """
 
 
 @variable.command("get", epilog="\b\nExample:\n  raftcoord variable get answer --timeout 10s")
@@ -31,7 +34,10 @@ def variable() -> None:
 @_RAW_OUT
 @address_option
 def get(name: str, timeout: float, wait: bool, raw: bool) -> None:
-    """Print the value of a variable. Exit code 1 if it is (still) unset."""
+    """Print the value of a variable.
+
+    Exits with 1 if the variable is unset and stays unset until the timeout.
+    """
     with connected_client() as client:
         value = Variable(name, client=client).get(timeout=None if wait else timeout)
     print_value(value, raw=raw)
@@ -49,14 +55,14 @@ Examples:
 )
 @click.argument("name")
 @click.argument("value")
-@click.option("--ttl", type=Duration(), help="Unset it again after this time.  [default: never]")
+@click.option("--ttl", type=Duration(), help="Expire the variable after this time.  [default: never]")
 @_RAW_IN
 @encoding_option
 @address_option
 def set_(name: str, value: str | None, ttl: float | None, raw: bool, encoding: str | None) -> None:
-    """Set a variable. If VALUE is -, it is read from standard input.
+    """Set a variable.
 
-    The next change, by any client, ends the effect of --ttl.
+    If VALUE is -, it is read from standard input. The next write, by any client, cancels --ttl.
     """
     text = read_text(encoding) if value is None else value
     with connected_client() as client:
@@ -68,10 +74,13 @@ def set_(name: str, value: str | None, ttl: float | None, raw: bool, encoding: s
 )
 @click.argument("name")
 @click.argument("value", default="1")
-@click.option("--ttl", type=Duration(), help="If it is unset: unset it again after this time.")
+@click.option("--ttl", type=Duration(), help="If the variable is unset, create it with this TTL.")
 @address_option
 def add(name: str, value: str | None, ttl: float | None) -> None:
-    """Add a number to a variable, and print the sum. An unset variable counts as 0."""
+    """Atomically add to a variable and print the result.
+
+    An unset variable counts as 0.
+    """
     number = parse_value(value or "", raw=False)
     with connected_client() as client:
         print_value(Variable(name, client=client).add(number, ttl=ttl), raw=False)
@@ -81,7 +90,7 @@ def add(name: str, value: str | None, ttl: float | None) -> None:
 @click.argument("name")
 @address_option
 def delete(name: str) -> None:
-    """Delete a variable. Exit code 1 if it was not set."""
+    """Delete a variable. Exits with 1 if it was not set."""
     with connected_client() as client:
         if not Variable(name, client=client).delete():
             raise CommandError(f"variable {name!r} is not set")
@@ -91,17 +100,19 @@ def delete(name: str) -> None:
     "watch", epilog="\b\nExample:\n  raftcoord variable watch answer | while read change; do …; done"
 )
 @click.argument("name")
-@click.option("--count", type=click.IntRange(min=1), help="End after this many changes.  [default: never]")
-@click.option("--timeout", type=Duration(), help="End with exit code 1 if nothing changes for so long.")
+@click.option("--count", type=click.IntRange(min=1), help="Exit after this many changes.  [default: never]")
+@click.option("--timeout", type=Duration(), help="Exit with 1 if nothing changes for this long.")
 @click.option(
-    "--raw", is_flag=True, help="Print values only, text without quotes, and an empty line for a deletion."
+    "--raw",
+    is_flag=True,
+    help="Print only the values: strings without quotes, and an empty line for a deletion.",
 )
 @address_option
 def watch(name: str, count: int | None, timeout: float | None, raw: bool) -> None:
-    """Print the value whenever it changes, the present one first.
+    """Print a variable's current value, then its changes.
 
-    One line of JSON for each change: {"revision": …, "value": …}, or {"revision": 0, "deleted": true}.
-    Values that are replaced quickly may be skipped; the newest value never is.
+    Each change is one line of JSON: {"revision": …, "value": …}, or {"revision": 0, "deleted": true}. Rapid
+    changes are coalesced: intermediate values may be skipped, but the latest value is always printed.
     """
     with connected_client() as client:
         reader, handle = PipeReader(), aio.Variable[Any](name, client=client.aio)

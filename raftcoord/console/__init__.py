@@ -1,1 +1,1 @@
-"""Shows people what a cluster holds: the reads behind `raftcoord top` and `raftcoord ui`, and its pages."""
+"""Cluster inspection: the queries behind `raftcoord top` and `raftcoord ui`, and the web UI itself."""

@@ -1,10 +1,10 @@
-"""What the page asks for: each question is a method that takes and returns values of JSON.
+"""The JSON API of the web UI. Each endpoint is a method that takes and returns JSON values.
 
-Names travel twice: as text to show, and as a key, which stands for the very name.
+Responses carry each object name twice: as display text, and as an opaque key that identifies it exactly.
 
 Invariants:
-  1. A variable is only set if it is still at the revision that was shown, and keeps its time to live.
-  2. An item that is put back is in one of the two queues at every moment, whatever fails.
+  1. A variable is written only if it still has the revision that the user saw, and it keeps its TTL.
+  2. A requeued item is in one of the two queues at all times, whatever fails.
 """
 
 from __future__ import annotations
@@ -40,27 +40,27 @@ from raftcoord.protocol.errors import AccessDenied, Conflict, RaftcoordError
 from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.values import Name, pack_value, unpack_value
 
-TABLE_ROWS_MAX: Final = 200  # rows of one table
-SUBSCRIBERS_MAX: Final = 10  # of one topic
-NAMES_MAX: Final = 20  # of what one client holds
-SEARCH_ROWS_MAX: Final = 20  # rows of one answer to a search
-ITEMS_MAX: Final = 20  # of a queue, in one answer
-ITEM_CHARS_MAX: Final = 1000  # of each
+TABLE_ROWS_MAX: Final = 200
+SUBSCRIBERS_MAX: Final = 10  # per topic
+NAMES_MAX: Final = 20  # object names per client
+SEARCH_ROWS_MAX: Final = 20  # per page of search results
+ITEMS_MAX: Final = 20  # per page of queue items
+ITEM_CHARS_MAX: Final = 1000  # longer items are truncated
 ApiHandler: TypeAlias = Callable[..., Coroutine[Any, Any, dict[str, Any]]]
 _HELD_KINDS: Final = ("lock", "semaphore", "latch", "barrier", "limit")
 
 
 class Api:
-    """Answers the page for one caller.
+    """The endpoints of the web UI, which act with one user's credentials.
 
     Attributes:
-        questions: what only reads.
-        changes: what changes something.
+        read_handlers: read-only endpoints, served for GET.
+        write_handlers: endpoints that modify the store, served for POST.
     """
 
     def __init__(self, viewer: Viewer) -> None:
         self._viewer, self._client = viewer, viewer.client
-        self._admin_denial = ""  # of questions for administrators; each further one would be another refusal
+        self._admin_denial = ""  # cached, so that polling does not record more denials
         self.read_handlers: Mapping[str, ApiHandler] = {
             "overview": self._overview,
             "clients": self._clients,
@@ -93,13 +93,13 @@ class Api:
         }
 
     async def _clients(self) -> dict[str, Any]:
-        """Return what each client holds. That looks at every variable, so it can take seconds."""
+        """Return what each client holds and waits for. This scans all variables, so it can take seconds."""
         listings = [await self._viewer.objects(kind="variable", held=True), *await self._viewer.in_use()]
         found = [info for listing in listings for info in listing.objects]
         return {**_client_table(found), "is_whole": all(listing.next_cursor is None for listing in listings)}
 
     async def _find(self, begin: str, place: str) -> dict[str, Any]:
-        """Return objects of all kinds whose names begin so, from a place on that an earlier answer named."""
+        """Return a page of objects with the prefix `begin`. `place` is the previous page's `rest` cursor."""
         area, _, after = place.partition(":")
         start = Cursor(int(area), _decode_key(after) or None) if place else None
         found = await self._viewer.objects(begin, cursor=start, rows_max=SEARCH_ROWS_MAX)
@@ -113,17 +113,17 @@ class Api:
         }
 
     async def _object(self, key: str) -> dict[str, Any]:
-        """Return all objects with one name, with their values."""
+        """Return the objects of every kind that have this name, with their values."""
         found = await self._viewer.get_by_key(_decode_key(key))
         rows = [self._detail_row(info) for info in found.objects]
         for row in rows:
             status = await self._viewer.schedule(_decode_key(key)) if row["kind"] == "schedule" else None
             row["schedule"] = status and self._schedule_row(ScheduleView(self._name(key), status))
-        rows.sort(key=lambda row: row["schedule"] is None)  # before the variable that goes with it
+        rows.sort(key=lambda row: row["schedule"] is None)  # a schedule comes before its variable
         return {"name": name_text(self._name(key)), "rows": rows}
 
     async def _items(self, key: str, place: str) -> dict[str, Any]:
-        """Return items that wait in a queue, from a place on that an earlier answer named."""
+        """Return a page of a queue's waiting items. `place` is the previous page's `rest` cursor."""
         after = msgspec.msgpack.decode(_decode_key(place), type=ItemPlace) if place else None
         page, _ = await self._viewer.items(_decode_key(key), after, ITEMS_MAX)
         texts = [json_text(item.plain) for item in page.items]
@@ -138,7 +138,7 @@ class Api:
         return {"rows": rows, "rest": next_cursor, "size_bytes": sum(map(len, texts))}
 
     async def _access(self) -> dict[str, Any]:
-        """Return the tokens, and who was refused last; or why the caller may not see them."""
+        """Return the tokens and recent denials, or the reason why they cannot be shown."""
         admin = self._viewer.admin
         empty: dict[str, Any] = {"tokens": [], "refusals": []}
         if self._admin_denial:
@@ -148,7 +148,7 @@ class Api:
             denials = await asyncio.to_thread(admin.last_refusals)
         except AccessDenied as error:
             is_open = (await self._viewer.status())["access"] == "open"
-            self._admin_denial = "Nobody needs a token here." if is_open else escape_controls(str(error))
+            self._admin_denial = "Authentication is disabled." if is_open else escape_controls(str(error))
             return {"refusal": self._admin_denial, **empty}
         except RaftcoordError as error:
             return {"refusal": escape_controls(str(error)), **empty}
@@ -167,7 +167,7 @@ class Api:
         return {"refusal": "", "tokens": tokens, "refusals": rows}
 
     def _grant_command(self, denial: LastRefusal) -> str:
-        """Return the command that permits what was refused; "" if no grant does."""
+        """Return the command that grants the missing permission, or "" if no permission would help."""
         try:
             grant = shlex.split(denial.missing)
         except ValueError:
@@ -180,7 +180,7 @@ class Api:
         found = await self._viewer.get_by_key(_decode_key(key))
         info = next((info for info in found.objects if info.kind == "variable"), None)
         if info is None:
-            raise ValueError("the variable is not set any more")
+            raise ValueError("the variable is no longer set")
         if reason := read_only_reason(info):
             raise ValueError(reason)
         await set_variable(self._client, info.name, revision, text)
@@ -189,7 +189,7 @@ class Api:
     async def _requeue(self, source: str, target: str) -> dict[str, Any]:
         return {"moved": await requeue(self._client, self._name(source), self._name(target))}
 
-    # Rows.
+    # Table rows
 
     def _table(self, overview: Overview, kinds: Sequence[str]) -> dict[str, Any]:
         found = [info for info in overview.objects if info.kind in kinds]
@@ -248,11 +248,11 @@ class Api:
         }
 
     async def _topics(self, overview: Overview) -> dict[str, Any]:
-        """Return the topics with their subscribers."""
+        """Return the topic table, with each topic's subscribers and their lag."""
         table = self._table(overview, ("topic",))
         try:
             subscribers = await self._viewer.subscribers() if table["rows"] else []
-        except RaftcoordError:  # an older release, or the cluster is out of reach: the rest is worth showing
+        except RaftcoordError:  # older release or unreachable cluster: still show the topics
             subscribers = []
         by_key: dict[str, list[dict[str, Any]]] = {}
         for lag, topic, subscriber in subscribers:
@@ -265,7 +265,7 @@ class Api:
         return table
 
     async def _queues(self, overview: Overview) -> dict[str, Any]:
-        """Return the queues with how many dead letters each has; those with any come first."""
+        """Return the queue table, with the queues that have the most dead letters first."""
         queues = [info for info in overview.objects if info.kind == "queue"]
         lengths = {info.name: info.length for info in queues}
         if not overview.is_complete:
@@ -287,7 +287,7 @@ class Api:
         rows.sort(key=lambda row: -((row.get("dead_letters") or {}).get("length") or 0))
         return {"rows": rows[:TABLE_ROWS_MAX], "count": _count(overview, ("queue",), queues)}
 
-    # Names.
+    # Names and keys
 
     def _key(self, name: Any) -> str:
         return _encode_key(self._client.key_of(name))
@@ -298,12 +298,12 @@ class Api:
         if self._client.namespace is not None and type(name) is tuple:
             name = name[-1]
         if self._client.key_of(name) != packed:
-            raise ValueError("this is the key of no object here")
+            raise ValueError("invalid object key for this namespace")
         return name
 
 
 def _replica_rows(summary: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return a row for each replica, of all clusters if there are several."""
+    """Return a row for each replica, covering all clusters if the addresses reach several."""
     return [
         {
             "name": replica_label(row, cluster["replicas"]) if row["name"] else row["address"],
@@ -318,7 +318,7 @@ def _replica_rows(summary: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _count(overview: Overview, kinds: Iterable[str], found: Sequence[ObjectInfo]) -> int:
-    """Return how many objects of these kinds there are."""
+    """Return the number of objects of these kinds, from the status counts if the listing is incomplete."""
     counts = overview.summary["objects"]
     return (
         len(found)
@@ -332,7 +332,7 @@ def _client_rows(clients: Iterable[ClientInfo]) -> list[dict[str, Any]]:
 
 
 def _client_table(objects: Iterable[ObjectInfo]) -> dict[str, Any]:
-    """Return the clients that hold something or wait, with the names of that; the busiest first."""
+    """Return the table of clients that hold or wait for objects, sorted by the number held."""
     clients: dict[int, dict[str, Any]] = {}
     for info in objects:
         for role, infos in (("holds", info.holders), ("waits", info.waiters)):
@@ -359,47 +359,47 @@ def _decode_key(text: str) -> bytes:
     return base64.b64decode(text, altchars=b"-_", validate=True)
 
 
-REQUEUE_MAX: Final = 500  # items by one request
+REQUEUE_MAX: Final = 500  # items per request
 EDITED_BYTES_MAX: Final = 256 * 1024
 
 
 def read_only_reason(info: ObjectInfo) -> str | None:
-    """Return why a variable can only be read here; None if it can be edited as JSON."""
+    """Return why an object cannot be edited in the UI, or None if it can be edited as JSON."""
     if info.kind != "variable":
-        return "Programs change it by their calls"
+        return "Read-only: this kind of object cannot be edited here"
     if info.holders:
-        return "It ends with the session of the program that has set it"
+        return "Read-only: the variable is ephemeral and belongs to a client's session"
     if info.size_bytes > EDITED_BYTES_MAX:
-        return "It is too large to edit here"
+        return "Read-only: the value is too large to edit here"
     if pack_value(info.value) != pack_value(jsonable(info.value)):
-        return "Its type would be lost, because JSON does not have it"
+        return "Read-only: the value contains a type that JSON cannot represent"
     return None
 
 
 async def set_variable(client: aio.Client, name: Name, revision: int, text: str) -> None:
-    """Set a variable to a value that is written as JSON.
+    """Set a variable from JSON text if it is still at `revision`, preserving its TTL (invariant 1).
 
     Raises:
-        ValueError: the text is not JSON.
-        Conflict: the variable has changed since that revision.
+        ValueError: the text is not valid JSON.
+        Conflict: the variable has changed since `revision`.
     """
     try:
         value = parse_json(text)
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"this is not JSON: {error}") from None
+        raise ValueError(f"invalid JSON: {error}") from None
     variable = aio.Variable[Any](name, client=client)
     ttl_s = await variable.ttl()
     if not await variable.compare_and_set(revision=revision, value=value, ttl=ttl_s):
-        raise Conflict("another program has changed the variable meanwhile: look at it again")
+        raise Conflict("another client has changed the variable: reload it and try again")
 
 
 async def requeue(client: aio.Client, source: Name, target: Name) -> int:
-    """Move the items of one queue to the end of another one, with their headers; return how many.
+    """Move up to `REQUEUE_MAX` items, with their headers, to the tail of `target`. Return the number moved.
 
-    It ends with the items that were there at first: some may fail again at once, and come back.
+    The count is fixed at the start, because requeued items may fail again and return to `source` immediately.
 
     Raises:
-        CallTimeout: the other queue is full.
+        CallTimeout: the target queue is full.
     """
     failed, queue = aio.Queue[Any](source, client=client), aio.Queue[Any](target, client=client)
     count, moved = min(await failed.qsize(), REQUEUE_MAX), 0

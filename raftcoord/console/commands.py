@@ -1,9 +1,9 @@
-"""Commands that people are offered to copy.
+"""Formats suggested shell commands that are safe to copy and paste.
 
 Invariants:
-  1. The names in them came from elsewhere: a shell takes each as one word, whatever it says.
-  2. A command with a character that a terminal obeys is not offered. Quotes would not help: the terminal
-     obeys it before any shell sees it.
+  1. Names are untrusted, so each is quoted as a single shell word.
+  2. A command that contains a control character is never suggested. Quoting would not help, because the
+     terminal interprets the character before the shell sees it.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ _PROGRAM: Final = "raftcoord"
 
 @dataclass(frozen=True, slots=True)
 class CommandFormatter:
-    """Writes commands of raftcoord for one cluster.
+    """Builds `raftcoord` command lines for one cluster.
 
     Attributes:
-        address: of the cluster, if they would not find it without; else "".
+        address: the value for --address, or "" if the cluster is found without it.
     """
 
     address: str = ""
 
     def __call__(self, *words: str) -> str:
-        """Return a command, which can be typed as it stands; "" if there is none that is safe."""
+        """Return a quoted command line, or "" if it cannot be made safe."""
         address_option = ("--address", self.address) if self.address else ()
         line = shlex.join((_PROGRAM, *address_option, *words))
         return line if line == escape_controls(line) else ""
 
 
-DEFAULT_FORMATTER: Final = CommandFormatter()  # for whoever finds the cluster by himself
+DEFAULT_FORMATTER: Final = CommandFormatter()  # omits --address

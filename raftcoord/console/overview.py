@@ -1,4 +1,4 @@
-"""A cluster at a glance: whether it is well, who holds what, and who waits for whom."""
+"""The cluster overview for `raftcoord top` and `raftcoord ui`: health, holders, waiters and schedules."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from raftcoord.console.viewer import Listing, Viewer
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.sanitize import escape_controls
 
-_UNREACHABLE_RESULT: Final[tuple[Any, Any]] = (([], "No replica answers."), ([], True))
-_NOT_APPLIED: Final = "What is held is not known before a replica leads."
+_UNREACHABLE_RESULT: Final[tuple[Any, Any]] = (([], "No replica is reachable."), ([], True))
+_NOT_APPLIED: Final = "Holders and waiters are unknown until a leader is elected."
 
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """What was seen at one moment.
+    """The result of one refresh.
 
     Attributes:
-        summary: as `raftcoord status --json` prints it.
-        objects: those that clients wait for come first, and of these the one for which they wait longest.
-        age_s: how old the objects were at most, about; None if that is unknown.
-        is_whole: whether these are all; else there were too many to look at in time.
-        refusal: why there are no objects; "" if they could be read.
-        schedules: some of them; what is prevented, or due soon, comes first.
-        schedule_count: how many there are.
+        summary: the status, as printed by `raftcoord status --json`.
+        objects: the objects in use, with the longest-contended first.
+        age_s: an approximate upper bound on the staleness of `objects`, or None if unknown.
+        is_complete: False if there were too many objects to list in time.
+        read_error: why the objects could not be read, or "" on success.
+        schedules: a subset of the schedules: blocked schedules first, then by next run.
+        schedule_count: the total number of schedules.
     """
 
     summary: dict[str, Any]
@@ -44,18 +44,18 @@ class Overview:
 
     @property
     def headline(self) -> str:
-        """The state of the cluster in one line."""
+        """A one-line summary of the cluster."""
         summary = self.summary
         no_leader = "none" if summary["reachable"] else "unknown"
         line = (
-            f"leader: {escape_controls(summary['leader'] or no_leader)}   replicas: {summary['reachable']} of "
-            f"{len(summary['replicas'])}"
+            f"leader: {escape_controls(summary['leader'] or no_leader)}   "
+            f"replicas: {summary['reachable']} of {len(summary['replicas'])}"
         )
         if summary["is_applied"]:
             limit = summary["store_bytes_max"]
             used = f"{100 * summary['store_bytes'] / limit:.0f} %" if limit else "?"
             line += (
-                f"   sessions: {summary['sessions']:,}   waits: {summary['waiters']:,}   store: {used} full"
+                f"   sessions: {summary['sessions']:,}   waiters: {summary['waiters']:,}   store: {used} full"
             )
         if self.read_error:
             return line
@@ -63,16 +63,16 @@ class Overview:
         return (
             line
             + (f"   objects: {age}" if age else "")
-            + ("" if self.is_complete else "   (not all objects)")
+            + ("" if self.is_complete else "   (partial listing)")
         )
 
     @property
     def empty_message(self) -> str:
-        """What to say if there is no object to show."""
-        return self.read_error or "Nothing is held, and nobody waits."
+        """The text to show in place of an empty object table."""
+        return self.read_error or "No holders or waiters."
 
     def as_json(self) -> dict[str, Any]:
-        """Return all of it as values of JSON."""
+        """Return the overview as JSON-compatible values."""
         return {
             "status": self.summary,
             "problems": [problem._asdict() for problem in self.problems],
@@ -85,11 +85,11 @@ class Overview:
 
 
 async def fetch_overview(viewer: Viewer) -> Overview:
-    """Look at a cluster. What cannot be read is said in the result."""
+    """Fetch an overview. Read failures are reported in the result instead of being raised."""
     fetch_task = asyncio.create_task(_fetch_objects(viewer))
     summary = await viewer.status()
     if not summary["reachable"]:
-        fetch_task.cancel()  # else it would wait for an answer until its time is up
+        fetch_task.cancel()  # do not wait for its timeout
     await asyncio.wait({fetch_task})
     (listings, read_error), (schedules, has_all) = (
         _UNREACHABLE_RESULT if fetch_task.cancelled() else fetch_task.result()
@@ -124,14 +124,14 @@ async def _fetch_in_use(viewer: Viewer) -> tuple[list[Listing], str]:
 async def _fetch_schedules(viewer: Viewer) -> tuple[list[ScheduleView], bool]:
     try:
         return await viewer.schedules()
-    except RaftcoordError:  # as for the other objects, which say why
+    except RaftcoordError:  # `_fetch_in_use` reports the cause
         return [], True
 
 
 def sort_by_contention(objects: Iterable[ObjectInfo]) -> list[ObjectInfo]:
-    """Return what is waited for, then what is held, then the rest; in each part the longest first.
+    """Sort objects: contended first, then held, then the rest; within each group, the longest first.
 
-    Fences say what was acquired first.
+    Fencing tokens give the order of acquisition.
     """
 
     def rank(info: ObjectInfo) -> tuple[bool, float, bool, float, int]:

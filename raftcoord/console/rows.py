@@ -1,4 +1,4 @@
-"""Objects as rows: for tables, and as plain values for JSON."""
+"""Formats objects, queue items and clients as table cells and JSON rows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftcoord.protocol.sanitize import escape_controls
 
 
 def object_row(info: ObjectInfo, *, values: bool = False) -> dict[str, Any]:
-    """Return an object as values of JSON; with `values`, also the value of a variable."""
+    """Return an object as a JSON row. With `values`, include a variable's value."""
     row: dict[str, Any] = {
         "name": jsonable(info.name),
         "kind": info.kind,
@@ -34,7 +34,7 @@ def object_row(info: ObjectInfo, *, values: bool = False) -> dict[str, Any]:
 
 
 def item_row(item: QueueItem) -> dict[str, Any]:
-    """Return an item of a queue as values of JSON."""
+    """Return a queue item as a JSON row."""
     return {
         "value": jsonable(item.plain),
         "priority": item.priority,
@@ -47,7 +47,7 @@ def item_row(item: QueueItem) -> dict[str, Any]:
 
 
 def item_notes(item: QueueItem) -> list[str]:
-    """Return what is worth saying of an item besides its value."""
+    """Describe an item's non-default metadata, one phrase per attribute."""
     notes = []
     if item.priority:
         notes.append(f"priority {item.priority}")
@@ -65,17 +65,17 @@ def item_notes(item: QueueItem) -> list[str]:
 
 
 def client_row(info: ClientInfo | None) -> dict[str, object] | None:
-    """Return a client as values of JSON."""
+    """Return a client as a JSON row; None maps to None."""
     return None if info is None else {"session": info.session_id, "client": info.name}
 
 
 def held_for_text(info: ObjectInfo) -> str:
-    """Return for how long the newest holder has held an object; "" if that is not known."""
+    """Format how long the latest holder has held an object, or return "" if that is unknown."""
     return duration_text(info.changed_ago_s) if info.holders and info.changed_ago_s is not None else ""
 
 
 def waits_text(info: ObjectInfo) -> str:
-    """Return how many calls wait for an object, and for how long the first has waited."""
+    """Format the number of waiters and the longest wait, or return "" if there are no waiters."""
     if not info.waiting:
         return ""
     longest = "" if info.waiting_for_s is None else f" for {duration_text(info.waiting_for_s)}"
@@ -83,5 +83,5 @@ def waits_text(info: ObjectInfo) -> str:
 
 
 def clients_text(clients: Iterable[ClientInfo]) -> str:
-    """Return the names of clients as one text; the number of its session for one without a name."""
+    """Join client names with commas, using the session id for an unnamed client."""
     return ", ".join(escape_controls(client.name) or str(client.session_id) for client in clients)

@@ -1,4 +1,4 @@
-"""Schedules as people see them: when they put what where, and what prevents that."""
+"""Formats schedules for display: their timing, their target queue, and what blocks them."""
 
 from __future__ import annotations
 
@@ -14,40 +14,40 @@ from raftcoord.protocol.sanitize import escape_controls
 from raftcoord.protocol.values import Name
 
 COLUMNS: Final = ("schedule", "due", "into", "next", "last", "missed", "")
-_LATE_AFTER: Final = timedelta(minutes=1)  # a queue may be full for a moment
+_LATE_AFTER: Final = timedelta(minutes=1)  # tolerate a queue that is briefly full
 
 
 class ScheduleView(NamedTuple):
-    """A schedule, as it was at one moment."""
+    """A schedule's name and a snapshot of its status."""
 
     name: Name
     status: ScheduleStatus
 
     @property
     def rank(self) -> tuple[bool, float]:
-        """Its place in a list: first what is prevented, then what is due next."""
+        """The sort key: blocked schedules first, then by next run."""
         due = self.status.next
         return self.status.obstacle is None, float("inf") if due is None else due.timestamp()
 
     @property
     def is_late(self) -> bool:
-        """Whether its item has been prevented for so long that somebody should know."""
+        """Whether the schedule is blocked and overdue by more than `_LATE_AFTER`."""
         due = self.status.next
         return self.status.obstacle is not None and due is not None and datetime.now(UTC) - due > _LATE_AFTER
 
     @property
     def notes(self) -> str:
-        """What prevents its items, and who runs it if the cluster does not keep it."""
+        """What blocks the schedule and, unless the cluster runs it, how many clients do."""
         status = self.status
-        notes = [] if status.obstacle is None else [f"puts nothing: {status.obstacle}"]
+        notes = [] if status.obstacle is None else [f"blocked: {status.obstacle}"]
         if not status.is_kept:
             count = status.running
-            notes.append(f"run by {count} program{'s' if count > 1 else ''}" if count else "nobody runs it")
+            notes.append(f"run by {count} client{'s' if count > 1 else ''}" if count else "not running")
         return "; ".join(notes)
 
     @property
     def cells(self) -> tuple[str, ...]:
-        """A row of a table with `COLUMNS`. The times are those of this machine."""
+        """The table row for `COLUMNS`, with times in the local time zone."""
         status = self.status
         return (
             name_text(self.name),
@@ -60,26 +60,26 @@ class ScheduleView(NamedTuple):
         )
 
     def as_json(self) -> dict[str, Any]:
-        """Return all of it as values of JSON."""
+        """Return the name and status as JSON-compatible values."""
         return {key: jsonable(value) for key, value in {"name": self.name, **self.status._asdict()}.items()}
 
 
 def find_schedule_problems(schedules: Iterable[ScheduleView], commands: CommandFormatter) -> list[Problem]:
-    """Return one problem for all schedules that are late."""
+    """Return a single problem that covers all overdue schedules, or an empty list."""
     late = [view for view in schedules if view.is_late]
     if not late:
         return []
     others = len(late) - 1
-    more = f". {others:,} more {'are' if others > 1 else 'is'} late, too" if others else ""
-    text = f"The schedule {name_text(late[0].name)} {late[0].notes}{more}"
+    more = f". {others:,} more {'are' if others > 1 else 'is'} overdue" if others else ""
+    text = f"The schedule {name_text(late[0].name)} is {late[0].notes}{more}"
     return [Problem(text, False, commands("schedule", "ls"))]
 
 
 def removal_command(name: Name, namespace: str | None, commands: CommandFormatter) -> str:
-    """Return the command that removes a schedule; "" if its name cannot be typed.
+    """Return the command that deletes a schedule, or "" if its name cannot be passed as an argument.
 
     Args:
-        namespace: that of the client. Without one, names in namespaces are pairs.
+        namespace: the client's namespace. If it is None, a namespaced name is a `(namespace, name)` pair.
     """
     if namespace is None and type(name) is tuple and len(name) == 2:
         namespace, name = name
@@ -90,5 +90,5 @@ def removal_command(name: Name, namespace: str | None, commands: CommandFormatte
 
 
 def time_text(time: datetime | None) -> str:
-    """Return a time as clocks on this machine show it; "" for None."""
+    """Format a time in the local time zone; None becomes ""."""
     return "" if time is None else f"{time.astimezone():%Y-%m-%d %H:%M:%S %Z}"

@@ -1,7 +1,7 @@
-"""Names and values as text that is safe to show.
+"""Formats names and values as text that is safe to display.
 
 Invariants:
-  1. Whatever users write is made `visible` (`protocol/sanitize.py`).
+  1. Control characters in user-supplied text are escaped (see `protocol/sanitize.py`).
 """
 
 from __future__ import annotations
@@ -18,34 +18,34 @@ from raftcoord.protocol.sanitize import CONTROL_CHARS, escape_controls, escape_l
 
 
 def json_text(value: Any) -> str:
-    """Return a stored value as JSON on one line."""
+    """Format a stored value as single-line JSON."""
     return escape_controls(json.dumps(jsonable(value), ensure_ascii=False))
 
 
 def json_lines(value: Any) -> str:
-    """Return a stored value as JSON on several lines."""
+    """Format a stored value as indented JSON."""
     return escape_lines(json.dumps(jsonable(value), ensure_ascii=False, indent=2))
 
 
 def parse_json(text: str) -> Any:
-    """Return the value that is written as JSON. Raises ValueError or RecursionError."""
+    """Parse strict JSON, without NaN or infinities. Raise ValueError or RecursionError if it is invalid."""
     return json.loads(text, parse_constant=_reject_constant, parse_float=_parse_finite_float)
 
 
 def _parse_finite_float(text: str) -> float:
-    """Return a number; refuse one that would become infinite, such as a commit's hash 1234e567."""
+    """Parse a float, rejecting overflow: a commit hash such as 1234e567 must not become infinity."""
     number = float(text)
     if math.isinf(number):
-        raise ValueError(f"{text} is too large for a number")
+        raise ValueError(f"{text} is out of range for a float")
     return number
 
 
 def _reject_constant(constant: str) -> NoReturn:
-    raise ValueError(f"{constant} is not JSON")
+    raise ValueError(f"{constant} is not valid JSON")
 
 
 def duration_text(seconds: float) -> str:
-    """Return a duration in its largest unit, rounded down: "5 min"."""
+    """Format a duration in its largest whole unit, such as "5 min"."""
     for unit, unit_s in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= unit_s:
             return f"{int(seconds // unit_s)} {unit}"
@@ -53,15 +53,15 @@ def duration_text(seconds: float) -> str:
 
 
 def name_text(name: Any) -> str:
-    """Return the name of an object: as it is, or as JSON if that would not show it."""
+    """Format an object name: verbatim if it is a non-empty printable string, otherwise as JSON."""
     return name if isinstance(name, str) and name and not CONTROL_CHARS.search(name) else json_text(name)
 
 
 def jsonable(value: Any) -> Any:
-    """Return a stored value in terms of JSON.
+    """Convert a stored value to JSON-compatible types.
 
-    Tuples and sets become lists, dates and times ISO text, UUIDs and Decimals text, timedeltas seconds,
-    bytes {"base64": text}, and keys text.
+    Tuples and sets become lists, dates and times ISO 8601 strings, timedeltas seconds, and bytes {"base64":
+    text}. UUIDs, Decimals and dict keys become strings.
     """
     if isinstance(value, bytes):
         return {"base64": base64.b64encode(value).decode()}
@@ -73,7 +73,7 @@ def jsonable(value: Any) -> Any:
         return value.total_seconds()
     if isinstance(value, list | tuple):
         return [jsonable(item) for item in value]
-    if isinstance(value, set | frozenset):  # in an order that does not change from run to run
+    if isinstance(value, set | frozenset):  # sorted for deterministic output
         return sorted((jsonable(item) for item in value), key=json.dumps)
     if isinstance(value, dict):
         return {_json_key(key): jsonable(item) for key, item in value.items()}

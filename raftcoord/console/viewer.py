@@ -1,10 +1,10 @@
-"""The reads behind `raftcoord top` and `raftcoord ui`: the status, rows of objects, one object.
+"""The queries behind `raftcoord top` and `raftcoord ui`: cluster status, object listings and object details.
 
-Any replica answers them, also while there is no leader, and the answers say how old they are. The grants of
-the caller's token decide what is shown.
+They are stale reads: any replica serves them, even without a leader, and each result reports its age. Results
+are limited to what the caller's token may read.
 
 Invariants:
-  1. Each read ends in time, with what was found until then. It says whether that is all.
+  1. Every read finishes within its timeout. It returns what it found, and says whether that is complete.
 """
 
 from __future__ import annotations
@@ -32,14 +32,13 @@ from raftcoord.protocol.errors import CallTimeout, Code, Indeterminate, NotConne
 from raftcoord.protocol.permissions import WILDCARD, Permissions
 from raftcoord.protocol.values import Name, unpack_value
 
-READ_TIMEOUT_S: Final = 3.0  # for one read
-_FIRST_READ_TIMEOUT_S: Final = (
-    6.0  # for the first one: a replica that is silent, and perhaps busy, is left after 4 s
-)
-_RIGHTS_TTL_S: Final = 5.0  # how long to go by the same ones; the replicas judge each read in any case
-_LEADER_TIMEOUT_S: Final = 1.0  # how long to wait for the leader, where any replica would do
+READ_TIMEOUT_S: Final = 3.0
+_FIRST_READ_TIMEOUT_S: Final = 6.0  # longer, because the client gives up on a silent replica only after 4 s
+_RIGHTS_TTL_S: Final = 5.0  # cache lifetime; the replicas still authorize every read
+_LEADER_TIMEOUT_S: Final = 1.0  # before falling back to a stale read
 ROWS_MAX: Final = 1000
-SCHEDULES_MAX: Final = 100  # each is a read of its own
+SCHEDULES_MAX: Final = 100  # each schedule takes a separate read
+# The kinds that clients wait for.
 IN_USE_KINDS: Final = (
     "lock",
     "semaphore",
@@ -48,22 +47,22 @@ IN_USE_KINDS: Final = (
     "latch",
     "barrier",
     "limit",
-)  # others wait for these
+)
 
 
 class Cursor(NamedTuple):
-    """Where a list goes on: in which of the areas that the token permits, and after which name there."""
+    """The position of a listing: an index into `Scope.areas`, and the last name seen in that area."""
 
     area: int = 0
     after: bytes | None = None
 
 
 class Listing(NamedTuple):
-    """Objects, in the order of their names.
+    """A page of objects, ordered by name.
 
     Attributes:
-        age_s: how old they were at most, about; None if a replica could not tell.
-        rest: where others may follow; None if this is all.
+        age_s: an approximate upper bound on staleness, or None if a replica could not tell.
+        next_cursor: where the next page starts, or None if the listing is complete.
     """
 
     objects: list[ObjectInfo]
@@ -72,27 +71,27 @@ class Listing(NamedTuple):
 
 
 class Viewer:
-    """Looks at one cluster for one caller; `commands` writes what he can type to change it."""
+    """Queries one cluster with one user's credentials. `commands` formats suggested commands for it."""
 
     def __init__(
         self, client: aio.Client, admin: Admin, commands: CommandFormatter = DEFAULT_FORMATTER
     ) -> None:
         self.client, self.admin, self.commands = client, admin, commands
-        self._cached_rights: tuple[float, Permissions] | None = None  # when they were asked for
+        self._cached_rights: tuple[float, Permissions] | None = None  # with the time of the request
 
     async def status(self) -> dict[str, Any]:
-        """Return what `raftcoord status --json` prints."""
+        """Return the status, as printed by `raftcoord status --json`."""
         return summarize_all(await asyncio.to_thread(self.admin.statuses))
 
     async def rights(self) -> Permissions:
-        """Return what the token permits, or did a moment ago. Raises CallTimeout or a refusal."""
+        """Return the token's permissions, which are cached briefly. Raise on timeout or denial."""
         now = asyncio.get_running_loop().time()
         if self._cached_rights is not None and now - self._cached_rights[0] < _RIGHTS_TTL_S:
             return self._cached_rights[1]
-        deadline = Deadline(_FIRST_READ_TIMEOUT_S, asyncio.get_running_loop().time, "the rights of the token")
+        deadline = Deadline(_FIRST_READ_TIMEOUT_S, asyncio.get_running_loop().time, "the token's permissions")
         code, payload = await request_any_replica(self.client, deadline, "rights")
         if code:
-            raise exception_for(code, f"what the token permits is not known: {payload}")
+            raise exception_for(code, f"cannot read the token's permissions: {payload}")
         self._cached_rights = now, msgspec.convert(payload, Permissions)
         return self._cached_rights[1]
 
@@ -106,15 +105,15 @@ class Viewer:
         cursor: Cursor | None = None,
         rows_max: int = ROWS_MAX,
     ) -> Listing:
-        """Return the objects whose names begin so, as far as the token permits.
+        """List the objects with this name prefix that the token may read.
 
         Args:
-            waited_for: only those for which calls wait.
-            held: only those that a client holds.
-            place: the `rest` of an earlier list.
+            waited_for: list only objects that have waiters.
+            held: list only objects that have a holder.
+            cursor: the `next_cursor` of the previous page.
 
         Raises:
-            CallTimeout: no replica has answered at all.
+            CallTimeout: no replica responded.
         """
         scope = permitted_scope(await self.rights(), self.client.namespace, prefix)
         found: list[ObjectInfo] = []
@@ -153,15 +152,15 @@ class Viewer:
         return Listing(found, _max_age_s(ages), None)
 
     async def in_use(self) -> list[Listing]:
-        """Return the objects that programs hold, wait for, or pass data through, a list for each kind.
+        """List the objects that clients hold, wait for or pass data through, with one listing per kind.
 
-        Variables and events are left out: there may be very many, and few are held. So are rate limits for
-        which nobody waits.
+        Variables and events are omitted, because they can be numerous and few are held. Rate limits are
+        included only if they have waiters.
         """
         return list(await asyncio.gather(*map(self._in_use, IN_USE_KINDS)))
 
     async def _in_use(self, kind: str) -> Listing:
-        """Return the first objects of a kind, and wherever they are those for which calls wait."""
+        """List the first page of one kind, plus contended objects from beyond that page."""
         first = await self.objects(kind=kind, waited_for=kind == "limit")
         if first.next_cursor is None or kind == "limit":
             return first
@@ -173,7 +172,7 @@ class Viewer:
         )
 
     async def get_by_names(self, names: Iterable[Name]) -> list[ObjectInfo]:
-        """Return what has one of these names, as far as the token permits each of them."""
+        """Look up objects by name, skipping names that the token may not read."""
         keys = [self.client.key_of(name) for name in names]
         rights = await self.rights()
         permitted = [key for key in keys if rights.missing_permission(Find([key])) is None]
@@ -182,22 +181,21 @@ class Viewer:
     async def items(
         self, queue: bytes, after: ItemPlace | None = None, items_max: int = PAGE_ITEMS_MAX
     ) -> tuple[ItemPage[Any], float | None]:
-        """Return items that wait in the queue with this key, and how old that is at most; see `Queue.items`.
+        """Return a page of a queue's waiting items, as in `Queue.items`, and its maximum age in seconds.
 
         Args:
-            after: the `place` of the page before.
+            queue: the queue's key.
+            after: the `cursor` of the previous page.
         """
         operation = Items(queue, items_max, after)
-        code, payload, age_s = await stale_read(
-            self.client, operation, self._deadline("the items of a queue")
-        )
+        code, payload, age_s = await stale_read(self.client, operation, self._deadline("the queue items"))
         if code:
             is_old = code in (Code.UPGRADE_NEEDED, Code.UNKNOWN_OPERATION)
             raise exception_for(code, f"the items {LISTING_UNSUPPORTED if is_old else payload}")
         return decode_page(payload, unpack_value), age_s
 
     async def schedules(self) -> tuple[list[ScheduleView], bool]:
-        """Return schedules, and whether these are all. What is prevented, or due soon, comes first."""
+        """Return up to `SCHEDULES_MAX` schedules, sorted by rank, and whether the list is complete."""
         listing = await self.objects(kind="schedule", rows_max=SCHEDULES_MAX)
         names = [info.name for info in listing.objects]
         statuses = await asyncio.gather(*(self.schedule(self.client.key_of(name)) for name in names))
@@ -207,14 +205,14 @@ class Viewer:
         return sorted(views, key=lambda item: item.rank), listing.next_cursor is None
 
     async def schedule(self, key: bytes) -> ScheduleStatus | None:
-        """Return what the schedule with this key does; None if there is none."""
+        """Return the status of the schedule with this key, or None if it does not exist."""
         code, payload, _ = await stale_read(self.client, Look(key), self._deadline("a schedule"))
         if code:
-            raise exception_for(code, f"the schedule cannot be shown: {payload}")
+            raise exception_for(code, f"cannot read the schedule: {payload}")
         return decode_status(payload, self.client.namespace)
 
     async def subscribers(self) -> list[tuple[int, Any, str]]:
-        """Return how many messages each subscriber lacks, of which topic, and who it is; the worst first."""
+        """Return `(lag, topic, subscriber)` for each subscription, largest lag first."""
         responses = await asyncio.to_thread(self.admin.ask_each, "subscribers", skips_silent=True)
         found = [
             (lag, strip_namespace(self.client.namespace, topic), str(subscriber))
@@ -225,14 +223,15 @@ class Viewer:
         return sorted(found, key=lambda row: -row[0])
 
     def _is_in_namespace(self, key: bytes) -> bool:
-        """Whether a name is in the namespace of the client."""
+        """Return whether a key is in the client's namespace."""
         namespace, name = self.client.namespace, unpack_value(key)
         return namespace is None or (type(name) is tuple and len(name) == 2 and name[0] == namespace)
 
     async def get_by_key(self, key: bytes) -> Listing:
-        """Return the objects of all kinds with this name, with their values.
+        """Return the objects of every kind that have this key, with their values.
 
-        They are those of the leader, if it answers soon: somebody may have changed them a moment ago.
+        Reads from the leader so that a recent edit is visible, and falls back to a stale read if the leader
+        is slow to respond.
         """
         try:
             code, payload = await self.client.request(Find([key]), _LEADER_TIMEOUT_S)
@@ -247,7 +246,7 @@ class Viewer:
 
     def _parse_entries(self, code: int, payload: Any) -> list[ObjectInfo]:
         if code:
-            raise exception_for(code, f"the object cannot be shown: {payload}")
+            raise exception_for(code, f"cannot read the object: {payload}")
         return [to_object_info(Entry(*entry), self.client.namespace) for entry in payload]
 
     def _deadline(self, what: str) -> Deadline:
@@ -260,11 +259,11 @@ def _max_age_s(ages: list[float | None]) -> float | None:
 
 
 class Scope(NamedTuple):
-    """What to ask for.
+    """The part of the key space to query.
 
     Attributes:
-        areas: to list.
-        names: single names, which a grant has whole.
+        areas: name ranges to list.
+        names: names to look up individually, because a permission covers only the exact name.
     """
 
     areas: list[NameScope]
@@ -272,10 +271,10 @@ class Scope(NamedTuple):
 
 
 def permitted_scope(rights: Permissions, namespace: str | None, prefix: str = "") -> Scope:
-    """Return where to find all names that begin so, and that these rights cover.
+    """Return the scope of all names with this prefix that `rights` cover.
 
     Args:
-        namespace: that of the client. Without one, names in namespaces are found by their paths, too.
+        namespace: the client's namespace. If it is None, namespaced names also match by their full path.
     """
     own = "" if namespace is None else f"{namespace}/"
     grants = sorted({*rights.reads, *rights.writes})
@@ -310,7 +309,7 @@ def _areas(namespace: str | None, prefix: str) -> list[NameScope]:
 
 
 def _namespace_areas(path: str) -> Iterator[NameScope]:
-    """Yield the areas of names in namespaces whose paths begin so: "jobs/a" may be "a…" in "jobs"."""
+    """Yield the namespaced ranges for a path prefix: "jobs/a" matches "a…" in the namespace "jobs"."""
     for position, char in enumerate(path):
         if char == "/" and position:
             yield NameScope(path[:position], path[position + 1 :])

@@ -1,12 +1,13 @@
-"""The HTTP side of `raftcoord ui`: a page for one person, on loopback.
+"""The HTTP server of `raftcoord ui`: single-user and loopback only.
 
-Whoever reaches it acts with the caller's token. So the browser must prove that it shows *this* page.
+Every request acts with the user's token, so the server must ensure that it comes from the UI itself.
 
 Invariants:
-  1. A request without the secret in its address learns nothing. The secret is new at each start.
-  2. The Host header names this server: a name that somebody else points at loopback does not count.
-  3. What changes something comes from the page itself: with its Origin, and as JSON, which no form sends.
-  4. The page loads nothing from elsewhere, runs no script but its own, and appears in no frame.
+  1. A request without the secret in its URL learns nothing. Each start generates a new secret.
+  2. The Host header must name this server, which defeats DNS rebinding.
+  3. A write must carry the UI's Origin and a JSON content type, which no HTML form can send (CSRF
+     protection).
+  4. The page loads no external resources, runs only its own scripts, and cannot be framed.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from raftcoord.protocol.sanitize import escape_controls
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 _LOOPBACK: Final = "127.0.0.1"
-_IDLE_S: Final = 30.0  # after so long a silent connection is closed
+_IDLE_S: Final = 30.0  # idle connections are closed after this time
 _PAGE: Final = Path(__file__).parent / "page"
 _TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 _HEADERS: Final = {
@@ -47,7 +48,7 @@ _API: Final = "api/"
 
 
 class HttpError(Exception):
-    """A request that gets no answer to what it asks."""
+    """Aborts a request with an HTTP error status."""
 
     def __init__(self, status: HTTPStatus, text: str) -> None:
         super().__init__(text)
@@ -55,7 +56,7 @@ class HttpError(Exception):
 
 
 class WebServer(ThreadingHTTPServer):
-    """Serves the page until `shutdown`. Its `run` runs a coroutine on the loop of the client."""
+    """Serves the web UI until `shutdown` is called. `run` executes a coroutine on the client's event loop."""
 
     daemon_threads = True
 
@@ -66,29 +67,29 @@ class WebServer(ThreadingHTTPServer):
         self.hosts = frozenset(f"{name}:{self.server_port}" for name in (_LOOPBACK, "localhost"))
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Say nothing if a browser has gone, or does not want an answer any more."""
+        """Ignore errors that only mean that the browser disconnected or aborted the request."""
         if not isinstance(sys.exception(), ConnectionError):
             super().handle_error(request, client_address)
 
     @property
     def url(self) -> str:
-        """The address of the page, with the secret."""
+        """The URL of the UI, including the secret."""
         return f"http://{_LOOPBACK}:{self.server_port}/{self.secret}/"
 
     def checked_path(self, target: str, host: str | None) -> str:
-        """Return the path behind the secret. Raises Refused: invariants 1 and 2."""
+        """Return the request path after the secret. Raise HttpError if invariant 1 or 2 is violated."""
         if host not in self.hosts:
             raise HttpError(
-                HTTPStatus.MISDIRECTED_REQUEST, f"this page is at {_LOOPBACK}:{self.server_port} only"
+                HTTPStatus.MISDIRECTED_REQUEST, f"the web UI is served only at {_LOOPBACK}:{self.server_port}"
             )
         given, _, path = urlsplit(target).path.removeprefix("/").partition("/")
         if not hmac.compare_digest(given.encode(), self.secret.encode()):
-            raise HttpError(HTTPStatus.NOT_FOUND, "open the address that `raftcoord ui` has printed")
+            raise HttpError(HTTPStatus.NOT_FOUND, "open the URL that `raftcoord ui` printed")
         return path
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """One connection of a browser."""
+    """Handles one browser connection."""
 
     protocol_version = "HTTP/1.1"
     server_version = "raftcoord"
@@ -111,7 +112,7 @@ class _Handler(BaseHTTPRequestHandler):
         except (RaftcoordError, ValueError, TypeError, RecursionError) as error:
             status, (kind, content) = HTTPStatus.BAD_REQUEST, _json({"error": escape_controls(str(error))})
         if status is not HTTPStatus.OK:
-            self.close_connection = True  # there may be a body that nobody has read
+            self.close_connection = True  # the request body may be unread
         self.send_response(status)
         for name, value in _HEADERS.items():
             self.send_header(name, value)
@@ -126,35 +127,38 @@ class _Handler(BaseHTTPRequestHandler):
             return self._call_api(self.server.api.read_handlers, path, arguments)
         file = _PAGE / (path or "index.html")
         if file.parent != _PAGE or file.suffix not in _TYPES or not file.is_file():
-            raise HttpError(HTTPStatus.NOT_FOUND, "there is no such page")
+            raise HttpError(HTTPStatus.NOT_FOUND, "page not found")
         return _TYPES[file.suffix], file.read_bytes()
 
     def _handle_post(self, path: str) -> tuple[str, bytes]:
-        """Carry out a change; see invariant 3."""
+        """Check invariant 3, then call a write endpoint."""
         if self.headers.get("Origin") != f"http://{self.headers['Host']}":
-            raise HttpError(HTTPStatus.FORBIDDEN, "only the page itself may change something")
+            raise HttpError(HTTPStatus.FORBIDDEN, "cross-origin writes are not allowed")
         if self.headers.get_content_type() != "application/json":
-            raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "a change is sent as JSON")
+            raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "the content type must be application/json")
         length = self.headers.get("Content-Length", "")
         if not length.isdecimal() or int(length) > BODY_BYTES_MAX:
-            raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"at most {BODY_BYTES_MAX:,} bytes")
+            raise HttpError(
+                HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+                f"Content-Length must be set and at most {BODY_BYTES_MAX:,} bytes",
+            )
         return self._call_api(self.server.api.write_handlers, path, json.loads(self.rfile.read(int(length))))
 
     def _call_api(self, functions: Mapping[str, ApiHandler], path: str, arguments: Any) -> tuple[str, bytes]:
         function = functions.get(path.removeprefix(_API))
         if function is None:
-            raise HttpError(HTTPStatus.NOT_FOUND, "there is no such question")
+            raise HttpError(HTTPStatus.NOT_FOUND, "unknown API endpoint")
         return _json(self.server.run(function(**checked_arguments(function, arguments))))
 
     def log_message(self, *arguments: Any) -> None:
-        """Say nothing: the addresses have the secret."""
+        """Disable the access log, because URLs contain the secret."""
 
 
 def checked_arguments(function: ApiHandler, arguments: Any) -> dict[str, Any]:
-    """Return arguments in the types that the function names. Raises ValueError."""
+    """Validate arguments against the handler's type hints. Raise ValueError if they do not match."""
     types = {name: kind for name, kind in get_type_hints(function).items() if name != "return"}
     if not isinstance(arguments, dict) or arguments.keys() != types.keys():
-        raise ValueError(f"the arguments are an object with {', '.join(types) or 'nothing'}")
+        raise ValueError(f"expected a JSON object with exactly these keys: {', '.join(types) or 'none'}")
     try:
         return {name: msgspec.convert(value, types[name]) for name, value in arguments.items()}
     except msgspec.ValidationError as error:

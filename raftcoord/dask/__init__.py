@@ -1,10 +1,10 @@
-"""The coordination objects of `dask.distributed`, kept by raftcoord instead of the Dask scheduler.
+"""Drop-in replacements for the coordination primitives of `dask.distributed`, backed by raftcoord.
 
     from raftcoord.dask import Variable, Queue, Lock, Event, Semaphore, MultiLock, Pub, Sub
 
-They have the arguments and return values of Dask's own, with synchronous and asynchronous clients, in tasks
-and outside. Their contents survive a crash of the scheduler. `RaftcoordPlugin` gives the workers the
-addresses of the replicas.
+They take the same arguments and return the same values as Dask's classes, with synchronous and asynchronous
+clients, inside and outside tasks. Their state survives a crash of the Dask scheduler. `RaftcoordPlugin`
+passes the replica addresses to the workers.
 """
 
 from raftcoord.dask.event import Event

@@ -1,11 +1,11 @@
-"""Runs calls from the threads and event loops of Dask on the loop thread of raftcoord.
+"""Bridges calls from Dask's threads and event loops to raftcoord's loop thread.
 
-All objects of a process share the connection on that thread.
+All handles in a process share the connection on that thread.
 
 Invariants:
-  1. A caller that is cancelled cancels its call.
-  2. A grant (an item, a lock) either reaches the caller or is undone, however late the caller is cancelled.
-  3. If a grant is lost with its session before it reaches the caller, the call is repeated.
+  1. Cancelling the caller cancels its call.
+  2. A grant (an item or a lock) either reaches the caller or is undone, however late the caller is cancelled.
+  3. If the session expires before a grant reaches the caller, the call is retried.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _T = TypeVar("_T")
 
 
 def current_worker() -> Any:
-    """Return the Dask worker whose task this is, or None."""
+    """Return the Dask worker that runs the current task, or None outside a worker."""
     try:
         return get_worker()
     except ValueError:
@@ -37,7 +37,7 @@ def current_worker() -> Any:
 
 
 def known_client() -> Client | None:
-    """Return the Dask client of this process or context, if there is one."""
+    """Return the current Dask client, or None if there is none."""
     try:
         return Client.current()
     except ValueError:
@@ -45,18 +45,19 @@ def known_client() -> Client | None:
 
 
 def is_open(client: Client | None) -> bool:
-    """Return whether there is a Dask client that is not closed and has not lost its scheduler."""
+    """Return whether `client` is a Dask client that is open and has not lost its scheduler."""
     return client is not None and client.status != "closed"
 
 
 def is_asynchronous(client: Client | None) -> bool:
-    """Return whether a call here must return an awaitable, by Dask's rule.
+    """Return whether a call in this context must return an awaitable, following Dask's rule.
 
-    It must on the event loop of the Dask client or worker. If there is neither, it must on any event loop.
+    That is the case on the event loop of the Dask client or worker or, if there is neither, on any event
+    loop.
     """
     if client is not None:
         return bool(client.asynchronous)
-    running = asyncio._get_running_loop()  # get_running_loop would raise in most calls
+    running = asyncio._get_running_loop()  # avoids the exception that get_running_loop usually raises
     if running is None:
         return False
     worker = current_worker()
@@ -69,24 +70,24 @@ def is_asynchronous(client: Client | None) -> bool:
 
 
 def start(coroutine: Coroutine[Any, Any, _T]) -> concurrent.futures.Future[_T]:
-    """Run a coroutine on the loop thread, on behalf of the caller."""
+    """Submit a coroutine to the loop thread, on behalf of the calling thread or task."""
     with on_behalf_of(current_owner()):
         return submit(coroutine)
 
 
 @owned_by_caller
 async def call_async(coroutine: Coroutine[Any, Any, _T]) -> _T:
-    """Run a coroutine on the loop thread and return its result."""
+    """Run a coroutine on the loop thread and await its result."""
     return await asyncio.wrap_future(start(coroutine))
 
 
 async def call_granting(
     function: Callable[[], Coroutine[Any, Any, _T]], check: Callable[[_T], None] | None = None
 ) -> _T:
-    """Run a coroutine that makes one granting call and returns the grant; return it.
+    """Run `function`, which makes a single granting call, and hand the grant to the caller (invariant 2).
 
     Args:
-        check: if it raises for a grant, the grant is undone.
+        check: validates the grant. If it raises, the grant is undone.
     """
     offer: _Offer[_T] = _Offer()
     call_future = asyncio.wrap_future(start(offer.run(function)))
@@ -99,7 +100,7 @@ async def call_granting(
                 if check is not None:
                     check(grant)
                 if offer.take():
-                    return grant  # without another `await`, at which the caller could be cancelled
+                    return grant  # no further `await`: a cancellation there would lose the grant
     except BaseException:
         call_future.cancel()
         raise
@@ -110,10 +111,10 @@ async def call_granting(
 async def call_undoable(
     function: Callable[[], Coroutine[Any, Any, _T]], undo: Callable[[], Coroutine[Any, Any, Any]]
 ) -> _T:
-    """Run a coroutine on the loop thread and return its result.
+    """Run `function` on the loop thread and await its result.
 
     Args:
-        undo: called there if the coroutine returned a true value after the caller was cancelled.
+        undo: runs on the loop thread if the caller was cancelled but `function` still returned a true value.
     """
     tasks: list[asyncio.Task[Any]] = []
 
@@ -138,7 +139,7 @@ async def call_undoable(
 
 
 async def retry_on_session_loss(function: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-    """Repeat a call whenever the session is lost meanwhile, because that undoes its grant."""
+    """Retry a call whenever the session expires during it. Expiry undoes any grant, so a retry is safe."""
     while True:
         try:
             return await function()
@@ -149,7 +150,7 @@ async def retry_on_session_loss(function: Callable[[], Coroutine[Any, Any, _T]])
 def with_deadline(
     timeout_s: float | None, what: str, function: Callable[[float | None], Coroutine[Any, Any, _T]]
 ) -> Callable[[], Coroutine[Any, Any, _T]]:
-    """Return a function that makes a call, and repeats it, within one timeout from the first attempt on."""
+    """Wrap `function` so that all attempts share one timeout, which starts at the first attempt."""
     deadlines: list[Deadline] = []
 
     async def attempt() -> _T:
@@ -161,13 +162,13 @@ def with_deadline(
 
 
 class _Offer(Generic[_T]):
-    """One grant on its way to the event loop of its caller."""
+    """Hands a grant from the loop thread to the caller's event loop, which must take it."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.payload: asyncio.Future[_T] = self._loop.create_future()
         self._is_valid: GrantCheck = lambda: False
-        self._decided: asyncio.Future[None] | None = None  # of the loop thread
+        self._decided: asyncio.Future[None] | None = None  # belongs to the loop thread
         self._taken = False
 
     async def run(self, function: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
@@ -177,18 +178,18 @@ class _Offer(Generic[_T]):
                     return await function()
             except SessionLost:
                 if self._taken:
-                    raise  # the session was lost just after that: the caller has the grant
+                    raise  # the caller already has the grant, so a retry would take a second one
 
     async def _accept(self, payload: _T, is_valid: GrantCheck) -> None:
         self._is_valid = is_valid
         self._decided = asyncio.get_running_loop().create_future()
-        self._loop.call_soon_threadsafe(lambda: _set_result(self.payload, payload))  # of that moment
+        self._loop.call_soon_threadsafe(lambda: _set_result(self.payload, payload))  # looks up `payload` late
         await self._decided
 
     def take(self) -> bool:
-        """Take the grant; call this on the caller's loop.
+        """Take the grant. Must be called on the caller's loop.
 
-        Returns False if the grant was lost with its session. Then `payload` is a new future, for the next
+        Returns False if the grant was lost with its session. `payload` is then a new future for the next
         grant.
         """
         assert self._decided is not None
@@ -205,13 +206,13 @@ def _set_result(future: asyncio.Future[_T], result: _T) -> None:
 
 
 def dask_client(explicit: Client | None) -> Client:
-    """Return the Dask client, found in the same way as by Dask's own objects.
+    """Return the Dask client, resolved as Dask's own primitives resolve it.
 
     Args:
-        explicit: the preferred client, unless it is closed or has lost its scheduler.
+        explicit: the preferred client, used unless it is closed or has lost its scheduler.
 
     Raises:
-        ValueError: there is none.
+        ValueError: there is no Dask client.
     """
     if is_open(explicit):
         return explicit

@@ -1,4 +1,4 @@
-"""Dask's Event."""
+"""The replacement for `distributed.Event`."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftcoord.sync.client import Client as StoreClient
 
 @public("raftcoord.dask")
 class Event(DaskHandle[aio.Event]):
-    """A flag that is clear until a client sets it, and that any number of clients wait for.
+    """A distributed event: a flag that starts out clear, and that any number of clients can wait for.
 
     Args:
-        name: None makes a random one.
-        client: a Dask client; None takes that of the task or process.
-        address: of the replicas; None takes it from the plugin or from Dask's configuration.
+        name: the event name. None generates a random name.
+        client: the Dask client. Defaults to the current task's or process's client.
+        address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
 
     KIND: ClassVar[str] = "event"
@@ -30,32 +30,39 @@ class Event(DaskHandle[aio.Event]):
         return aio.Event(self._store_name, client.aio)
 
     def wait(self, timeout: Timeout = None) -> Any:
-        """Wait until the event is set; return True, or False if that times out.
+        """Wait until the event is set. Return True, or False on timeout.
 
         Args:
-            timeout: seconds, "200ms" or a timedelta; None waits for ever.
+            timeout: seconds, a string such as "200ms", or a timedelta. None waits indefinitely.
 
         Raises:
-            TimeoutError: the call has no timeout or does not wait, and no replica answered within
-                `raftcoord.timeout`.
+            TimeoutError: the timeout is None or 0, and no replica responded within `raftcoord.timeout`.
         """
         timeout_s = seconds(timeout)
         return self._run(_is_set_in_time(self._object.wait(timeout_s), timeout_s))
 
     def set(self) -> Any:
-        """Set the event; this ends all waits for it.
+        """Set the event, waking all waiters.
 
         Raises:
-            TimeoutError: no replica answered within `raftcoord.timeout`.
+            TimeoutError: no replica responded within `raftcoord.timeout`.
         """
         return self._run(_without_result(self._object.set()))
 
     def clear(self) -> Any:
-        """Clear the event. Raises: as `set`."""
+        """Clear the event.
+
+        Raises:
+            TimeoutError: no replica responded within `raftcoord.timeout`.
+        """
         return self._run(_without_result(self._object.clear()))
 
     def is_set(self) -> Any:
-        """Return whether the event is set. Raises: as `set`."""
+        """Return whether the event is set.
+
+        Raises:
+            TimeoutError: no replica responded within `raftcoord.timeout`.
+        """
         return self._run(self._object.is_set())
 
 
@@ -64,7 +71,7 @@ async def _is_set_in_time(wait: Coroutine[Any, Any, bool], timeout_s: float | No
         return await wait
     except NotConnected:
         if not timeout_s:
-            raise  # else a program that called `wait()` would go on
+            raise  # a caller of plain `wait()` would ignore False and proceed
         return False
 
 

@@ -1,11 +1,10 @@
-"""Dask Futures as values: how their results stay on the scheduler, and how a reader gets them.
+"""Dask Futures as stored values: pins their results on the scheduler, and rebuilds them for readers.
 
-The store has only the key. A variable on the Dask scheduler, with a random name (`Record.holder`), keeps the
-result there. So the scheduler needs nothing but Dask itself, and the result does not depend on the client
-that made it.
+raftcoord stores only the Future's key. A randomly named variable on the Dask scheduler (`Record.holder`) pins
+the result. The scheduler therefore needs no extension, and the result outlives the client that created it.
 
 Invariants:
-  1. The scheduler keeps the result from before its record is stored until after the record is removed.
+  1. A result is pinned from before its record is stored until after the record is removed.
   2. A reader never waits for a result that the scheduler does not know.
 """
 
@@ -26,19 +25,19 @@ from raftcoord.protocol.errors import Indeterminate
 
 logger = get_logger(__name__)
 
-SCHEDULER_TIMEOUT_S: Final = 10.0  # for one answer of the Dask scheduler
-_LOST: Final = "the Dask scheduler does not have it any more"
+SCHEDULER_TIMEOUT_S: Final = 10.0  # per request to the Dask scheduler
+_LOST: Final = "the Dask scheduler no longer has the result"
 
 _T = TypeVar("_T")
 
 
 def client_for_future(explicit: Client | None, what: str) -> Client:
-    """Return the Dask client to make a Future with. Raises RuntimeError: there is none."""
+    """Return the Dask client to attach a Future to. Raise RuntimeError if there is none."""
     try:
         return bridge.dask_client(explicit)
     except ValueError:
         raise RuntimeError(
-            f"{what} contains a Future: make a dask.distributed.Client here to read it"
+            f"{what} contains a Future: create a dask.distributed.Client in this process to read it"
         ) from None
 
 
@@ -46,13 +45,13 @@ def client_for_future(explicit: Client | None, what: str) -> Client:
 async def pin_result(
     client: Client, future: Future, timeout_s: float | None
 ) -> AsyncIterator[tuple[Record, float | None]]:
-    """Make the scheduler keep a result for a record that is stored in this block.
+    """Pin a Future's result on the scheduler, for a record that the block stores.
 
-    Yields the record and the seconds that are left. If the block fails, the result is released, unless the
-    record may have been stored.
+    Yields the record and the remaining timeout in seconds. If the block fails, the result is unpinned, unless
+    the outcome is indeterminate and the record may have been stored (invariant 1).
 
     Raises:
-        TimeoutError: the scheduler does not know the Future, or does not answer.
+        TimeoutError: the scheduler does not know the Future, or did not respond.
     """
     loop = asyncio.get_running_loop()
     started_at = loop.time()
@@ -74,11 +73,11 @@ def _new_holder() -> str:
 
 
 async def receive(client: Client, record: Record) -> Future | None:
-    """Return the live Future of a record, or None if the scheduler does not know its key any more.
+    """Return a live Future for a record, or None if the scheduler no longer knows its key.
 
-    The scheduler keeps the result under another random name until it knows that the reader's client needs it.
-    Dask's own `variable_get` is not used: the deletion of a variable then waits for readers that may have
-    crashed, and so do all later messages of its client.
+    A temporary pin protects the result until the scheduler has registered the reader's interest. Dask's
+    `variable_get` is avoided because it makes the variable's deletion wait for readers that may have crashed,
+    which also blocks all later messages from the deleting client.
     """
     own_record = Record(record.key, _new_holder())
     request = asyncio.gather(
@@ -93,9 +92,9 @@ async def receive(client: Client, record: Record) -> Future | None:
     client._send_to_scheduler({"op": "client-desires-keys", "keys": [own_record.key], "client": client.id})
     unpin(client, own_record)
     if state == "erred":
-        await _call_scheduler(future._state.wait())  # the scheduler answers with the error
+        await _call_scheduler(future._state.wait())  # wait for the scheduler to send the error
     elif state != "memory" and await _is_unknown(client, own_record.key):
-        return None  # it was cancelled before this client learned of it
+        return None  # cancelled before this client registered its interest
     return future
 
 
@@ -105,7 +104,7 @@ async def _is_unknown(client: Client, key: Any) -> bool:
 
 
 async def _call_scheduler(request: Awaitable[_T]) -> _T | None:
-    """Return the scheduler's answer, or None if there is none."""
+    """Await a scheduler request. Return None on a timeout or a connection error."""
     try:
         async with asyncio.timeout(SCHEDULER_TIMEOUT_S):
             return await request
@@ -115,7 +114,7 @@ async def _call_scheduler(request: Awaitable[_T]) -> _T | None:
 
 
 def lost_future(client: Client, record: Record) -> Future:
-    """Return a cancelled Future for a lost result, so that `result` raises at once."""
+    """Return a cancelled Future for a lost result, so that `result()` raises immediately."""
     future = Future(record.key, client)
     future._state.cancel(reason="lost", msg=_LOST)
     return future
@@ -124,7 +123,10 @@ def lost_future(client: Client, record: Record) -> Future:
 def remove_and_unpin(
     client: Client | None, remove: Coroutine[Any, Any, list[Record]], *, asynchronous: bool
 ) -> asyncio.Future[None] | None:
-    """Remove an object, and let go of the Futures in it. On an event loop, the result need not be awaited."""
+    """Run `remove` and unpin the Futures it returns.
+
+    If asynchronous, return a task that need not be awaited.
+    """
     if not asynchronous:
         unpin(client, *bridge.call(remove))
         return None
@@ -136,13 +138,13 @@ def remove_and_unpin(
 
 
 def unpin(client: Client | None, *records: Record | None) -> None:
-    """Make the scheduler release the results of removed records. From any thread; does not wait."""
+    """Tell the scheduler to release the results of removed records. Thread-safe and non-blocking."""
     for record in records:
         if record is None:
             continue
         try:
             client = bridge.dask_client(client)
         except ValueError:
-            logger.warning("future_still_held key=%r reason=there is no Dask client here", record.key)
+            logger.warning("future_still_held key=%r reason=no Dask client in this process", record.key)
             return
         client._send_to_scheduler({"op": "variable_delete", "name": record.holder})

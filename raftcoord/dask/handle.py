@@ -1,8 +1,8 @@
-"""The common parts of the objects: a name, a Dask client, pickling, and the underlying object of the store.
+"""The base class of the Dask primitives: naming, the Dask client, pickling and the underlying handle.
 
 Invariants:
-  1. Making, pickling and unpickling a handle makes no call, neither to the Dask scheduler nor to a replica.
-  2. A handle has one underlying object of the store, which knows the grants of the handle.
+  1. Creating, pickling or unpickling a handle sends no request to the Dask scheduler or to a replica.
+  2. A handle wraps exactly one raftcoord handle, which tracks its grants.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ _open_lock = threading.Lock()
 
 
 class DaskHandle(Generic[_H]):
-    """One named object. Its methods block, or return awaitables where those of Dask's objects do.
+    """A handle for a named object. As in Dask, methods block, or return awaitables in asynchronous contexts.
 
     Args:
-        name: a str, number, bytes, or tuple or list of these; None makes a random one.
-        client: a Dask client; None takes that of the task or process, where one is needed.
-        address: "host:port,host:port,…" of the replicas; None takes them from the plugin or from Dask's
-            configuration.
+        name: a str, number or bytes, or a tuple or list of these. None generates a random name.
+        client: the Dask client. Defaults to the current task's or process's client.
+        address: the replica addresses, as "host:port,host:port,…". Defaults to those from the plugin or the
+            Dask configuration.
     """
 
     KIND: ClassVar[str] = "object"
@@ -56,7 +56,7 @@ class DaskHandle(Generic[_H]):
 
     @property
     def client(self) -> Client | None:
-        """The Dask client of this object; None if there is none."""
+        """The Dask client of this handle, or None if there is none."""
         try:
             self._dask_client = bridge.dask_client(self._dask_client)
         except ValueError:
@@ -75,24 +75,24 @@ class DaskHandle(Generic[_H]):
         return _wake, (type(self), self._options(), self._address, self._cluster_hint())
 
     def _options(self) -> dict[str, Any]:
-        """Return the arguments, besides client and address, that make an equal handle."""
+        """Return the constructor arguments that recreate this handle, except `client` and `address`."""
         return {"name": self.name}
 
     def _cluster_hint(self) -> Carried | None:
         return shared_clients.carry(self._address, self._carried)
 
-    # The store
+    # The underlying handle
 
     def _make(self, client: StoreClient) -> _H:
-        """Make the object in the store."""
+        """Create the underlying raftcoord handle."""
         raise NotImplementedError
 
     @property
     def _object(self) -> _H:
-        """The underlying object; use it on the loop thread only.
+        """The underlying raftcoord handle, created on first use. Use it only on the loop thread.
 
         Raises:
-            RuntimeError: there is no address of a replica.
+            RuntimeError: no replica address is known.
         """
         store = self._store
         if store is None or store[0].closed:
@@ -109,14 +109,17 @@ class DaskHandle(Generic[_H]):
         return bridge.is_asynchronous(self._dask_client)
 
     def _run(self, coroutine: Coroutine[Any, Any, _T], asynchronous: bool | None = None) -> Any:
-        """Run a coroutine of the store; return its result, or an awaitable if the caller is asynchronous."""
+        """Run a coroutine on the loop thread.
+
+        Return its result, or an awaitable for an asynchronous caller.
+        """
         if self._asynchronous if asynchronous is None else asynchronous:
             return bridge.call_async(coroutine)
         return bridge.call(coroutine)
 
     def _reject_sync_with(self) -> None:
         if self._asynchronous:
-            raise RuntimeError(f"{self!r} is used on an event loop: write `async with`")
+            raise RuntimeError(f"{self!r} cannot block an event loop: use `async with`")
 
 
 def _wake(

@@ -1,4 +1,4 @@
-"""Dask's Lock, MultiLock and Semaphore, and what they have in common: acquire, release, and `with`."""
+"""Replacements for Dask's `Lock`, `MultiLock` and `Semaphore`, and their common base class."""
 
 from __future__ import annotations
 
@@ -31,31 +31,33 @@ _B = TypeVar("_B", bound="DaskLease[Any]")
 
 @public("raftcoord.dask")
 class NotAcquired(NotHolder, ValueError):
-    """This handle does not hold it. Dask raises a RuntimeError or a ValueError for that."""
+    """The handle does not hold the lock or lease.
+
+    Like Dask's errors, it is a RuntimeError and a ValueError.
+    """
 
 
 class DaskLease(DaskHandle[_H]):
-    """An object that is acquired and released, by calls or by `with` and `async with`."""
+    """Base class for primitives with `acquire` and `release`, which also support `with` and `async with`."""
 
     @functools.cached_property
     def id(self) -> str:
-        """A text that is unique for each handle."""
+        """A unique identifier for this handle."""
         return uuid.uuid4().hex
 
     def _acquire(self, timeout_s: float | None, **options: Any) -> Any:
-        """Run `acquire` with these options on the loop thread; return False if that times out.
+        """Run `acquire` on the loop thread. Return False on timeout.
 
-        If the call has no time to wait, or no limit, it raises if no replica can be reached. Otherwise a
-        program that called `acquire()` would go on without the lock.
+        With a timeout of None or 0, an unreachable cluster raises instead. A caller of plain `acquire()`
+        would ignore False and proceed without the lock.
         """
         acquire = functools.partial(self._object.acquire, **options)
         attempt = bridge.with_deadline(timeout_s, repr(self), lambda left_s: acquire(timeout=left_s))
         if self._asynchronous:
             return self._acquire_async(attempt, timeout_s)
         try:
-            return bridge.call(
-                bridge.retry_on_session_loss(attempt), bool
-            )  # an interrupt after it would keep the grant
+            # Convert inside `call`: an interrupt during a later conversion would leak the grant.
+            return bridge.call(bridge.retry_on_session_loss(attempt), bool)
         except (CallTimeout, NotConnected):
             if not timeout_s:
                 raise
@@ -81,12 +83,15 @@ class DaskLease(DaskHandle[_H]):
         return self._run(self._release_on_loop())
 
     def _check_held(self, what: str) -> None:
-        """Raise NotAcquired, at once also on an event loop, if this handle holds nothing."""
+        """Raise NotAcquired if this handle holds nothing.
+
+        Raises immediately, even for asynchronous callers.
+        """
         if self._store is None or not tuple(self._object._holdings):
-            raise NotAcquired(f"{what}: {self!r} holds nothing")
+            raise NotAcquired(f"{what}: {self!r} is not held by this handle")
 
     async def _release_on_loop(self) -> bool:
-        """Release on the loop thread."""
+        """Release the grant and return True. Runs on the loop thread."""
         try:
             await self._object._release(None, None)
         except LockLost:
@@ -121,7 +126,7 @@ class DaskLease(DaskHandle[_H]):
 
 
 def blocking_seconds(blocking: bool, timeout: Timeout) -> float | None:
-    """Return the timeout of an `acquire(blocking, timeout)`. Raises: as `check_blocking`."""
+    """Convert the arguments of `acquire(blocking, timeout)` to seconds, validated by `check_blocking`."""
     timeout_s = seconds(timeout)
     check_blocking(blocking, timeout_s)
     return timeout_s if blocking else 0.0
@@ -129,17 +134,18 @@ def blocking_seconds(blocking: bool, timeout: Timeout) -> float | None:
 
 @public("raftcoord.dask")
 class Lock(DaskLease[aio.Lock]):
-    """A lock that one handle at a time holds. Waiting calls are served in their order.
+    """A distributed lock, granted to waiters in FIFO order.
 
-    It is held only while the session of its process lives. If the process crashes, the lock is free after the
-    session's time to live. If only the connection is lost, the handle raises `LockLost` before that.
+    The lock is tied to the session of the holder's process. If the process crashes, the lock is released
+    after the session TTL. If only the connection is lost, the handle raises `LockLost` before the lock is
+    released.
 
     Args:
-        name: None makes a random one.
-        scheduler_rpc: a Dask client, which older releases of Dask expect here, or None.
-        loop: ignored; Dask has it.
-        client: a Dask client; None takes that of the task or process.
-        address: of the replicas; None takes it from the plugin or from Dask's configuration.
+        name: the lock name. None generates a random name.
+        scheduler_rpc: a Dask client, which older Dask releases take in this position, or None.
+        loop: ignored; accepted for compatibility with Dask.
+        client: the Dask client. Defaults to the current task's or process's client.
+        address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
 
     KIND: ClassVar[str] = "lock"
@@ -161,25 +167,25 @@ class Lock(DaskLease[aio.Lock]):
         return aio.Lock(self._store_name, client.aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None) -> Any:
-        """Acquire the lock; return True, or False if that times out.
+        """Acquire the lock. Return True, or False on timeout.
 
         Args:
-            blocking: False does not wait, and takes no timeout.
-            timeout: seconds, "200ms" or a timedelta; None waits for ever.
+            blocking: if False, return immediately. Cannot be combined with a timeout.
+            timeout: seconds, a string such as "200ms", or a timedelta. None waits indefinitely.
 
         Raises:
-            ValueError: not blocking, with a timeout.
-            TimeoutError: the call has no timeout or does not wait, and no replica answered within
+            ValueError: `blocking` is False and a timeout was given.
+            TimeoutError: the call is non-blocking or has no timeout, and no replica responded within
                 `raftcoord.timeout`.
         """
         return self._acquire(blocking_seconds(blocking, timeout))
 
     def release(self) -> Any:
-        """Release the lock; return True.
+        """Release the lock and return True.
 
         Raises:
-            NotAcquired: this handle does not hold it (a RuntimeError and ValueError).
-            LockLost: this handle lost it with its session; another client may have held it since.
+            NotAcquired: this handle does not hold the lock (a RuntimeError and a ValueError).
+            LockLost: the session expired, so another client may have held the lock since.
         """
         return self._release()
 
@@ -188,18 +194,18 @@ class Lock(DaskLease[aio.Lock]):
         return self._run(self._object.locked())
 
     def register(self) -> Any:
-        """Do nothing: a lock needs no registration here."""
+        """Do nothing. Provided for compatibility with Dask; raftcoord locks need no registration."""
         return self._run(asyncio.sleep(0))
 
 
 @public("raftcoord.dask")
 class MultiLock(DaskLease[aio.MultiLock]):
-    """Locks that are acquired together: all of them, or any `num_locks` of them, or none.
+    """A set of locks that are acquired atomically: all of them, or any `num_locks` of them.
 
     Args:
-        names: the locks; at least one is needed to acquire.
-        client: a Dask client; None takes that of the task or process.
-        address: of the replicas; None takes it from the plugin or from Dask's configuration.
+        names: the lock names. Acquiring requires at least one.
+        client: the Dask client. Defaults to the current task's or process's client.
+        address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
 
     KIND: ClassVar[str] = "multilock"
@@ -214,7 +220,7 @@ class MultiLock(DaskLease[aio.MultiLock]):
         self.names = names or []
         if isinstance(self.names, str | bytes):
             raise TypeError("names must be a list of names, not a single name")
-        # Dask's MultiLock("a") and Lock("a") are independent; in the store they would be the same lock.
+        # In Dask, MultiLock(["a"]) and Lock("a") are independent. Tag the names to keep them so.
         self._store_names = [(TAG, self.KIND, store_name(name, self.KIND)[1]) for name in self.names]
         self._init_state(client, address)
 
@@ -228,20 +234,21 @@ class MultiLock(DaskLease[aio.MultiLock]):
         return aio.MultiLock(self._store_names, client.aio)
 
     def acquire(self, blocking: bool = True, timeout: Timeout = None, num_locks: int | None = None) -> Any:
-        """Acquire the locks; otherwise like `Lock.acquire`.
+        """Acquire the locks atomically. Otherwise identical to `Lock.acquire`.
 
         Args:
-            num_locks: how many of the names are needed; None for all.
+            num_locks: the number of locks to acquire. None means all.
 
         Raises:
-            ValueError: there are no names, or fewer than `num_locks`. Also as `Lock.acquire`.
+            ValueError: there are no names or fewer than `num_locks`, or `Lock.acquire` would reject the
+                arguments.
         """
         timeout_s = blocking_seconds(blocking, timeout)
         count = check_num_locks(num_locks or None, len(set(self._store_names)))
         return self._acquire(timeout_s, num_locks=count)
 
     def release(self) -> Any:
-        """Release the locks. Raises: as `Lock.release`."""
+        """Release the locks. Raises the same errors as `Lock.release`."""
         self._check_held("not acquired")
         return self._run(self._release_all())
 
@@ -249,24 +256,24 @@ class MultiLock(DaskLease[aio.MultiLock]):
         await self._release_on_loop()
 
     def locked(self) -> bool:
-        """Return whether this handle holds its locks. Makes no call."""
+        """Return whether this handle holds its locks, without contacting the cluster."""
         return self._store is not None and self._store[1].locked()
 
 
 @public("raftcoord.dask")
 class Semaphore(DaskLease[aio.Semaphore]):
-    """Limits how many processes do something at a time: they share `max_leases` leases.
+    """A distributed semaphore: at most `max_leases` leases are held at a time, across all processes.
 
-    Leases are held only while the session of their process lives. If a session is lost, its process learns of
-    it before the replicas grant the leases to others.
+    A lease is tied to the session of the holder's process. If the session expires, the process finds out
+    before the cluster grants its leases to other clients.
 
     Args:
-        max_leases: how many leases there are. All handles of one semaphore must agree.
-        name: None makes a random one.
-        scheduler_rpc: ignored; Dask has it.
-        loop: ignored; Dask has it.
-        client: a Dask client; None takes that of the task or process.
-        address: of the replicas; None takes it from the plugin or from Dask's configuration.
+        max_leases: the number of leases. All handles of a semaphore must use the same value.
+        name: the semaphore name. None generates a random name.
+        scheduler_rpc: accepted for compatibility with Dask. A Dask client given here is used as `client`.
+        loop: ignored; accepted for compatibility with Dask.
+        client: the Dask client. Defaults to the current task's or process's client.
+        address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
 
     KIND: ClassVar[str] = "semaphore"
@@ -297,35 +304,38 @@ class Semaphore(DaskLease[aio.Semaphore]):
         return self
 
     def register(self, **kwargs: Any) -> Any:
-        """Create the semaphore with its `max_leases`. The first acquire does so as well.
+        """Create the semaphore with `max_leases`.
+
+        This is optional, because the first `acquire` also creates it.
 
         Raises:
-            InconsistentMaxLeases: it exists with another number (a ValueError).
+            InconsistentMaxLeases: the semaphore exists with a different `max_leases` (a ValueError).
         """
         return self._run(_register(self._object))
 
     def acquire(self, timeout: Timeout = None) -> Any:
-        """Acquire a lease; return True, or False if that times out.
+        """Acquire a lease. Return True, or False on timeout.
 
         Args:
-            timeout: seconds, "200ms" or a timedelta; None waits for ever.
+            timeout: seconds, a string such as "200ms", or a timedelta. None waits indefinitely.
 
         Raises:
-            InconsistentMaxLeases: the semaphore exists with another `max_leases` (a ValueError).
-            SemaphoreClosed: the semaphore was closed while the call waited, or this handle has closed it or
-                learned of that before (a RuntimeError). Any other handle makes a new semaphore.
-            TimeoutError: the call has no timeout or does not wait, and no replica answered within
-                `raftcoord.timeout`.
+            InconsistentMaxLeases: the semaphore exists with a different `max_leases` (a ValueError).
+            SemaphoreClosed: the semaphore was closed during the wait, or this handle already knows that it is
+                closed (a RuntimeError). Any other handle creates a new semaphore.
+            TimeoutError: the timeout is None or 0, and no replica responded within `raftcoord.timeout`.
         """
         return self._acquire(seconds(timeout))
 
     def release(self) -> Any:
-        """Release a lease; return True, or False if the call timed out and is repeated in the background.
+        """Release a lease.
+
+        Return True, or False if the call timed out and is being retried in the background.
 
         Raises:
-            NotAcquired: this handle holds no lease (a RuntimeError and ValueError).
-            LockLost: this handle lost the lease with its session.
-            SemaphoreClosed: another handle has closed the semaphore (a RuntimeError).
+            NotAcquired: this handle holds no lease (a RuntimeError and a ValueError).
+            LockLost: the lease was lost because the session expired.
+            SemaphoreClosed: another handle closed the semaphore (a RuntimeError).
         """
         return self._release()
 
@@ -336,11 +346,11 @@ class Semaphore(DaskLease[aio.Semaphore]):
             return False
 
     def get_value(self) -> Any:
-        """Return how many leases are held, by all processes together."""
+        """Return the number of leases held across all processes."""
         return self._run(self._object.get_value())
 
     def close(self) -> Any:
-        """Remove the semaphore. Its leases become invalid, and waiting calls raise `SemaphoreClosed`."""
+        """Delete the semaphore. Its leases become invalid, and waiters raise `SemaphoreClosed`."""
         return self._run(self._object.close())
 
 

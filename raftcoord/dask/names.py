@@ -1,11 +1,11 @@
-"""Converts Dask's names and values to those of the store. Pure.
+"""Pure conversions from Dask's names, values and timeouts to raftcoord's.
 
-The store has the key of a Future, and the name under which the Dask scheduler keeps its result: a `Record`.
+A Future is stored as a `Record`: its key, and the name of the scheduler variable that pins its result.
 
 Invariants:
-  1. Names that are equal for Dask (1, 1.0 and True; a list and a tuple) are equal here, others are not.
-  2. Values that cannot be stored are refused here, before any call.
-  3. Every plain value comes back unchanged, even if it looks like a record.
+  1. Two names are equal here exactly if Dask treats them as equal (1, 1.0 and True; a list and a tuple).
+  2. Unsupported values are rejected here, before any request is sent.
+  3. Every plain value round-trips unchanged, even if it looks like a record.
 """
 
 from __future__ import annotations
@@ -22,12 +22,15 @@ from raftcoord.client.timeouts import Timeout, parse_timeout
 from raftcoord.protocol.errors import RaftcoordError
 from raftcoord.protocol.values import DEPTH_MAX, Name, pack_name, pack_value, unpack_value
 
-TAG: Final = "\0raftcoord.dask"  # begins what the store does not have a type for
+TAG: Final = "\0raftcoord.dask"  # first element of tuples that encode types the store lacks
 _EXACT: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def store_name(name: Any, prefix: str) -> tuple[Any, Name]:
-    """Return a name for the user and one for the store. None and empty names make a random one."""
+    """Return the user-facing name and the normalized store name.
+
+    None or an empty name generates a random one.
+    """
     if name is None or (isinstance(name, str | bytes | tuple | list) and not name):
         name = f"{prefix}-{uuid.uuid4().hex}"
     normalized = _normalize_name(name, 0)
@@ -42,7 +45,7 @@ def _normalize_name(name: Any, depth: int) -> Any:
         return str(name)
     if isinstance(name, bytes):
         return bytes(name)
-    if isinstance(name, int):  # True is 1, as it is for a dict
+    if isinstance(name, int):  # True equals 1, as in a dict key
         return int(name)
     if isinstance(name, float):
         return int(name) if name.is_integer() else (TAG, "float", repr(float(name)))
@@ -54,9 +57,9 @@ def _normalize_name(name: Any, depth: int) -> Any:
 
 
 def plain(value: Any, depth: int = 0) -> Any:
-    """Return a value in which subclasses of plain types are replaced by these types, as msgpack does.
+    """Recursively convert subclasses of built-in types to their base types, as msgpack does.
 
-    All other types stay, and the store refuses them.
+    Other types are returned unchanged, and are rejected when the value is serialized.
     """
     kind = type(value)
     if kind in _EXACT or depth > DEPTH_MAX:
@@ -81,24 +84,24 @@ def plain(value: Any, depth: int = 0) -> Any:
 
 
 def seconds(timeout: Timeout) -> float | None:
-    """Return a timeout in seconds, None for none. Accepts the same as Dask: numbers, "200ms", timedelta.
+    """Convert a Dask-style timeout (a number, "200ms" or a timedelta) to seconds. None means no timeout.
 
     Raises:
-        TypeError, ValueError, KeyError: it is not a timeout, or has an unknown unit.
+        TypeError, ValueError, KeyError: the timeout is invalid or has an unknown unit.
     """
     kind = type(timeout)
     if timeout is None or kind is float or kind is int:
         return parse_timeout(timeout)
     if isinstance(timeout, str):
         return _seconds_of_text(timeout)
-    # Dask accepts other numbers too, such as those of numpy. Other types are refused.
+    # Dask also accepts other numeric types, such as NumPy's. Anything else is rejected.
     return parse_timeout(parse_timedelta(timeout) if isinstance(timeout, timedelta | Number) else timeout)
 
 
-@functools.lru_cache(maxsize=256)  # programs use few different ones
+@functools.lru_cache(maxsize=256)  # applications use few distinct timeouts
 def _seconds_of_text(text: str) -> float | None:
     if not text.strip():
-        raise ValueError(f"{text!r} is not a duration; write for example '200ms', '10s' or '2m'")
+        raise ValueError(f"{text!r} is not a duration; use a value such as '200ms', '10s' or '2m'")
     return parse_timeout(parse_timedelta(text))
 
 
@@ -114,9 +117,9 @@ _VALUE: Final = "value"
 
 
 class Record(NamedTuple):
-    """A Future in the store.
+    """The stored form of a Future.
 
-    `holder` names the variable of the Dask scheduler that keeps the result alive; each put has its own.
+    `holder` names the Dask scheduler variable that pins the result. Each write uses a new holder.
     """
 
     key: Any
@@ -124,7 +127,7 @@ class Record(NamedTuple):
 
 
 def encode(value: Any) -> bytes:
-    """Return a plain value or a record as a blob. Raises TypeError or ValueError."""
+    """Serialize a plain value or a record. Raise TypeError or ValueError if it cannot be stored."""
     if type(value) is Record:
         return pack_value((TAG, _FUTURE, value.key, value.holder))
     value = plain(value)
@@ -134,7 +137,7 @@ def encode(value: Any) -> bytes:
 
 
 def decode(blob: bytes) -> Any:
-    """Return the plain value or the `Record` in a blob."""
+    """Deserialize a blob into a plain value or a `Record`."""
     value = unpack_value(blob)
     if type(value) is not tuple or value[:1] != (TAG,):
         return value
@@ -146,7 +149,7 @@ def decode(blob: bytes) -> Any:
 
 
 def record_in(blob: bytes) -> Record | None:
-    """Return the `Record` in a blob; None for anything else, also for what this release cannot read."""
+    """Return the `Record` in a blob, or None if it holds another value or this release cannot decode it."""
     try:
         value = decode(blob)
     except RaftcoordError:

@@ -1,9 +1,9 @@
-"""Publishes messages in the background, in order and in batches.
+"""Publishes topic messages in the background, in ordered batches.
 
 Invariants:
-  1. The messages of a process on a topic are published in the order in which they were put.
-  2. If this process begins a subscription and then puts a message, the subscription gets that message.
-  3. A forked child publishes only its own messages; its parent publishes the others.
+  1. A process's messages on a topic are published in the order in which they were put.
+  2. If a process subscribes and then puts a message, that subscription receives the message.
+  3. A forked child publishes only its own messages. The parent publishes those put before the fork.
 """
 
 from __future__ import annotations
@@ -35,26 +35,29 @@ FLUSH_AT_EXIT_S: Final = 5.0
 
 
 class StoredPub(aio.Pub):
-    """A publisher of blobs."""
+    """A publisher for messages that are already serialized."""
 
     async def publish(self, blobs: list[bytes]) -> None:
         await self._call(Publish(self._key, *self._retention, blobs), None)
 
 
 class Outbox:
-    """The unpublished messages of this process on one topic; safe from any thread."""
+    """This process's buffer of unpublished messages for one topic. Thread-safe."""
 
     def __init__(self, topic: StoredPub) -> None:
         self._topic = topic
         self.reset()
 
     def reset(self) -> None:
-        """Forget all messages: in a child process they are the parent's, a thread of which publishes them."""
+        """Discard all buffered messages.
+
+        Called after a fork, because the parent publishes them (invariant 3).
+        """
         self._lock = threading.Lock()
         self._blobs: deque[bytes] = deque()
         self._publishing = False
         self._subscribing: set[concurrent.futures.Future[None]] = set()
-        self._waiters: list[asyncio.Future[None]] = []  # of the loop thread
+        self._waiters: list[asyncio.Future[None]] = []  # used only on the loop thread
 
     def __repr__(self) -> str:
         return f"<Outbox of {self._topic!r} unpublished={len(self._blobs)}>"
@@ -64,10 +67,11 @@ class Outbox:
         return len(self._blobs) >= OUTBOX_MESSAGES_MAX
 
     def add(self, blob: bytes) -> None:
-        """Add a message, which is published soon. Raises Overloaded if too many wait already."""
+        """Buffer a message for publishing. Raise Overloaded if the buffer is full."""
         if self.is_full:
             raise Overloaded(
-                f"{OUTBOX_MESSAGES_MAX} messages of {self._topic!r} wait to be published already"
+                f"the publish buffer of {self._topic!r} is full ({OUTBOX_MESSAGES_MAX} messages); "
+                "call flush() first"
             )
         with self._lock:
             self._blobs.append(blob)
@@ -77,7 +81,7 @@ class Outbox:
         submit(self._publish())
 
     def hold_until_subscribed(self, subscribed: concurrent.futures.Future[None]) -> None:
-        """Delay messages that are put from now on until a subscription has begun."""
+        """Hold back subsequent messages until the subscription is established (invariant 2)."""
         with self._lock:
             self._subscribing.add(subscribed)
         subscribed.add_done_callback(self._forget)
@@ -123,13 +127,13 @@ class Outbox:
             except RETRYABLE_ERRORS as error:
                 await asyncio.sleep(retry.next_delay_s(error))
                 continue
-            except RaftcoordError as error:  # another attempt might publish them twice
+            except RaftcoordError as error:  # a retry could publish the batch twice
                 failure = error
             logger.error("messages_lost topic=%r count=%d error=%r", self._topic.name, len(batch), failure)
             return
 
     async def drain(self) -> None:
-        """Return once all messages are published; on the loop thread."""
+        """Wait until all buffered messages are published. Runs on the loop thread."""
         while self._publishing:
             waiter = asyncio.get_running_loop().create_future()
             self._waiters.append(waiter)
@@ -137,7 +141,7 @@ class Outbox:
 
 
 class _Outboxes:
-    """The outboxes of this process."""
+    """The registry of this process's outboxes, one per client and topic."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -153,7 +157,7 @@ class _Outboxes:
             outbox.reset()
 
     def for_topic(self, topic: StoredPub) -> Outbox:
-        """Return the one outbox for a topic."""
+        """Return the topic's outbox, creating it if necessary."""
         with self._lock:
             key = (topic.client, topic._key)
             outbox = self._by_topic.get(key)
@@ -162,7 +166,7 @@ class _Outboxes:
             return outbox
 
     async def drain(self, timeout_s: float) -> None:
-        """Return once all messages are published, or after the limit (seconds); on the loop thread."""
+        """Wait up to `timeout_s` for all outboxes to drain. Runs on the loop thread."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for outbox in self._all():

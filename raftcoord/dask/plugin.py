@@ -1,4 +1,4 @@
-"""The plugin that connects the workers of a Dask cluster with the replicas."""
+"""The worker plugin that connects Dask workers to a raftcoord cluster."""
 
 from __future__ import annotations
 
@@ -19,25 +19,26 @@ from raftcoord.protocol.public import public
 
 logger = logging.getLogger(__name__)
 
-CONNECT_TIMEOUT_S: Final = 5.0  # after that, a worker starts without a connection
+CONNECT_TIMEOUT_S: Final = 5.0  # after this, the worker starts unconnected
 
 
 @public("raftcoord.dask")
 class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
-    """Gives each worker process the addresses of the replicas, and one connection.
+    """A Dask worker plugin that gives each worker process the replica addresses and a shared connection.
 
         client.register_plugin(RaftcoordPlugin("host1:7400,host2:7400,host3:7400"))
 
-    The connection is opened and closed with the worker. If the worker is stopped, the locks of its tasks are
-    released at once. If it crashes, they are released after the session's time to live. In the process that
-    makes the plugin, objects use the same addresses unless its configuration has others.
+    The connection opens and closes with the worker. Locks held by its tasks are released immediately on a
+    clean shutdown, and after the session TTL on a crash. The process that creates the plugin uses the same
+    addresses, unless its Dask configuration sets others.
 
     Args:
-        addresses: "host:port,host:port,…"; None takes `raftcoord.addresses` from Dask's configuration.
-        session_ttl: time to live of the sessions of workers; None takes `raftcoord.session-ttl`.
+        addresses: the replica addresses, as "host:port,host:port,…". Defaults to `raftcoord.addresses` in the
+            Dask configuration.
+        session_ttl: the TTL of worker sessions. Defaults to `raftcoord.session-ttl`.
 
     Raises:
-        ValueError: there are no addresses.
+        ValueError: no addresses were given or configured.
     """
 
     name = "raftcoord"
@@ -45,7 +46,9 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
     def __init__(self, addresses: str | Iterable[str] | None = None, session_ttl: Timeout = None) -> None:
         resolved = configured_addresses() if addresses is None else parse_addresses(addresses)
         if resolved is None:
-            raise ValueError("no addresses: pass them, or set raftcoord.addresses in Dask's configuration")
+            raise ValueError(
+                "no replica addresses: pass them, or set raftcoord.addresses in the Dask configuration"
+            )
         if session_ttl is not None:
             parse_duration(session_ttl, what="session_ttl")
         self.addresses: Addresses = resolved
@@ -56,7 +59,7 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
         return f"<RaftcoordPlugin {','.join(self.addresses)}>"
 
     async def setup(self, worker: Any) -> None:
-        """Open the connection of a worker's process; called by Dask."""
+        """Connect the worker's process to the cluster. Called by Dask."""
         client = shared_clients.enter(self.addresses, self.session_ttl)
         try:
             await bridge.call_async(client.aio.connect(CONNECT_TIMEOUT_S))
@@ -64,7 +67,7 @@ class RaftcoordPlugin(WorkerPlugin):  # type: ignore[misc]  # Dask has no types
             logger.warning("worker_starts_unconnected worker=%s error=%s", worker.address, error)
 
     async def teardown(self, worker: Any) -> None:
-        """Close the connection of a worker's process if no other worker there uses it; called by Dask."""
+        """Close the process's connection, unless another worker in the process uses it. Called by Dask."""
         client = shared_clients.leave(self.addresses)
         if client is not None:
             await bridge.call_async(outboxes.drain(FLUSH_AT_EXIT_S))

@@ -1,4 +1,4 @@
-"""Dask's Pub and Sub, which Dask itself has up to release 2025.3."""
+"""Replacements for Dask's `Pub` and `Sub`, which Dask shipped until release 2025.3."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from raftcoord.sync.client import Client as StoreClient
 
 @public("raftcoord.dask")
 class Pub(DaskHandle[StoredPub]):
-    """Publishes messages on a topic. Every subscription gets all of them, in the same order.
+    """Publishes messages to a topic. All subscribers receive them in the same order.
 
     Args:
-        name: of the topic.
-        worker: ignored; Dask has it.
-        client: a Dask client; None takes that of the task or process.
-        address: of the replicas; None takes it from the plugin or from Dask's configuration.
+        name: the topic name.
+        worker: ignored; accepted for compatibility with Dask.
+        client: the Dask client. Defaults to the current task's or process's client.
+        address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
 
     KIND: ClassVar[str] = "topic"
@@ -60,11 +60,12 @@ class Pub(DaskHandle[StoredPub]):
         return self._outbox
 
     def put(self, msg: Any) -> None:
-        """Publish a message. Returns at once, also on an event loop; it is published in the background.
+        """Publish a message in the background. Returns immediately, and is never awaited.
 
         Raises:
-            TypeError, ValueError: such a message cannot be stored.
-            Overloaded: on an event loop, if 100 000 messages wait already. In a thread, the call then waits.
+            TypeError, ValueError: the message cannot be stored.
+            Overloaded: on an event loop, 100,000 messages are already buffered. A synchronous caller blocks
+                instead.
         """
         blob = encode(msg)
         outbox = self._topic_outbox
@@ -73,10 +74,10 @@ class Pub(DaskHandle[StoredPub]):
         outbox.add(blob)
 
     def flush(self, timeout: Timeout = None) -> Any:
-        """Return once all messages that this process put on the topic are published or lost.
+        """Wait until every message that this process put on the topic has been published or has failed.
 
         Raises:
-            TimeoutError: that took longer.
+            TimeoutError: the timeout expired first.
         """
         return self._run(_drain(self._topic_outbox, seconds(timeout)))
 
@@ -93,12 +94,12 @@ PREFETCH: Final = 1000
 
 
 class StoredSub(aio.Sub):
-    """A subscription that keeps fetched messages for callers in other threads."""
+    """A subscription that buffers fetched messages in `ready`, for callers on other threads."""
 
     ready: deque[bytes]
 
     async def fill(self, timeout_s: float | None) -> None:
-        """Return once `ready` has messages."""
+        """Fetch messages until `ready` is not empty."""
         deadline = Deadline(timeout_s, asyncio.get_running_loop().time, self._what)
         await self._ensure_subscribed(deadline)
         while not self.ready:
@@ -110,11 +111,11 @@ class StoredSub(aio.Sub):
             self._messages.clear()
 
     def take(self) -> Any:
-        """Return the next message that is ready; from any thread.
+        """Pop and decode the next buffered message. Thread-safe.
 
         Raises:
-            IndexError: there is none.
-            UnsupportedVersion, BadRequest: this release cannot read it. It counts as returned.
+            IndexError: the buffer is empty.
+            UnsupportedVersion, BadRequest: this release cannot decode the message, which is consumed anyway.
         """
         ready = self.ready
         while True:
@@ -124,7 +125,7 @@ class StoredSub(aio.Sub):
                 message = decode(blob)
             except RaftcoordError as error:
                 decode_error = error
-            # From here on nothing interrupts this thread, and no other one runs. So no message is lost.
+            # There are no calls from here on, so no interrupt or thread switch can lose the message.
             if ready and ready[0] is blob:
                 del ready[0]
                 if decode_error is None:
@@ -133,27 +134,27 @@ class StoredSub(aio.Sub):
 
     @property
     def position(self) -> int | None:
-        """The offset of the next message that a caller gets, if it is known."""
+        """The offset of the next message that `take` returns, or None if it is not known yet."""
         return None if self._offset is None else self._offset - len(self.ready)
 
 
 @public("raftcoord.dask")
 class Sub(DaskHandle[StoredSub]):
-    """Reads the messages that are put on a topic after this object was made.
+    """Subscribes to a topic. By default it receives the messages published after it was created.
 
-    An unpickled copy continues from the same position. `raftcoord.Pub` describes how long a topic retains
-    messages. `missed` counts those that were dropped before they were read here.
+    An unpickled copy resumes from the same position. See `raftcoord.Pub` for retention; `missed` counts the
+    messages that were dropped before this subscription read them.
 
     Args:
-        name: of the topic.
-        worker: ignored; Dask has it.
-        client: a Dask client; None takes that of the task or process.
-        from_offset: where to begin: "start" with the oldest message that is retained, or an offset.
-        read_from_followers: as for `raftcoord.Sub`.
-        address: of the replicas; None takes it from the plugin or from Dask's configuration.
+        name: the topic name.
+        worker: ignored; accepted for compatibility with Dask.
+        client: the Dask client. Defaults to the current task's or process's client.
+        from_offset: the offset to start at, or "start" for the oldest retained message.
+        read_from_followers: read from a follower, as in `raftcoord.Sub`.
+        address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
 
     Raises:
-        TimeoutError: no replica answered within `raftcoord.timeout`; not on an event loop.
+        TimeoutError: no replica responded within `raftcoord.timeout`. Not raised on an event loop.
     """
 
     KIND: ClassVar[str] = "topic"
@@ -185,12 +186,12 @@ class Sub(DaskHandle[StoredSub]):
         return sub
 
     def _subscribe(self) -> None:
-        """Begin the subscription now."""
+        """Subscribe now, so that the subscription receives every message put from here on."""
         sub = self._object
         outbox = outboxes.for_topic(StoredPub(self._store_name, sub.client))
         if self._asynchronous:
             outbox.hold_until_subscribed(bridge.start(sub.subscribe()))
-            self._outbox = outbox  # it waits for the subscription
+            self._outbox = outbox  # keeps the outbox alive while it waits for the subscription
         else:
             bridge.call(_subscribe_after(outbox.drain(), sub))
 
@@ -201,18 +202,19 @@ class Sub(DaskHandle[StoredSub]):
 
     @property
     def missed(self) -> int:
-        """How many messages the topic has dropped before this subscription read them."""
+        """The number of messages that retention dropped before this subscription read them."""
         return 0 if self._store is None else self._store[1].missed
 
     def get(self, timeout: Timeout = None) -> Any:
-        """Return the next message; wait until there is one.
+        """Wait for the next message and return it.
 
         Args:
-            timeout: seconds, "200ms" or a timedelta; None waits for ever, 0 does not wait.
+            timeout: seconds, a string such as "200ms", or a timedelta. None waits indefinitely, and 0 does
+                not wait.
 
         Raises:
-            TimeoutError: no message came in time.
-            TopicDeleted: the topic was deleted while the call waited.
+            TimeoutError: no message arrived in time.
+            TopicDeleted: the topic was deleted during the wait.
         """
         timeout_s = seconds(timeout)
         if self._asynchronous:
@@ -248,7 +250,7 @@ class Sub(DaskHandle[StoredSub]):
 
 
 async def _subscribe_after(drained: Any, sub: StoredSub) -> None:
-    await drained  # earlier messages of this process are not for this subscription
+    await drained  # the subscription must not see this process's earlier messages
     await sub.subscribe()
 
 

@@ -1,4 +1,4 @@
-"""Dask's Queue."""
+"""The replacement for `distributed.Queue`."""
 
 from __future__ import annotations
 
@@ -31,27 +31,33 @@ _Check: TypeAlias = Callable[[list[bytes]], None]
 
 
 class StoredQueue(aio.Queue):
-    """A queue of blobs. As in Dask, the first `maxsize` counts, and another one is no error."""
+    """A queue of serialized items.
 
-    _removing: asyncio.Task[Any] | None = None  # which may not have been awaited, as in Dask
+    As in Dask, the first `maxsize` wins and a different one is not an error.
+    """
+
+    _removing: asyncio.Task[Any] | None = None  # a `close` that the caller may not have awaited
 
     def __init__(self, name: Name, maxsize: int | None, client: Client) -> None:
         super().__init__(name, maxsize or None, client)
         self._declared_options.stop_enforcing()
 
     async def put_blob(self, blob: bytes, timeout_s: float | None, labels: ItemOptions) -> bool | None:
-        """Append an item; return whether it was put if it has a key, and None otherwise, as in Dask."""
+        """Enqueue an item.
+
+        With a deduplication key, return whether it was added; otherwise None, as in Dask.
+        """
         with self._declared_options as options:
             count = await self._call(put_operation(self._key, [blob], options, **labels), timeout_s)
         return None if labels["key"] is None else count > 0
 
     async def take(self, count: int, timeout_s: float | None) -> list[bytes]:
-        """Remove and return `count` items, all or none; for `ALL`, the present ones, up to a bound."""
+        """Dequeue exactly `count` items. With `ALL`, dequeue the available items, up to a batch limit."""
         with self._declared_options as options:
             return await self._call(Get(self._key, count, options, wait=count != ALL), timeout_s)
 
     async def remove(self) -> list[Record]:
-        """Remove the queue; return the Futures in it."""
+        """Delete the queue and return the records of the Futures that it held."""
         self._removing = asyncio.current_task()
         records: list[Record] = []
         while True:
@@ -70,13 +76,14 @@ class StoredQueue(aio.Queue):
 
 @public("raftcoord.dask")
 class Queue(DaskHandle[StoredQueue]):
-    """A queue of plain data and Futures among all processes.
+    """A distributed queue of plain values and Futures.
 
     Args:
-        name: None makes a random one.
-        client: a Dask client; None takes that of the task or process, where a Future needs one.
-        maxsize: how many items fit; 0 takes what the queue has. The first operation that gives one sets it.
-        address: of the replicas; None takes it from the plugin or from Dask's configuration.
+        name: the queue name. None generates a random name.
+        client: the Dask client, needed only for Futures. Defaults to the current task's or process's client.
+        maxsize: the capacity, set by the first operation that specifies one. 0 keeps the queue's current
+            capacity.
+        address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
 
     KIND: ClassVar[str] = "queue"
@@ -109,20 +116,22 @@ class Queue(DaskHandle[StoredQueue]):
         asynchronous: bool | None = None,
         callback_timeout: Timeout = None,
     ) -> Any:
-        """Append an item; wait while the queue is full. Return None, or with a key whether it was put.
+        """Enqueue an item, waiting while the queue is full. With a `key`, return whether it was added.
 
         Args:
-            value: a Future, or plain data as a `Variable` takes it.
-            timeout: seconds, "200ms" or a timedelta; None waits for ever, 0 does not wait.
-            priority: 0 to 9; items with a higher one are taken first. It needs `raftcoord upgrade`.
-            key: puts the item only if no item with this key waits; so a task that runs again puts none twice.
-            once_for: the key also counts for so long after its item was taken, such as "24h". It needs
-                `raftcoord upgrade`.
+            value: a Future, or any plain value that a `Variable` accepts.
+            timeout: seconds, a string such as "200ms", or a timedelta. None waits indefinitely, and 0 does
+                not wait.
+            priority: 0 to 9; higher priorities go first. Older clusters need `raftcoord upgrade`.
+            key: a deduplication key. The put is skipped if an item with this key is waiting, so a retried
+                task does not enqueue a duplicate.
+            once_for: how long the key stays in effect after its item is dequeued, such as "24h". Older
+                clusters need `raftcoord upgrade`.
 
         Raises:
-            TypeError, ValueError: such a value cannot be stored.
+            TypeError, ValueError: the value cannot be stored.
             TimeoutError: the queue stayed full, or the Dask scheduler does not know the Future.
-            QueueClosed: the queue was closed while the call waited.
+            QueueClosed: the queue was closed during the wait.
         """
         timeout_s = min_timeout(seconds(timeout), seconds(callback_timeout))
         is_async = self._asynchronous if asynchronous is None else asynchronous
@@ -152,19 +161,20 @@ class Queue(DaskHandle[StoredQueue]):
         asynchronous: bool | None = None,
         callback_timeout: Timeout = None,
     ) -> Any:
-        """Remove the first item and return it; wait until there is one.
+        """Remove and return the next item, waiting until one is available.
 
         Args:
-            timeout: seconds, "200ms" or a timedelta; None waits for ever, 0 does not wait.
-            batch: a number n: wait until there are n items, and return a list of them. True: return a list of
-                the present items. More than 10 000 items or about 3 MiB come in several parts. If a later
-                part fails, the call returns those that it has; if it is cancelled, they are lost.
+            timeout: seconds, a string such as "200ms", or a timedelta. None waits indefinitely, and 0 does
+                not wait.
+            batch: an integer n waits for n items and returns them as a list. True returns all available
+                items, fetched in parts of up to 10,000 items or about 3 MiB. If a later part fails, the items
+                fetched so far are returned; if the call is cancelled, they are lost.
 
         Raises:
-            TimeoutError: there were too few items; none is removed.
-            QueueClosed: the queue was closed while the call waited.
-            RuntimeError: the item is a Future, and there is no Dask client in this process; it stays.
-            UnsupportedVersion, BadRequest: this release cannot read an item; all stay.
+            TimeoutError: too few items were available; none was removed.
+            QueueClosed: the queue was closed during the wait.
+            RuntimeError: the item is a Future and this process has no Dask client; the item stays queued.
+            UnsupportedVersion, BadRequest: this release cannot decode an item; all items stay queued.
         """
         count = item_count(batch)
         queue = self._object
@@ -175,7 +185,7 @@ class Queue(DaskHandle[StoredQueue]):
             return self._get_async(take, check, batch)
         checked = _with_check(take, check)
 
-        def received(blobs: list[bytes]) -> tuple[Any, bool]:  # an interrupt after this would lose the items
+        def received(blobs: list[bytes]) -> tuple[Any, bool]:  # a later interrupt would lose the items
             values = [decode(blob) for blob in blobs]
             has_futures = any(isinstance(value, Record) for value in values)
             return values if has_futures or batch is not False else values[0], has_futures
@@ -197,7 +207,7 @@ class Queue(DaskHandle[StoredQueue]):
         return values[0] if batch is False else values
 
     async def _take_parts(self, take: _Take, batch: bool | int) -> list[bytes]:
-        """Return the items of one `get`; all that are present may need several calls."""
+        """Fetch the items for one `get`. With `batch=True` this can take several requests."""
         part = await take()
         blobs = list(part)
         while batch is True and may_have_more(part):
@@ -205,7 +215,7 @@ class Queue(DaskHandle[StoredQueue]):
                 part = await take()
             except Exception as error:
                 logger.warning("drain_incomplete queue=%r items=%d error=%r", self.name, len(blobs), error)
-                break  # they have left the queue, and an exception would lose them
+                break  # raising would lose the items that were already dequeued
             blobs += part
         return blobs
 
@@ -214,19 +224,22 @@ class Queue(DaskHandle[StoredQueue]):
 
     def _refuse_futures(self, blobs: list[bytes]) -> None:
         if any(isinstance(decode(blob), Record) for blob in blobs):
-            raise RuntimeError(f"{self!r} has a Future next: make a dask.distributed.Client here to get it")
+            raise RuntimeError(
+                f"the next item of {self!r} is a Future: create a dask.distributed.Client in this "
+                "process to get it"
+            )
 
     def qsize(self, *, asynchronous: bool | None = None, callback_timeout: Timeout = None) -> Any:
-        """Return how many items wait in the queue."""
+        """Return the number of items waiting in the queue."""
         return self._run(self._object.size(seconds(callback_timeout)), asynchronous)
 
     def close(self) -> Any:
-        """Remove the queue with its items, for all clients. On an event loop it need not be awaited.
+        """Delete the queue and its items, for all clients. On an event loop, awaiting the result is optional.
 
-        Calls that wait on it raise `QueueClosed`. A later operation on the same name makes a new queue.
+        Waiters raise `QueueClosed`. A later operation on the same name creates a new queue.
 
         Raises:
-            TimeoutError: no replica answered within `raftcoord.timeout`.
+            TimeoutError: no replica responded within `raftcoord.timeout`.
         """
         remove = self._object.remove()
         return futures.remove_and_unpin(self._dask_client, remove, asynchronous=self._asynchronous)
@@ -238,7 +251,7 @@ def _check_readable(blobs: list[bytes]) -> None:
 
 
 def _with_check(take: _Take, check: _Check) -> _Take:
-    """Wrap `take` so that items for which `check` raises stay in the queue."""
+    """Wrap `take` so that the items stay queued if `check` raises."""
 
     async def accept(payload: Any, is_valid: GrantCheck) -> None:
         check(payload)
@@ -251,7 +264,7 @@ def _with_check(take: _Take, check: _Check) -> _Take:
 
 
 async def _restore_futures(client: DaskClient, values: list[Any]) -> list[Any]:
-    """Return values with Futures in place of records, and release the records."""
+    """Replace each record in `values` with a Future, and unpin the record."""
     return [await _restore_future(client, value) if isinstance(value, Record) else value for value in values]
 
 

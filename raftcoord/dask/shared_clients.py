@@ -1,9 +1,9 @@
-"""The addresses of the replicas, and the connection that all objects of a process share.
+"""Resolves replica addresses, and manages the clients that all handles in a process share.
 
 Invariants:
-  1. There is one client per process and addresses, shared with the objects of `raftcoord` itself.
-  2. The plugin closes its client with the last worker of the process that uses it, unless objects outside of
-     workers use it as well.
+  1. A process has one client per address list, which it shares with plain `raftcoord` handles.
+  2. The plugin closes its client when the last worker in the process stops, unless handles outside the
+     workers also use the client.
 """
 
 from __future__ import annotations
@@ -28,36 +28,36 @@ dask_config.update_defaults(DEFAULTS)
 
 
 class Carried(NamedTuple):
-    """What a pickled object tells of the replicas: the addresses to use, and what they told."""
+    """The cluster hint in a pickled handle: the addresses to use, and what was learned from the replicas."""
 
     addresses: Addresses
     learned: Learned
 
 
 class SharedClients:
-    """The clients of this process; safe from any thread."""
+    """This process's shared clients. Thread-safe."""
 
     def __init__(self) -> None:
         self._reset()
-        self.suggested: Addresses | None = None  # by a plugin that was made in this process
-        self._discovered: Addresses | None = None  # those of the cluster that `Client()` finds here
+        self.suggested: Addresses | None = None  # from a plugin created in this process
+        self._discovered: Addresses | None = None  # the local cluster that `Client()` finds
         forking.call_in_child(self._reset)
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._workers: list[Addresses] = []  # of the workers with a plugin, the newest last
+        self._workers: list[Addresses] = []  # one entry per worker with the plugin, newest last
         self._created: dict[Addresses, Client] = {}
         self._used_outside: set[Client] = set()
 
     def addresses(self, explicit: Addresses | None, carried: Carried | None) -> Addresses:
-        """Return the addresses to use.
+        """Resolve the replica addresses for a handle.
 
         Args:
-            explicit: those that the user gave the object.
-            carried: what the object had when it was pickled.
+            explicit: the addresses passed to the handle's constructor.
+            carried: the hint from an unpickled handle.
 
         Raises:
-            RuntimeError: there are none.
+            RuntimeError: no address is known.
         """
         workers = self._workers
         carried_addresses = None if carried is None else carried.addresses
@@ -68,20 +68,20 @@ class SharedClients:
             or carried_addresses
             or self.suggested
         )
-        with contextlib.suppress(RuntimeError):  # there is no client
+        with contextlib.suppress(RuntimeError):  # no default client
             resolved = resolved or sync_client.get_client().addresses
         if resolved is None:
             resolved = self._discovered = _local_cluster_addresses()
         if resolved is None:
             raise RuntimeError(
-                "no address of raftcoord: run `raftcoord up`, or create a raftcoord.Client() first, which "
-                "starts a cluster. Or set raftcoord.addresses in the configuration of Dask "
-                "(DASK_RAFTCOORD__ADDRESSES=host:port,…), register a RaftcoordPlugin, or pass address="
+                "no raftcoord address is known: set raftcoord.addresses in the Dask configuration "
+                "(DASK_RAFTCOORD__ADDRESSES=host:port,…), register a RaftcoordPlugin, or pass "
+                "address=. For development, run `raftcoord up` or create a raftcoord.Client() first"
             )
         return resolved
 
     def carry(self, explicit: Addresses | None, carried: Carried | None) -> Carried | None:
-        """Return what an object with these arguments of `addresses` tells when it is pickled."""
+        """Return the cluster hint to pickle with a handle, or None if no address is known."""
         try:
             addresses = self.addresses(explicit, carried)
         except RuntimeError:
@@ -92,13 +92,13 @@ class SharedClients:
         return carried if carried and carried.addresses == addresses else Carried(addresses, NOTHING_LEARNED)
 
     def client(self, explicit: Addresses | None, carried: Carried | None = None, *, outside: bool) -> Client:
-        """Return the client for the addresses that `addresses` returns; make it if needed.
+        """Return the shared client for the resolved addresses, creating it if necessary.
 
         Args:
-            outside: whether the caller is not a worker or one of its tasks.
+            outside: whether the caller runs outside a worker and its tasks.
 
         Raises:
-            RuntimeError: there are none.
+            RuntimeError: no address is known.
         """
         addresses = self.addresses(explicit, carried)
         client = sync_client.registry.for_addresses(addresses, self._make)
@@ -112,7 +112,7 @@ class SharedClients:
         client = raftcoord.Client(
             None
             if addresses == self._discovered
-            else addresses,  # it finds the cluster again if that has moved
+            else addresses,  # None rediscovers a local cluster that has moved
             session_ttl=session_ttl or dask_config.get("raftcoord.session-ttl"),
             timeout=dask_config.get("raftcoord.timeout"),
             set_as_default=False,
@@ -121,7 +121,7 @@ class SharedClients:
         return client
 
     def enter(self, addresses: Addresses, session_ttl: Timeout) -> Client:
-        """A worker of this process begins to use these addresses."""
+        """Register a worker that uses these addresses, and return its client."""
         with self._lock:
             self._workers.append(addresses)
         return sync_client.registry.for_addresses(
@@ -129,7 +129,7 @@ class SharedClients:
         )
 
     def leave(self, addresses: Addresses) -> Client | None:
-        """A worker has ended; return the client to close, if no other worker needs it."""
+        """Unregister a worker. Return the client to close, or None if it is still in use or not ours."""
         with self._lock:
             if addresses in self._workers:
                 self._workers.remove(addresses)
@@ -142,15 +142,15 @@ class SharedClients:
 
 
 def configured_addresses() -> Addresses | None:
-    """Return the addresses in Dask's configuration, or None. Raises TypeError or ValueError."""
+    """Return the addresses from the Dask configuration, or None. Raise TypeError or ValueError if invalid."""
     addresses = dask.config.get("raftcoord.addresses", None)
     return parse_addresses(addresses) if addresses else None
 
 
 def _local_cluster_addresses() -> Addresses | None:
-    """Return the addresses of the cluster that `Client()` would find; None if it would start one.
+    """Return the addresses of the local cluster that `Client()` would find, or None.
 
-    Each worker of Dask would start its own.
+    Never starts a cluster, because each Dask worker would then get a separate one.
     """
     from raftcoord.local.shared_cluster import find_cluster
 
@@ -159,7 +159,7 @@ def _local_cluster_addresses() -> Addresses | None:
 
 
 def close(client: Client) -> None:
-    """End a client, and the loop thread if nothing else runs on it; blocks for at most about a second."""
+    """Close a client, and stop the loop thread if it is idle. Blocks for about a second at most."""
     client.close()
     stop_loop_thread()
 

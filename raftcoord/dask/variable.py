@@ -1,4 +1,4 @@
-"""Dask's Variable."""
+"""The replacement for `distributed.Variable`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftcoord.sync.client import Client as StoreClient
 
 
 class _CachedState(NamedTuple):
-    """The last known content of a variable: its revision (0: unset), and the Future if it was one."""
+    """A variable's last known revision (0 if unset), and its record if it held a Future."""
 
     revision: int
     record: Record | None
@@ -31,30 +31,30 @@ class _CachedState(NamedTuple):
 
 _UNSET: Final = _CachedState(0, None)
 
-# The last known content, shared by all handles of this process, because tasks make new ones each time. If it
-# is out of date, that costs a call. On the loop thread only.
+# Shared by all handles in the process, because each task creates new handles. A stale entry only costs an
+# extra request. Used only on the loop thread.
 _cache_by_client: Final[WeakKeyDictionary[AioClient, dict[bytes, _CachedState]]] = WeakKeyDictionary()
-CACHED_MAX: Final = 10_000  # variables of a client
+CACHED_MAX: Final = 10_000  # variables per client
 
 
 class StoredVariable(aio.Variable):
-    """A variable that returns the Future that it replaces, so that the Dask scheduler can release it."""
+    """A variable whose writes return the record they replace, so that its Future can be unpinned."""
 
-    _removing: asyncio.Task[Any] | None = None  # which may not have been awaited, as in Dask
+    _removing: asyncio.Task[Any] | None = None  # a `delete` that the caller may not have awaited
 
     async def swap(self, blob: bytes, record: Record | None, timeout: Timeout) -> Record | None:
-        """Set the value; return the Future that it replaced, if any.
+        """Set the value with compare-and-set. Return the record that it replaced, or None.
 
-        It first assumes the last known content. That is mostly right, and then one call is enough.
+        The first attempt assumes the cached state, which is usually current, so one request is enough.
 
         Args:
-            record: the Future in the blob, if it is one.
+            record: the record in `blob`, or None for a plain value.
         """
         deadline = Deadline(timeout, asyncio.get_running_loop().time, self._what)
         await self._wait_for_removal(deadline)
         cached = self._cache.get(self._key)
         if cached is None:
-            cached = await self._read_state(deadline.left_s() or None)  # cheaper than a refused write
+            cached = await self._read_state(deadline.left_s() or None)  # cheaper than a rejected write
         while True:
             operation = CompareAndSet(self._key, cached.revision or None, blob)
             code, payload = await self._client.request(operation, deadline.left_s() or None)
@@ -67,7 +67,7 @@ class StoredVariable(aio.Variable):
             return cached.record
 
     async def read(self, timeout: Timeout) -> Any:
-        """Return the value, or a `Record`; wait until there is one."""
+        """Wait until the variable is set, and return its plain value or `Record`."""
         deadline = Deadline(timeout, asyncio.get_running_loop().time, self._what)
         await self._wait_for_removal(deadline)
         blob, revision = await self._call(Get(self._key), deadline.left_s())
@@ -76,10 +76,10 @@ class StoredVariable(aio.Variable):
         return value
 
     async def remove(self) -> list[Record]:
-        """Make the variable unset; return the Future in it, if any."""
+        """Delete the variable. Return the record that it held, as a list of at most one."""
         self._removing = asyncio.current_task()
         cached = await self._read_state(None)
-        # Another process may set a Future meanwhile: the one that is removed must be released.
+        # Delete by revision: another process may store a Future meanwhile, and that Future must be unpinned.
         while cached.revision:
             newer = await self._change(Delete(self._key, cached.revision), None)
             if newer is None:
@@ -109,7 +109,7 @@ class StoredVariable(aio.Variable):
 
     def _update_cache(self, cached: _CachedState) -> None:
         cache = self._cache
-        cache.pop(self._key, None)  # so that the oldest entry comes first
+        cache.pop(self._key, None)  # reinsert to keep the dict in LRU order
         cache[self._key] = cached
         if len(cache) > CACHED_MAX:
             del cache[next(iter(cache))]
@@ -123,12 +123,14 @@ def _parse_state(payload: Any) -> _CachedState:
 
 @public("raftcoord.dask")
 class Variable(DaskHandle[StoredVariable]):
-    """A global value: plain data, or a Future whose result stays on the Dask cluster while it is set.
+    """A distributed variable that holds a plain value or a Future.
+
+    A Future's result stays on the Dask cluster for as long as the variable holds it.
 
     Args:
-        name: None makes a random one.
-        client: a Dask client; None takes that of the task or process, where a Future needs one.
-        address: of the replicas; None takes it from the plugin or from Dask's configuration.
+        name: the variable name. None generates a random name.
+        client: the Dask client, needed only for Futures. Defaults to the current task's or process's client.
+        address: the replica addresses. Defaults to those from the plugin or the Dask configuration.
     """
 
     KIND: ClassVar[str] = "variable"
@@ -147,12 +149,12 @@ class Variable(DaskHandle[StoredVariable]):
         """Set the value.
 
         Args:
-            value: a Future, or plain data as `raftcoord.Variable` takes it, up to 1 MiB packed.
-            timeout: seconds, "200ms" or a timedelta.
+            value: a Future, or any plain value that `raftcoord.Variable` accepts, up to 1 MiB serialized.
+            timeout: seconds, a string such as "200ms", or a timedelta.
 
         Raises:
-            TypeError, ValueError: such a value cannot be stored.
-            TimeoutError: no replica answered in time, or the Dask scheduler does not know the Future.
+            TypeError, ValueError: the value cannot be stored.
+            TimeoutError: no replica responded in time, or the Dask scheduler does not know the Future.
         """
         timeout_s = min_timeout(seconds(timeout), seconds(callback_timeout))
         is_async = self._asynchronous if asynchronous is None else asynchronous
@@ -179,14 +181,15 @@ class Variable(DaskHandle[StoredVariable]):
     def get(
         self, timeout: Timeout = None, *, asynchronous: bool | None = None, callback_timeout: Timeout = None
     ) -> Any:
-        """Return the value; wait until there is one.
+        """Return the value, waiting until the variable is set.
 
         Args:
-            timeout: seconds, "200ms" or a timedelta; None waits for ever, 0 does not wait.
+            timeout: seconds, a string such as "200ms", or a timedelta. None waits indefinitely, and 0 does
+                not wait.
 
         Raises:
             TimeoutError: the variable stayed unset.
-            RuntimeError: it is a Future, and there is no Dask client in this process.
+            RuntimeError: the value is a Future, and this process has no Dask client.
         """
         read = self._object.read(min_timeout(seconds(timeout), seconds(callback_timeout)))
         if self._asynchronous if asynchronous is None else asynchronous:
@@ -204,7 +207,7 @@ class Variable(DaskHandle[StoredVariable]):
         return await self._restore_future(futures.client_for_future(self._dask_client, repr(self)), value)
 
     async def _restore_future(self, client: Client, record: Record) -> Any:
-        """Return the Future of a record; if it was released because it was replaced, the newer value."""
+        """Return the record's Future, or the newer value if a concurrent write has unpinned the record."""
         while True:
             future = await futures.receive(client, record)
             if future is not None:
@@ -212,7 +215,7 @@ class Variable(DaskHandle[StoredVariable]):
             try:
                 newer = await bridge.call_async(self._object.read(0))
             except CallTimeout:
-                newer = record  # it was deleted meanwhile
+                newer = record  # deleted concurrently
             if isinstance(newer, Record) and newer == record:
                 return futures.lost_future(client, record)
             if not isinstance(newer, Record):
@@ -220,10 +223,10 @@ class Variable(DaskHandle[StoredVariable]):
             record = newer
 
     def delete(self) -> Any:
-        """Make the variable unset, for all clients. On an event loop it need not be awaited.
+        """Delete the variable, for all clients. On an event loop, awaiting the result is optional.
 
         Raises:
-            TimeoutError: no replica answered within `raftcoord.timeout`.
+            TimeoutError: no replica responded within `raftcoord.timeout`.
         """
         remove = self._object.remove()
         return futures.remove_and_unpin(self._dask_client, remove, asynchronous=self._asynchronous)

@@ -1,1 +1,1 @@
-"""The demonstration: ten worker processes share objects while the leader is killed."""
+"""The failover demo: ten worker processes share objects while the leader is killed."""

@@ -1,9 +1,9 @@
-"""Starts replicas and workers, kills the leader in the middle of each part, and prints the results.
+"""The demo driver: starts replicas and workers, kills the leader during each part, and prints the results.
 
 Invariants:
-  1. The leader is killed when a part has begun and is not complete, and a worker finishes after that.
-     Otherwise the part has failed.
-  2. Each part starts with three replicas up.
+  1. The leader is killed while a part is in progress, and at least one worker finishes afterwards. Otherwise
+     the part fails.
+  2. Each part starts with all three replicas running.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FINISH_WAIT_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a part. `failover_s` is the longest call of a client that writes all the time."""
+    """The outcome of a part. `failover_s` is the longest latency seen by a continuously writing client."""
 
     title: str
     finding: CheckResult
@@ -41,12 +41,12 @@ class Verdict:
 
 
 def run_demo() -> bool:
-    """Run all parts and print their results; return whether all are correct."""
+    """Run all parts, print their results, and return whether they all passed."""
     console = Console(highlight=False, soft_wrap=True)
     started = time.monotonic()
     verdicts = []
     with LocalCluster(replicas=3) as cluster:
-        console.print(f"Three replicas at {cluster.address}, {WORKERS} worker processes.\n")
+        console.print(f"Started three replicas at {cluster.address}. Starting {WORKERS} worker processes.\n")
         with (
             Client(cluster.address, name="director", session_ttl="5s", token=""),
             get_context("spawn").Pool(WORKERS, connect, (cluster.address,)) as pool,
@@ -55,7 +55,7 @@ def run_demo() -> bool:
                 console.print(f"{number}/{len(PARTS)} {part.title} …")
                 try:
                     verdicts.append(_run_part(cluster, pool, part))
-                except Exception as error:  # also of a worker, which cannot take part in the next parts
+                except Exception as error:  # a worker that failed cannot run the remaining parts
                     verdicts.append(
                         Verdict(part.title, CheckResult(False, repr(error)), "nobody", float("inf"))
                     )
@@ -63,7 +63,7 @@ def run_demo() -> bool:
     passed = all(verdict.finding.passed for verdict in verdicts)
     console.print()
     _print_verdicts(console, verdicts)
-    text = "Nothing was lost, duplicated or stuck." if passed else "A part has failed: see above."
+    text = "Nothing was lost, duplicated or stuck." if passed else "A part failed: see above."
     console.print(f"\n{text} ({time.monotonic() - started:.0f} s)")
     return passed
 
@@ -75,7 +75,7 @@ def _run_part(cluster: LocalCluster, pool: Pool, part: Part) -> Verdict:
     ready.set(0)
     done.set(0)
     with Probe(cluster.address) as probe:
-        # None takes two: all must be ready before any may start.
+        # No worker gets two tasks, because all must be ready before any is released.
         pending = [pool.apply_async(work, (part.task, number)) for number in range(1, WORKERS + 1)]
         _wait_for_progress(WORKERS, lambda: int(ready.get(timeout=0)), pending)
         _release_workers(part, part.tokens_before_kill)
@@ -91,7 +91,7 @@ def _run_part(cluster: LocalCluster, pool: Pool, part: Part) -> Verdict:
     finding = part.check([report.result for report in reports])
     in_the_middle = progress < part.total and max(report.finished_s for report in reports) > killed_at
     if not in_the_middle:
-        finding = CheckResult(False, f"the kill came too late: {finding.text}")
+        finding = CheckResult(False, f"the leader was killed too late: {finding.text}")
     return Verdict(part.title, finding, f"replica {leader} at {progress:,} of {part.total:,}", failover_s)
 
 
@@ -105,7 +105,10 @@ def _counter(kind: str, part: Part) -> Variable:
 
 
 def _wait_for_progress(goal: int, progress: Callable[[], int], pending: Sequence[AsyncResult[Report]]) -> int:
-    """Wait until `progress()` is at least `goal` and return it. Raises TimeoutError, or what a worker did."""
+    """Poll until `progress()` reaches `goal`, and return its value.
+
+    Raise TimeoutError or a worker's error.
+    """
     deadline = time.monotonic() + PROGRESS_WAIT_S
     while (reached := progress()) < goal:
         for future in pending:
@@ -134,5 +137,5 @@ def _cells(verdict: Verdict) -> tuple[str, str, str, str, str]:
         escape(verdict.finding.text),
         verdict.killed,
         f"{verdict.failover_s * 1000:.0f} ms",
-        "holds" if verdict.finding.passed else "FAILS",
+        "PASS" if verdict.finding.passed else "FAIL",
     )

@@ -1,4 +1,4 @@
-"""The parts of the demonstration: preparation, the moment of the kill, and the check of the results."""
+"""The parts of the demo, each with its setup, the point at which the leader is killed, and a result check."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _HALF: Final = WORKERS // 2
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The results of a part, and whether they are correct."""
+    """Whether a part's results are correct, and a summary of them."""
 
     passed: bool
     text: str
@@ -27,10 +27,10 @@ class CheckResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Part:
-    """One part.
+    """One scenario of the demo.
 
-    The leader is killed when `progress()` reaches `kill_at` of `total`. Until then `tokens_before_kill`
-    workers may run; the others start right after, into the failover.
+    The leader is killed when `progress()` reaches `kill_at` out of `total`. Only `tokens_before_kill` workers
+    run before then; the rest start during the failover.
     """
 
     title: str
@@ -40,7 +40,7 @@ class Part:
     tokens_before_kill: int = _HALF
     kill_at: int = _HALF
     total: int = WORKERS
-    progress: Callable[[], int] | None = None  # None counts the workers that are done
+    progress: Callable[[], int] | None = None  # None counts finished workers
 
 
 def _check_failures(results: Sequence[Any]) -> CheckResult:
@@ -63,10 +63,10 @@ def _reset_counter() -> None:
 
 def _check_racy(results: Sequence[Any]) -> CheckResult:
     final = int(Variable("counter").get(timeout=0))
-    # Any number of updates may be lost here, but a value that no worker wrote would be an error.
+    # Lost updates are expected here, but a value that no worker wrote would be an error.
     passed = len(results) == WORKERS and final in results
     return CheckResult(
-        passed, f"{WORKERS} increments of 1 gave {final}: {WORKERS + 1 - final} lost, as expected"
+        passed, f"{WORKERS} increments from 1 gave {final}: {WORKERS + 1 - final} lost updates, as expected"
     )
 
 
@@ -97,13 +97,13 @@ def _check_drained(results: Sequence[Any]) -> CheckResult:
 
 PARTS: Final = (
     Part(
-        title="x ** y with the global variable y = 5",
+        title="x ** y with the shared variable y = 5",
         task=tasks.power,
         set_up=lambda: Variable("y").set(5),
         check=lambda results: CheckResult(results == POWERS, str(results)),
     ),
     Part(
-        title='odd x raised to the text "5": failures in a queue',
+        title='odd x raised to the string "5": errors reported through a queue',
         task=tasks.power_of_text,
         set_up=lambda: None,
         check=_check_failures,

@@ -1,4 +1,4 @@
-"""A client that writes all the time, so that its longest call shows the duration of a failover."""
+"""Measures failover time as the longest latency of a continuously writing client."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ _END_WAIT_S: Final = 40.0
 
 
 class Probe:
-    """Writes one variable again and again from its own thread, and times every call."""
+    """Writes a variable in a loop on a background thread, and times every call."""
 
     def __init__(self, address: str) -> None:
         self._client = Client(address, name="probe", session_ttl="5s", token="", set_as_default=False)
         self._stop = threading.Event()
         self._changed = threading.Condition()
-        self._calls: list[tuple[float, float]] = []  # when each call began and ended
+        self._calls: list[tuple[float, float]] = []  # start and end time of each call
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._write, name="probe", daemon=True)
 
@@ -34,10 +34,10 @@ class Probe:
         self._client.close()
 
     def longest_call_s(self, since: float) -> float:
-        """Return the longest call that ended after `since`, in seconds; infinity if a call failed.
+        """Return the longest latency of the calls that ended after `since`, or infinity if a call failed.
 
-        Waits until a call that began after `since` has ended: the workers may finish before the probe's call
-        during the failover returns.
+        Waits for a call that started after `since` to finish, because the workers may be done before the
+        probe's call returns from the failover.
         """
         with self._changed:
             self._changed.wait_for(

@@ -1,6 +1,6 @@
-"""The tasks of the workers: plain functions with the public, synchronous objects, as a user would write them.
+"""The workers' tasks: ordinary functions that use the public synchronous API.
 
-Each takes the number of its worker, 1 to 10, and returns its result.
+Each takes its worker's number, from 1 to 10, and returns a result.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from typing import Any
 
 from raftcoord import Lock, Queue, Variable
 
-WORK_S = 0.02  # the time between reading a value and writing it back
+WORK_S = 0.02  # simulated work between a read and the following write
 END_OF_ITEMS = "end"
 
 
 def power(x: int) -> int:
-    """Raise x to the global variable y."""
+    """Raise x to the power of the shared variable y."""
     y: int = Variable("y").get()
     return int(x**y)
 
 
 def power_of_text(x: int) -> int | None:
-    """As `power`, but for an odd x the exponent is the text "5"; the worker reports the error."""
+    """Compute x ** 5, but use the string "5" for odd x and report the TypeError through a queue."""
     y: Any = "5" if x % 2 else 5
     try:
         return int(x**y)
@@ -31,7 +31,7 @@ def power_of_text(x: int) -> int | None:
 
 
 def increment_without_lock(_: int) -> int:
-    """Read, work, write back: workers that do this at the same time overwrite each other's results."""
+    """Increment with a racy read-modify-write, so concurrent workers lose updates."""
     counter = Variable("counter")
     value: int = counter.get() + 1
     time.sleep(WORK_S)
@@ -40,18 +40,18 @@ def increment_without_lock(_: int) -> int:
 
 
 def increment_under_lock(_: int) -> int:
-    """The same, but one worker at a time."""
+    """Increment with a read-modify-write that a lock protects."""
     with Lock("counter-lock"):
         return increment_without_lock(_)
 
 
 def add(_: int) -> int:
-    """Add in the store, so that no lock is needed."""
+    """Increment atomically in the store, which needs no lock."""
     return int(Variable("counter").add(1))
 
 
 def drain(_: int) -> list[int]:
-    """Take items until there are none."""
+    """Consume items until the end marker, and return them."""
     queue, taken = Queue("items"), []
     while (item := queue.get()) != END_OF_ITEMS:
         taken.append(item)

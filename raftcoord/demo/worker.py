@@ -1,4 +1,4 @@
-"""What each worker process does: it waits for its turn, and runs a task of `tasks.py`."""
+"""A demo worker process: waits at a gate, then runs a task from `tasks.py`."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ GATE_WAIT_S = 60.0
 
 
 class Report(NamedTuple):
-    """The result of a task, and when it was finished on the clock that all processes of a machine share."""
+    """A task's result and its finish time on the monotonic clock, which all local processes share."""
 
     result: Any
     finished_s: float
 
 
 def connect(address: str) -> None:
-    """Begin a worker process."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the process that prints the results
+    """Initialize a worker process and create its default client."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent process handles Ctrl-C
     Client(address, name=multiprocessing.current_process().name, session_ttl="5s", token="")
 
 
 def work(task: Callable[[int], Any], number: int) -> Report:
-    """Say that this worker is ready, wait for a token, run the task, and count as done."""
+    """Report ready, wait at the gate, run the task, and report done."""
     Variable(("ready", task.__name__)).add(1)
     Queue(("gate", task.__name__)).get(timeout=GATE_WAIT_S)
     result = task(number)

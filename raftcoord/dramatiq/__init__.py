@@ -1,12 +1,13 @@
-"""Dramatiq on raftcoord: `dramatiq.set_broker(raftcoord.dramatiq.Broker("raftcoord://a,b,c"))`.
+"""Dramatiq integration: `dramatiq.set_broker(raftcoord.dramatiq.Broker("raftcoord://a,b,c"))`.
 
-A queue of Dramatiq is the queue `queues/NAME`, and its dead letters are in `dead/NAME`. The cluster holds
-delayed messages, so there are no delay queues.
+The Dramatiq queue NAME is the raftcoord queue `queues/NAME`, and its dead letters are in `dead/NAME`. The
+cluster holds delayed messages itself, so there are no delay queues.
 
 Invariants:
-  1. A message that a worker has is a claim of its session. If the worker crashes, the message returns.
-  2. One transaction ends the claim of a failed message and makes it a dead letter.
-  3. A message whose retry could not be sent has failed: it is never just acknowledged.
+  1. A delivered message is a claim of the worker's session. If the worker crashes, the message is
+     redelivered.
+  2. One transaction acknowledges a failed message and adds it to the dead-letter queue.
+  3. If a message's retry cannot be enqueued, the message fails. It is never silently acknowledged.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ try:
     import dramatiq
     from dramatiq import errors
 except ImportError as error:
-    raise ImportError("raftcoord.dramatiq needs Dramatiq: pip install 'raftcoord[dramatiq]'") from error
+    raise ImportError("raftcoord.dramatiq requires Dramatiq: pip install 'raftcoord[dramatiq]'") from error
 
 from raftcoord import CallTimeout, Client, NotConnected, Queue, RaftcoordError, ValueTooLarge, aio
 from raftcoord.brokers.clients import SCHEME, client_for_config, parse_url, raise_outages_as
@@ -38,15 +39,15 @@ _translate_outages: Final = functools.partial(raise_outages_as, errors.Connectio
 
 
 class Broker(dramatiq.Broker):
-    """Keeps the messages of Dramatiq in a cluster. It connects on first use.
+    """A Dramatiq broker backed by a raftcoord cluster. It connects on first use.
 
     Args:
-        url: `raftcoord://host:7400,host:7400/namespace`. Without hosts, it takes RAFTCOORD_ADDRESS or the
-            cluster of `raftcoord up`. The namespace is "dramatiq" unless it names one.
-        middleware: None takes Dramatiq's defaults.
-        session_ttl: how long after the crash of a worker its messages return.
-        timeout: how long a call tries to reach the replicas.
-        dead_letter_ttl: how long a failed message is kept.
+        url: `raftcoord://host:7400,host:7400/namespace`. Without hosts, RAFTCOORD_ADDRESS or the cluster of
+            `raftcoord up` is used. The namespace defaults to "dramatiq".
+        middleware: the middleware to use. None selects Dramatiq's defaults.
+        session_ttl: how long after a worker crash its messages are redelivered.
+        timeout: how long a call keeps trying to reach the cluster.
+        dead_letter_ttl: how long failed messages are retained.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Broker(dramatiq.Broker):
 
     @property
     def client(self) -> Client:
-        """The client of this process."""
+        """This process's raftcoord client."""
         try:
             return client_for_config(self._config)
         except ConnectionError as error:
@@ -74,43 +75,47 @@ class Broker(dramatiq.Broker):
         return Queue(prefix + queue_name, client=self.client)
 
     def declare_queue(self, queue_name: str) -> None:
-        """Have workers consume a queue. The cluster makes it with its first message."""
+        """Declare a queue for workers to consume. The cluster creates it with its first message."""
         if queue_name not in self.queues:
             self.emit_before("declare_queue", queue_name)
             self.queues[queue_name] = None
             self.emit_after("declare_queue", queue_name)
 
     def enqueue(self, message: dramatiq.Message[Any], *, delay: int | None = None) -> dramatiq.Message[Any]:
-        """Send a message, and return once a majority of the replicas has it. The delay is in milliseconds."""
+        """Enqueue a message, and return it once a quorum has stored it. `delay` is in milliseconds."""
         self.emit_before("enqueue", message, delay)
         with _translate_outages():
             try:
                 queue = self._queue(_QUEUE_PREFIX, message.queue_name)
                 queue.put(message.encode(), self._config.timeout, delay=max(delay or 0, 0) / 1000)
             except RaftcoordError:
-                if isinstance(message, _Delivery):  # a retry: the worker only logs what middleware raises
+                # a retry: the worker only logs middleware errors (invariant 3)
+                if isinstance(message, _Delivery):
                     message.fail()
                 raise
         self.emit_after("enqueue", message, delay)
         return message
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> dramatiq.Consumer:
-        """Return the consumer of one queue, for a worker."""
+        """Return a consumer for one queue. `timeout` is in milliseconds."""
         return _Consumer(self.client, queue_name, prefetch, timeout / 1000, self._dead_letter_ttl_s)
 
     def flush(self, queue_name: str) -> None:
-        """Drop the messages of a queue that wait or are delayed, and its dead letters."""
+        """Delete a queue's waiting and delayed messages, and its dead letters."""
         with _translate_outages():
             for prefix in (_QUEUE_PREFIX, _DEAD_LETTER_PREFIX):
                 self._queue(prefix, queue_name).clear()
 
     def flush_all(self) -> None:
-        """Flush each declared queue."""
+        """Flush all declared queues."""
         for queue_name in self.get_declared_queues():
             self.flush(queue_name)
 
     def join(self, queue_name: str, *, timeout: int | None = None) -> None:
-        """Wait until each message of a queue is done; for tests. The timeout is in milliseconds."""
+        """Wait until all of a queue's messages are processed.
+
+        Meant for tests; `timeout` is in milliseconds.
+        """
         with _translate_outages():
             try:
                 self._queue(_QUEUE_PREFIX, queue_name).join(None if timeout is None else timeout / 1000)
@@ -120,19 +125,18 @@ class Broker(dramatiq.Broker):
                 raise errors.QueueJoinTimeout(queue_name) from None
 
     def dead_letters(self, queue_name: str = "default") -> Iterator[dramatiq.Message[Any]]:
-        """Iterate over the messages of a queue that have failed for good, the oldest first."""
+        """Iterate over a queue's permanently failed messages, oldest first."""
         with _translate_outages():
             for item in self._queue(_DEAD_LETTER_PREFIX, queue_name).items():
                 if (message := _decode_message(item.value)) is not None:
                     yield message
 
     def retry_dead_letters(self, queue_name: str = "default") -> int:
-        """Move the dead letters back into their queue, with all their retries anew; return how many."""
+        """Requeue a queue's dead letters with their retry counts reset. Return the number requeued."""
         dead, moved = self._queue(_DEAD_LETTER_PREFIX, queue_name), 0
         with _translate_outages():
-            for _, letter in zip(
-                range(dead.qsize()), dead.claims(timeout=0), strict=False
-            ):  # some fail again
+            # Stop at the initial count, because requeued messages may fail again.
+            for _, letter in zip(range(dead.qsize()), dead.claims(timeout=0), strict=False):
                 with letter:
                     self.client.transact(functools.partial(self._requeue_dead_letter, letter, queue_name))
                 moved += 1
@@ -149,15 +153,15 @@ class Broker(dramatiq.Broker):
 
 
 def _decode_message(item: Any) -> dramatiq.Message[Any] | None:
-    """Return None if an item is no message."""
+    """Decode a queue item, or return None if it is not a Dramatiq message."""
     try:
         return dramatiq.Message.decode(item)
-    except Exception:  # the encoder is the user's
+    except Exception:  # a custom encoder can raise anything
         return None
 
 
 class _Delivery(dramatiq.MessageProxy):
-    """A message with its claim. After a pause, a worker ends it through another consumer."""
+    """A message with its claim and prefetcher, since a resumed worker settles it through a new consumer."""
 
     def __init__(self, message: dramatiq.Message[Any], claim: Claim, prefetcher: Prefetcher) -> None:
         super().__init__(message)
@@ -186,7 +190,7 @@ class _Consumer(dramatiq.Consumer):
             return None
         message = _decode_message(claim.value)
         if message is None:
-            logger.error("item_is_dead_letter queue=%r reason='it is no message of Dramatiq'", claim.name)
+            logger.error("item_is_dead_letter queue=%r reason='not a Dramatiq message'", claim.name)
             self._prefetcher.settle(claim, self._dead_letter_action(claim.value))
             return None
         return _Delivery(message, claim, self._prefetcher)
@@ -197,19 +201,19 @@ class _Consumer(dramatiq.Consumer):
             return self._prefetcher.take()
 
     def _dead_letter_action(self, item: Any) -> SettleAction:
-        """Return what makes the message of a claim a dead letter."""
+        """Return a settle action that atomically dead-letters a claim's message (invariant 2)."""
 
         async def move_to_dead_letters(claim: Claim) -> None:
             def move(transaction: aio.Transaction) -> None:
                 transaction.ack(claim)
                 try:
                     transaction.put(self._dead_letters, item, ttl=self._dead_letter_ttl_s)
-                except ValueTooLarge:  # with its traceback
+                except ValueTooLarge:  # store it without the traceback
                     transaction.put(self._dead_letters, claim.value, ttl=self._dead_letter_ttl_s)
 
             try:
                 await claim.client.transact(move)
-            except RaftcoordError as error:  # such as a full store: the message comes again later
+            except RaftcoordError as error:  # for example a full store: redeliver it later
                 logger.warning("dead_letter_not_stored queue=%r error=%r", claim.name, error)
                 await claim.nack()
 
@@ -219,15 +223,14 @@ class _Consumer(dramatiq.Consumer):
         message.settle(acknowledge)
 
     def nack(self, message: Any) -> None:
-        message.settle(
-            self._dead_letter_action(message.encode())
-        )  # with the traceback that the worker has added
+        # Encode again, to include the traceback that the worker added.
+        message.settle(self._dead_letter_action(message.encode()))
 
     def requeue(self, messages: Iterable[Any]) -> None:
-        self.close()  # a worker requeues only before it closes, and would claim the same messages again
+        self.close()  # a worker requeues only on shutdown; stop first, or the messages are claimed again
         for message in messages:
             message.settle(requeue_claim)
 
     def close(self) -> None:
-        self._prefetcher.consume(())  # threads may still work on what was taken
+        self._prefetcher.consume(())  # keep taken messages: threads may still be processing them
         self._prefetcher.flush()

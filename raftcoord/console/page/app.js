@@ -1,17 +1,17 @@
-// Shows what `api.py` answers. All text goes into the page as text: there is no markup in this file.
+// The web UI: polls the endpoints in `api.py` and renders them. Data is inserted only as text, never as HTML.
 
 import { draw, line, note, span } from "./lines.js";
 
-const PAUSE_MS = 2000; // between two looks; longer if a look takes long
+const PAUSE_MS = 2000; // minimum delay between polls
 const PAUSE_MS_MAX = 10_000;
-const SHARE = 5; // up to that, the pause is so many times as long as looks take: a single slow one does not count
-const FIRST = 15; // rows of a table that are shown at once
-const OLD_S = 5; // what the replicas know from before that is no number of now
-const BYTES_A_MS = 100; // of what is open: large values are read less often
+const SHARE = 5; // back off to this multiple of the poll duration, ignoring a single slow poll
+const FIRST = 15; // table rows shown before "Show more"
+const OLD_S = 5; // data that is more stale than this is not plotted
+const BYTES_A_MS = 100; // read budget for the open object, so that large values are polled less often
 
 const find = (selector, within = document) => within.querySelector(selector);
 
-/** Return an element. A property that begins with "on" is a listener; others are attributes. */
+/** Create an element. Properties that start with "on" become listeners; the rest become attributes. */
 function make(tag, properties = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(properties)) {
@@ -45,16 +45,16 @@ const change = async (what, values) =>
     }),
   );
 
-// Showing
+// Rendering
 
-const shown = new Map(); // what each part of the page shows, so that only changes replace it
-const isWhole = new Set(); // the tables of which somebody has asked for all rows
+const shown = new Map(); // the data last rendered in each element, to skip unchanged renders
+const isWhole = new Set(); // tables that the user has expanded
 
-/** Replace the content of an element if it differs; the focus and the place in a long value stay. */
+/** Re-render an element if its data changed, preserving the focus and the scroll position. */
 function show(element, data, content) {
   const text = JSON.stringify(data);
   const selection = getSelection();
-  const isSelected = !selection.isCollapsed && element.contains(selection.anchorNode); // perhaps to copy it
+  const isSelected = !selection.isCollapsed && element.contains(selection.anchorNode); // the user may be copying
   if (shown.get(element) === text || isSelected) return;
   shown.set(element, text);
   const focused = element.contains(document.activeElement) ? document.activeElement.dataset.focus : null;
@@ -66,7 +66,7 @@ function show(element, data, content) {
   (places.find((each) => each.dataset.focus === focused) ?? places[0])?.focus();
 }
 
-/** Return a table. A column is [title, function of a row, class]. */
+/** Create a table. Each column is [title, cell function, CSS class]. */
 function table(columns, rows) {
   const cell = ([title, of, kind], row) => {
     const content = [of(row)].flat().filter((part) => part !== "");
@@ -80,13 +80,13 @@ function table(columns, rows) {
   );
 }
 
-/** Say that rows are missing, and lead to where they can be found. */
+/** Create a note that some rows are omitted, with a link to the search box. */
 function leadToSearch(hidden) {
   const link = make("a", { href: "#search", "data-focus": "search", onclick: () => setTimeout(() => input.focus()) }, "Search for them");
   return make("p", { class: "quiet" }, `${hidden > 0 ? number(hidden) : "Some"} more are not shown. `, link, ".");
 }
 
-/** Return a table of which only the first rows are shown at once, or what to say if there is none. */
+/** Create a table that starts collapsed to its first rows, or show the text `nothing` if it is empty. */
 function tableOf(columns, { rows, count, is_whole: isAll = true }, nothing) {
   if (!rows.length) return [quiet(nothing)];
   const whole = table(columns, rows);
@@ -97,7 +97,7 @@ function tableOf(columns, { rows, count, is_whole: isAll = true }, nothing) {
   if (!later.length) return [whole, rest].filter(Boolean);
   const button = make("button", { type: "button", "data-focus": "all" }, `Show ${number(later.length)} more`);
   button.addEventListener("click", () => {
-    isWhole.add(nothing); // also when the table is replaced
+    isWhole.add(nothing); // stays expanded across re-renders
     later.forEach((row) => (row.hidden = false));
     button.remove();
   });
@@ -134,20 +134,20 @@ function command(text) {
   return make("div", { class: "command" }, make("code", {}, text), copy);
 }
 
-// The cluster
+// Cluster overview
 
 const figures = () => [
   make("span", { id: "span", class: "quiet" }),
   ...[
-    ["waits", "calls that wait"],
-    ["writes", "writes a second"],
+    ["waits", "waiters"],
+    ["writes", "writes/s"],
   ].map(([name, what]) => make("span", {}, `${what} `, line(name, what))),
 ];
 
 function state({ problems, isSeen }) {
   const urgent = problems.some((problem) => problem.is_urgent);
-  const found = urgent ? "Programs wait, or are refused" : problems.length ? "It works, and needs care" : "All is well";
-  const title = isSeen ? found : "The cluster cannot be seen from here";
+  const found = urgent ? "Critical: clients are blocked or rejected" : problems.length ? "Degraded" : "Healthy";
+  const title = isSeen ? found : "Cluster unreachable";
   return [
     make("p", { class: urgent ? "bad" : problems.length ? "warn" : "good" }, title),
     make(
@@ -166,7 +166,7 @@ const replicas = (rows) =>
       ["replica", (row) => written(row.name), "name"],
       ["address", (row) => row.address],
       ["role", (row) => row.role],
-      ["lacks entries", (row) => number(row.lag), "number"],
+      ["lag", (row) => number(row.lag), "number"],
       ["release", (row) => row.version],
     ],
     rows,
@@ -174,7 +174,7 @@ const replicas = (rows) =>
 
 let counted = { when: 0, commands: new Map() };
 
-/** Return how many writes the replicas have logged in a second since the last look; null if that is not known. */
+/** Return the write throughput (writes/s) since the previous poll, or null if it is unknown. */
 function writesOf(rows) {
   const before = counted;
   const known = rows.filter((row) => row.reachable && row.counters.commands !== undefined);
@@ -183,7 +183,7 @@ function writesOf(rows) {
   for (const [name, now] of counted.commands) {
     const earlier = before.commands.get(name);
     if (earlier === undefined) continue;
-    sum += now < earlier ? now : now - earlier; // it counts anew after a start
+    sum += now < earlier ? now : now - earlier; // the counter resets on restart
     isKnown = true;
   }
   return isKnown ? (1000 * sum) / (counted.when - before.when) : null;
@@ -202,12 +202,12 @@ const held = (objects) =>
       NAME,
       KIND,
       ["held by", (row) => clientsOf(row.holders)],
-      ["for", (row) => row.held_for],
-      ["who waits", (row) => clientsOf(row.waiters, row.waiting)],
-      ["for", (row) => row.waiting_for],
+      ["held for", (row) => row.held_for],
+      ["waiters", (row) => clientsOf(row.waiters, row.waiting)],
+      ["longest wait", (row) => row.waiting_for],
     ],
     objects,
-    "Nothing is held, and nobody waits.",
+    "No holders or waiters.",
   );
 
 function putBack(row) {
@@ -215,13 +215,13 @@ function putBack(row) {
   if (!dead) return "";
   const label = make("span", {}, `${number(dead.length)} in `, nameButton({ ...dead, kind: "dead letters of" }));
   if (!dead.length) return label;
-  const button = make("button", { type: "button", "data-focus": `back ${row.key}` }, "Put back");
+  const button = make("button", { type: "button", "data-focus": `back ${row.key}` }, "Requeue");
   const said = find("#queues [role=status]");
   button.addEventListener("click", async () => {
     button.disabled = true;
     try {
       const { moved } = await change("put_back", { source: dead.key, target: row.key });
-      said.textContent = `${plural(moved, "item")} put back`;
+      said.textContent = `${plural(moved, "item")} requeued`;
     } catch (error) {
       said.textContent = error.message;
     }
@@ -236,13 +236,13 @@ const queues = (objects) =>
     [
       NAME,
       ["items", (row) => number(row.length), "number"],
-      ["lately", (row) => line(row.key, `items in ${row.name}`)],
-      ["worked on by", (row) => clientsOf(row.holders)],
-      ["who waits", (row) => clientsOf(row.waiters, row.waiting)],
+      ["depth (5 min)", (row) => line(row.key, `items in ${row.name}`)],
+      ["consumers", (row) => clientsOf(row.holders)],
+      ["waiters", (row) => clientsOf(row.waiters, row.waiting)],
       ["dead letters", putBack],
     ],
     objects,
-    "There are no queues.",
+    "No queues.",
   );
 
 const clients = (found) =>
@@ -251,7 +251,7 @@ const clients = (found) =>
       ["client", (row) => written(row.name || `session ${row.session}`), "name"],
       ["session", (row) => String(row.session), "number"],
       ["holds", (row) => listed(row.holds, row.holds_count)],
-      ["waits for", (row) => listed(row.waits, row.waits_count)],
+      ["waiting for", (row) => listed(row.waits, row.waits_count)],
     ],
     found,
     "No client holds anything.",
@@ -262,7 +262,7 @@ const subscribersOf = (row) =>
     .flatMap(({ name, behind }, place) => [
       place ? ", " : "",
       written(name),
-      behind ? ` lacks ${number(behind)}` : " has all",
+      behind ? ` (lag ${number(behind)})` : " (caught up)",
     ])
     .concat(
       row.subscriber_count > row.subscribers.length
@@ -272,9 +272,9 @@ const subscribersOf = (row) =>
 
 const topics = (objects) =>
   tableOf(
-    [NAME, ["messages kept", (row) => number(row.length), "number"], ["bytes", (row) => number(row.size_bytes), "number"], ["subscribers", subscribersOf]],
+    [NAME, ["retained messages", (row) => number(row.length), "number"], ["bytes", (row) => number(row.size_bytes), "number"], ["subscribers", subscribersOf]],
     objects,
-    "There are no topics.",
+    "No topics.",
   );
 
 const notesOf = ({ notes, is_prevented: isPrevented }) => make("span", { class: isPrevented ? "bad written" : "written" }, notes);
@@ -283,15 +283,15 @@ const schedules = (found) =>
   tableOf(
     [
       NAME,
-      ["due", (row) => written(row.times)],
-      ["into", (row) => nameButton(row.into)],
-      ["next", (row) => row.next],
-      ["last", (row) => row.last],
+      ["schedule", (row) => written(row.times)],
+      ["queue", (row) => nameButton(row.into)],
+      ["next run", (row) => row.next],
+      ["last run", (row) => row.last],
       ["missed", (row) => number(row.missed || null), "number"],
       ["", (row) => (row.notes ? notesOf(row) : "")],
     ],
     found,
-    "There are no schedules.",
+    "No schedules.",
   );
 
 const access = ({ refusal, tokens, refusals }) => [
@@ -300,9 +300,9 @@ const access = ({ refusal, tokens, refusals }) => [
     ? table(
         [
           ["token", (row) => written(row.name), "name"],
-          ["reads", (row) => listed(row.read)],
-          ["writes", (row) => listed(row.write)],
-          ["administers", (row) => (row.admin ? "yes" : "")],
+          ["read", (row) => listed(row.read)],
+          ["write", (row) => listed(row.write)],
+          ["admin", (row) => (row.admin ? "yes" : "")],
           ["sessions", (row) => number(row.sessions), "number"],
         ],
         tokens,
@@ -311,29 +311,29 @@ const access = ({ refusal, tokens, refusals }) => [
   refusals.length
     ? table(
         [
-          ["refused", (row) => written(row.who), "name"],
+          ["denied client", (row) => written(row.who), "name"],
           ["ago", (row) => row.ago],
-          ["times", (row) => number(row.times), "number"],
-          ["what", (row) => written(row.what)],
-          ["this permits it", (row) => (row.command ? command(row.command) : written(row.missing))],
+          ["count", (row) => number(row.times), "number"],
+          ["request", (row) => written(row.what)],
+          ["how to allow", (row) => (row.command ? command(row.command) : written(row.missing))],
         ],
         refusals,
       )
     : null,
-  !refusal && !tokens.length && !refusals.length ? quiet("There are no tokens, and nobody was refused.") : null,
+  !refusal && !tokens.length && !refusals.length ? quiet("No tokens and no denied requests.") : null,
 ].filter(Boolean);
 
 function showOverview(seen) {
   noteLines(seen);
   const isRefused = !seen.status.reachable && seen.status.replicas.some((row) => row.refused);
-  find("main").classList.toggle("refused", isRefused); // then there is only that to say
+  find("main").classList.toggle("refused", isRefused); // hides the other sections
   show(find("#health .state"), { problems: seen.problems, isSeen: seen.status.reachable > 0 }, state);
   show(find("#health .head"), seen.head, written);
   show(find("#health .figures"), null, figures);
-  show(find("#health .refusal"), seen.refusal, (text) => (text ? ["What the store holds cannot be read now: ", written(text)] : []));
+  show(find("#health .refusal"), seen.refusal, (text) => (text ? ["Cannot read the store: ", written(text)] : []));
   show(find("#health .replicas"), seen.replicas, replicas);
   if (!seen.refusal) {
-    // else what was seen before stays
+    // After a failed read, the tables keep their previous contents.
     show(find("#held .content"), seen.held, held);
     show(find("#queues .content"), seen.queues, queues);
     show(find("#schedules .content"), seen.schedules, schedules);
@@ -341,21 +341,21 @@ function showOverview(seen) {
   }
   draw();
   show(find("#span"), `in ${span()}:`, (text) => text);
-  return seen.refusal ? 0 : undefined; // it took long because nobody answered, and somebody may soon
+  return seen.refusal ? 0 : undefined; // do not back off after a timeout: the cluster may recover soon
 }
 
 function showFailure(error) {
   note(new Map());
   draw();
-  const text = error instanceof TypeError ? "`raftcoord ui` has ended: start it again, and open its new address." : error.message;
+  const text = error instanceof TypeError ? "`raftcoord ui` has stopped. Restart it and open the new URL." : error.message;
   show(find("#health .state"), text, () => make("p", { class: "bad" }, written(text)));
 }
 
 /**
- * Return a function that looks now, and again after pauses; not while nobody sees the page.
+ * Return a function that polls now and then periodically, pausing while the page is hidden.
  *
- * A look gets a signal, and may return how long the next pause is at least, whatever time it took itself. With `true`,
- * the function does not wait for a look that goes on: its answer would be about what was shown before.
+ * `lookOnce` receives an abort signal, and may return a minimum delay that replaces the duration-based backoff.
+ * Passing `true` to the returned function aborts a poll in flight, whose response would be out of date.
  */
 function repeated(lookOnce, failed = () => {}) {
   let current = null;
@@ -384,19 +384,19 @@ function repeated(lookOnce, failed = () => {}) {
 
 const shownAs = (selector, content) => (seen) => show(find(selector), seen, content);
 
-/** Return what repeats a question, and shows each answer. */
+/** Return a poller that requests an endpoint and renders each response. */
 const repeatedly = (question, showAnswer, failed) =>
   repeated(async (signal) => showAnswer(await ask(question, {}, signal)), failed);
 
 /**
- * Show one page of a long list at a time, so that each look costs no more than what is shown.
+ * Paginate a long list, so that each poll fetches only the visible page.
  *
- * `values` returns what to ask about; null: there is nothing to show.
+ * `values` returns the query parameters, or null if there is nothing to show.
  *
- * Returns what looks again, and what begins with the first page.
+ * Returns `again`, which refreshes the page, and `restart`, which goes back to the first page.
  */
 function paged(element, question, values, content) {
-  let places = [""]; // where the pages up to this one begin
+  let places = [""]; // the cursors of all pages up to the current page
   const go = (to) => {
     places = to;
     again(true);
@@ -436,7 +436,7 @@ const search = paged(
   (rows) =>
     rows.length
       ? table([NAME, KIND, ["bytes", (row) => number(row.size_bytes), "number"], ["held by", (row) => clientsOf(row.holders)]], rows)
-      : quiet(input.value ? "No name begins so." : "There are no names yet."),
+      : quiet(input.value ? "No objects match this prefix." : "No objects yet."),
 );
 
 input.addEventListener("input", () => {
@@ -445,18 +445,18 @@ input.addEventListener("input", () => {
 });
 find("#search form").addEventListener("submit", (event) => {
   event.preventDefault();
-  clearTimeout(typing); // else it would begin anew in a moment, perhaps after somebody has gone on to the next page
+  clearTimeout(typing); // the pending restart could otherwise undo a click on "Next"
   search.restart();
 });
 
-// One object
+// Object dialog
 
 const dialog = find("#object");
 const said = find("#object [role=alert]");
 const open = (key) => (location.hash = `object=${key}`);
-let opened = ""; // the key of the object that is shown
-let edited = null; // the revision of the value that somebody edits
-let queue = ""; // the same key, if there is a queue
+let opened = ""; // the key of the open object
+let edited = null; // the revision being edited, or null
+let queue = ""; // the open object's key if it is a queue
 
 const items = paged(
   find("#object .items"),
@@ -464,8 +464,8 @@ const items = paged(
   () => (queue ? { key: queue } : null),
   (rows) =>
     rows.length
-      ? table([["items, the next one first", (row) => written(row.value), "item"], ["details", (row) => written(row.notes), "item"]], rows)
-      : quiet("No item waits."),
+      ? table([["items, in delivery order", (row) => written(row.value), "item"], ["details", (row) => written(row.notes), "item"]], rows)
+      : quiet("No items are waiting."),
 );
 
 function showItemsOf(key) {
@@ -518,11 +518,11 @@ function schedule(row) {
   if (!row.schedule) return null;
   const { into, times, next, last, missed, notes, removing } = row.schedule;
   return [
-    make("p", {}, "Puts an item into ", nameButton(into), " when it is due: ", written(times)),
-    make("p", {}, next ? `Next: ${next}` : "It is not due any more", last ? ` · last: ${last}` : ""),
-    missed ? make("p", {}, `${plural(missed, "due time")} got no item`) : null,
+    make("p", {}, "Enqueues an item in ", nameButton(into), " on the schedule: ", written(times)),
+    make("p", {}, next ? `Next run: ${next}` : "No further runs", last ? ` · last run: ${last}` : ""),
+    missed ? make("p", {}, plural(missed, "missed run")) : null,
     notes ? make("p", {}, notesOf(row.schedule)) : null,
-    removing ? [make("p", { class: "quiet" }, "This removes it:"), command(removing)] : null,
+    removing ? [make("p", { class: "quiet" }, "To delete this schedule:"), command(removing)] : null,
   ];
 }
 
@@ -530,18 +530,18 @@ function whole(row) {
   const facts = [
     row.length === null ? null : plural(row.length, row.kind === "topic" ? "message" : "item"),
     `about ${number(row.size_bytes)} bytes`,
-    row.revision ? `${row.kind === "variable" ? "revision" : "fence"} ${row.revision}` : null,
-    row.dead_letters ? `dead letters go to ${row.dead_letters}` : null,
+    row.revision ? `${row.kind === "variable" ? "revision" : "fencing token"} ${row.revision}` : null,
+    row.dead_letters ? `dead-letter queue: ${row.dead_letters}` : null,
   ];
   return [
     make("h3", {}, row.kind),
     make("p", { class: "quiet written" }, facts.filter(Boolean).join(" · ")),
     schedule(row),
     row.holders.length ? make("p", {}, row.schedule ? "Run by " : "Held by ", clientsOf(row.holders)) : null,
-    row.waiting ? make("p", {}, "Waiting: ", clientsOf(row.waiters, row.waiting)) : null,
+    row.waiting ? make("p", {}, "Waiters: ", clientsOf(row.waiters, row.waiting)) : null,
     value(row),
     row.ending.map((client) => [
-      make("p", { class: "quiet" }, "If ", written(client.name || "this client"), " has forgotten it, this releases all that it holds:"),
+      make("p", { class: "quiet" }, "If ", written(client.name || "this client"), " is stuck, end its session to release everything it holds:"),
       command(client.command),
     ]),
   ].flat(3).filter(Boolean);
@@ -553,10 +553,10 @@ function showObject({ name, rows }) {
   if (edited === null) {
     said.textContent = "";
     show(find("#object .content"), rows, () =>
-      rows.length ? rows.flatMap(whole) : quiet("There is nothing of this name any more."),
+      rows.length ? rows.flatMap(whole) : quiet("This object no longer exists."),
     );
   } else if (!rows.some((row) => row.kind === "variable" && row.revision === edited)) {
-    said.textContent = "another program has changed the variable meanwhile: Cancel shows its new value";
+    said.textContent = "another client has changed the variable: press Cancel to see the new value";
   }
   return Math.max(0, ...rows.map((row) => row.size_bytes)) / BYTES_A_MS;
 }
@@ -579,7 +579,7 @@ function follow() {
     dialog.close();
     return;
   }
-  find("#object-title").textContent = "Looking…";
+  find("#object-title").textContent = "Loading…";
   find("#object .content").replaceChildren();
   shown.delete(find("#object .content"));
   if (!dialog.open) dialog.showModal();
@@ -588,15 +588,15 @@ function follow() {
 
 find("#object .title button").addEventListener("click", () => dialog.close());
 dialog.addEventListener("close", () => {
-  if (dialog.open) return; // the event comes late, and somebody has opened another object meanwhile
+  if (dialog.open) return; // a late event: the user has already opened another object
   opened = "";
   showItemsOf("");
   if (location.hash.startsWith("#object=")) history.pushState(null, "", location.pathname);
 });
 
-// All of it
+// Startup
 
-// Each has a pace of its own: whether the cluster is well must not wait for a slow answer.
+// Each endpoint is polled independently, so that a slow response cannot delay the health display.
 const looks = [
   repeatedly("overview", showOverview, showFailure),
   repeatedly("clients", shownAs("#clients .content", clients)),
@@ -609,7 +609,7 @@ const look = (isUrgent) => looks.forEach((again) => again(isUrgent));
 
 addEventListener("hashchange", follow);
 addEventListener("visibilitychange", () => {
-  if (document.hidden) note(new Map()); // from now on, nobody looks
+  if (document.hidden) note(new Map()); // polling pauses, so record a gap
   look();
 });
 addEventListener("keydown", (event) => {

@@ -1,20 +1,20 @@
-// Small lines that show how numbers went in the last minutes, from what this page has seen.
+// Sparklines for the last few minutes, drawn from the samples that this page has collected.
 
-const SPAN_MS_MIN = 60_000; // a line shows what the page has seen, but no less and no more than this
+const SPAN_MS_MIN = 60_000; // the time window grows with the page's age, between these bounds
 const SPAN_MS_MAX = 300_000;
-const GAP_MS = 15_000; // nothing is known between two looks that are further apart
+const GAP_MS = 15_000; // samples that are further apart are not connected
 const [WIDTH, HEIGHT, EDGE] = [120, 24, 2];
 
 const opened = Date.now();
-const series = new Map(); // by name: [when, value], of which null stands for a gap
+const series = new Map(); // name -> [time, value] samples; a null value is a gap
 
 const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
 const spanMs = () => Math.min(Math.max(Date.now() - opened, SPAN_MS_MIN), SPAN_MS_MAX);
 
-/** Return of which time the lines are, as text. */
+/** Describe the current time window. */
 export const span = () => `the last ${Math.round(spanMs() / 60_000)} min`;
 
-/** Note what a look has found, by name. Where it has not found what earlier ones did, there is a gap. */
+/** Record one sample per series. A series that is missing from `values` gets a gap. */
 export function note(values) {
   const now = Date.now();
   for (const name of values.keys()) if (!series.has(name)) series.set(name, []);
@@ -25,7 +25,7 @@ export function note(values) {
   }
 }
 
-/** Return an empty line, which `draw` fills. Its text says what the numbers are. */
+/** Create an empty sparkline for `draw` to fill. `what` is its accessible label. */
 export function line(name, what) {
   const place = document.createElement("span");
   const picture = document.createElementNS("http://www.w3.org/2000/svg", "svg");
@@ -35,27 +35,27 @@ export function line(name, what) {
   place.className = "line";
   picture.setAttribute("viewBox", `0 0 ${WIDTH} ${HEIGHT}`);
   picture.setAttribute("role", "img");
-  range.setAttribute("aria-hidden", "true"); // the picture says it, too
+  range.setAttribute("aria-hidden", "true"); // the SVG's label includes the range
   picture.append(path);
   place.append(picture, range);
   return place;
 }
 
-/** Draw all lines of the page up to now. */
+/** Redraw all sparklines on the page. */
 export function draw() {
   for (const place of document.querySelectorAll("[data-line]")) {
     const points = series.get(place.dataset.line) ?? [];
     const values = points.map(([, value]) => value).filter((value) => value !== null);
     const [low, high] = values.length ? [Math.min(...values), Math.max(...values)] : [0, 0];
     const range = number(low) === number(high) ? number(low) : `${number(low)} to ${number(high)}`;
-    const said = values.length ? `${range}, now ${number(values.at(-1))}` : "not seen yet";
+    const said = values.length ? `${range}, now ${number(values.at(-1))}` : "no data yet";
     place.querySelector("path").setAttribute("d", outline(points, high));
     place.querySelector("svg").setAttribute("aria-label", `${place.dataset.what} in ${span()}: ${said}`);
     place.querySelector("small").textContent = values.length ? range : "";
   }
 }
 
-/** Return the path through some points, which begins anew behind each gap. */
+/** Return the SVG path for the samples, starting a new subpath after each gap. */
 function outline(points, high) {
   const begin = Date.now() - spanMs();
   let path = "";
