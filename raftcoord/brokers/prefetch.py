@@ -220,10 +220,8 @@ class Prefetcher:
         if self._timer is not None:
             self._timer.cancel()
         # Reset before draining, so that a concurrent ack starts a new timer.
-        self._timer, self._is_ack_scheduled = (
-            None,
-            False,
-        )
+        self._timer = None
+        self._is_ack_scheduled = False
         while self._pending_acks:
             self._start_settling(self._pending_acks.popleft(), acknowledge)
         self._client.aio._cork_writes()

@@ -47,7 +47,9 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
 
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app=app, url=url or SCHEME, **kwargs)
-        conf, url, options = app.conf, self.url, {}
+        conf = app.conf
+        url = self.url
+        options = {}
         if url in (SCHEME, conf.broker_url) and str(conf.broker_url).startswith(SCHEME):
             url, options = conf.broker_url.partition(";")[0], conf.broker_transport_options
         options = {**options, **conf.result_backend_transport_options}
@@ -137,10 +139,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):
     ) -> Any:
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
-        variable, stored = (
-            self.variable(self.get_key_for_task(task_id)),
-            StoredResult(state, self.encode(meta)),
-        )
+        variable = self.variable(self.get_key_for_task(task_id))
+        stored = StoredResult(state, self.encode(meta))
         ttl_s = self._failure_expires if state == states.FAILURE else self.expires
         try:
             self._write(lambda: _set_unless_succeeded(variable, stored, ttl_s or None))

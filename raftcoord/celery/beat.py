@@ -168,10 +168,8 @@ class Scheduler(beat.Scheduler):
             Schedule(self._prefix("beat") + name, client=self._client).stop()
         for name in self._stored_names("sent", "variable") - local_entries.keys():
             self._last_run_variable(name).delete()
-        self._local_entries, self._synced_entries = (
-            local_entries,
-            {name: _copy_entry(entry) for name, entry in self.schedule.items()},
-        )
+        self._local_entries = local_entries
+        self._synced_entries = {name: _copy_entry(entry) for name, entry in self.schedule.items()}
 
     def _make_schedule(self, entry: Any) -> Schedule:
         """Build the cluster schedule for an entry. Raise NotSchedulable if the entry must stay local."""

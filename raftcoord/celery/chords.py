@@ -42,7 +42,9 @@ class Chord:
     """The stored state of one chord."""
 
     def __init__(self, backend: Any, group_id: str) -> None:
-        self._backend, self._group_id, self._client = backend, group_id, backend.client
+        self._backend = backend
+        self._group_id = group_id
+        self._client = backend.client
         self._prefix = f"chords/{group_id}/"
         self._ttl_s: float | None = getattr(backend, "chord_expires", backend.expires) or None
 
@@ -119,7 +121,9 @@ class Chord:
         await backend.variable(backend.get_key_for_group(self._group_id)).touch(ttl_s)
 
     def _complete(self, callback: Any) -> None:
-        ended, parts, added = self._variable("ended"), self._queue("parts"), self._queue("added")
+        ended = self._variable("ended")
+        parts = self._queue("parts")
+        added = self._queue("added")
         if not ended.get(default=False):
             items = [item.value for item in parts.items()]
             # Read the counts after the parts. A member adds new members before it records its own part, so

@@ -347,7 +347,9 @@ class Transport(virtual.Transport):
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)
-        bindings, self._temporary_bindings, self._is_session_lost = self._temporary_bindings, set(), False
+        bindings = self._temporary_bindings
+        self._temporary_bindings = set()
+        self._is_session_lost = False
         if self._sockets is not None:
             self.raftcoord.aio.remove_listener(self._on_state)
         if self._generation != forking.generation:  # forked: the hub's poll set is shared with the parent

@@ -77,7 +77,8 @@ def format_verdict(comparison: Comparison) -> str:
         )
     if not comparison.majority:
         raise CommandError(f"too few replicas could be compared.{skipped}")
-    verdict = f"{_join_names(comparison.same)} {'has' if len(comparison.same) == 1 else 'have'} the same state.{skipped}"
+    verb = "has" if len(comparison.same) == 1 else "have"
+    verdict = f"{_join_names(comparison.same)} {verb} the same state.{skipped}"
     if comparison.absent:
         raise CommandError(verdict)
     return verdict

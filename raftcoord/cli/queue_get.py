@@ -121,7 +121,9 @@ def print_items(client: Client, name: str, count: int, timeout: float | None, *,
 def print_all_items(client: Client, name: str, *, raw: bool) -> None:
     """Dequeue and print as many items as the queue holds now. Unread items are requeued."""
     printer, queue = _Printer(client, raw=raw), aio.Queue[Any](name, client=client.aio)
-    remaining, batch_size, largest_bytes = client.run(queue.qsize()), _LOANS_INITIAL, 1
+    remaining = client.run(queue.qsize())
+    batch_size = _LOANS_INITIAL
+    largest_bytes = 1
     while remaining > 0:
         loans = client.run(_borrow_each(queue, min(remaining, batch_size)))
         if not loans:

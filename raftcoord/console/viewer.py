@@ -76,7 +76,9 @@ class Viewer:
     def __init__(
         self, client: aio.Client, admin: Admin, commands: CommandFormatter = DEFAULT_FORMATTER
     ) -> None:
-        self.client, self.admin, self.commands = client, admin, commands
+        self.client = client
+        self.admin = admin
+        self.commands = commands
         self._cached_rights: tuple[float, Permissions] | None = None  # with the time of the request
 
     async def status(self) -> dict[str, Any]:
