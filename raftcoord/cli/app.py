@@ -34,36 +34,46 @@ Exit codes:
   3  cluster unreachable
 """
 
-# The module that defines each command. Importing all of them would take longer than most commands run.
-_MODULES: Final = {
-    "auth": "token_commands",
-    "backup": "backup_commands",
-    "completion": "completion_command",
-    "demo": "cluster_commands",
-    "end-session": "names_commands",
-    "event": "event_commands",
-    "lock": "lock_commands",
-    "ls": "names_commands",
-    "member": "member_commands",
-    "multilock": "lock_commands",
-    "queue": "queue_commands",
-    "recover": "backup_commands",
-    "restore": "backup_commands",
-    "rm": "names_commands",
-    "rwlock": "lock_commands",
-    "schedule": "schedule_commands",
-    "semaphore": "lock_commands",
-    "serve": "cluster_commands",
-    "status": "status_command",
-    "token": "token_commands",
-    "top": "top_command",
-    "topic": "topic_commands",
-    "ui": "ui_command",
-    "up": "cluster_commands",
-    "upgrade": "maintenance_commands",
-    "variable": "variable_commands",
-    "verify": "maintenance_commands",
+# The sections of `--help`, with the module that defines each command. Modules are imported on demand,
+# because importing all of them would take longer than most commands run.
+_SECTIONS: Final = {
+    "Data commands": {
+        "variable": "variable_commands",
+        "queue": "queue_commands",
+        "topic": "topic_commands",
+        "event": "event_commands",
+        "lock": "lock_commands",
+        "multilock": "lock_commands",
+        "rwlock": "lock_commands",
+        "semaphore": "lock_commands",
+        "schedule": "schedule_commands",
+        "ls": "names_commands",
+        "rm": "names_commands",
+    },
+    "Cluster commands": {
+        "serve": "cluster_commands",
+        "status": "status_command",
+        "top": "top_command",
+        "ui": "ui_command",
+        "member": "member_commands",
+        "end-session": "names_commands",
+        "upgrade": "maintenance_commands",
+        "verify": "maintenance_commands",
+        "backup": "backup_commands",
+        "restore": "backup_commands",
+        "recover": "backup_commands",
+    },
+    "Security commands": {
+        "auth": "token_commands",
+        "token": "token_commands",
+    },
+    "Development commands": {
+        "up": "cluster_commands",
+        "demo": "cluster_commands",
+        "completion": "completion_command",
+    },
 }
+_MODULES: Final = {name: module for section in _SECTIONS.values() for name, module in section.items()}
 
 
 class _Commands(Mapping[str, click.Command]):
@@ -81,7 +91,23 @@ class _Commands(Mapping[str, click.Command]):
         return len(_MODULES)
 
 
+class _SectionedGroup(click.Group):
+    """The root command, whose help lists the subcommands by section."""
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        name_width = max(map(len, _MODULES))  # align the summaries across sections
+        for heading, names in _SECTIONS.items():
+            # Without a limit, a summary that does not fit the terminal is wrapped instead of truncated.
+            rows = [
+                (name.ljust(name_width), self.commands[name].get_short_help_str(limit=sys.maxsize))
+                for name in names
+            ]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+
+
 @click.group(
+    cls=_SectionedGroup,
     commands=_Commands(),
     no_args_is_help=False,
     epilog=EPILOG,

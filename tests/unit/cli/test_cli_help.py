@@ -1,0 +1,78 @@
+"""The layout of `raftcoord --help`, and lazy loading of commands."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+
+import click
+import pytest
+
+from raftcoord.cli.app import cli, run
+
+SECTIONS = {
+    "Data": "variable queue topic event lock multilock rwlock semaphore schedule ls rm",
+    "Cluster": "serve status top ui member end-session upgrade verify backup restore recover",
+    "Security": "auth token",
+    "Development": "up demo completion",
+}
+# The help of `backup` is the help of its default subcommand, so it has no command list.
+GROUPS = [
+    name for name, command in cli.commands.items() if isinstance(command, click.Group) and name != "backup"
+]
+LOADED_COMMAND_MODULES = """
+import sys
+from raftcoord.cli.app import run
+
+assert run(["variable", "get"]) == 2
+print(*(name for name in sys.modules if name.startswith("raftcoord.cli.") and "_command" in name))
+"""
+
+
+@pytest.fixture(autouse=True)
+def standard_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+
+
+def command_lists(capsys: pytest.CaptureFixture[str], *path: str) -> dict[str, list[str]]:
+    """Return the lines under each heading of the help that lists commands."""
+    assert run([*path, "--help"]) == 0
+    sections = re.findall(r"^([\w ]*[Cc]ommands):\n((?:  .*\n)+)", capsys.readouterr().out, re.MULTILINE)
+    return {heading: body.splitlines() for heading, body in sections}
+
+
+def test_help_lists_every_command_once_under_its_heading(capsys: pytest.CaptureFixture[str]) -> None:
+    listed = [
+        (heading, [line.split()[0] for line in lines]) for heading, lines in command_lists(capsys).items()
+    ]
+    assert listed == [(f"{section} commands", names.split()) for section, names in SECTIONS.items()]
+    assert sorted(name for _, names in listed for name in names) == sorted(cli.commands)
+
+
+@pytest.mark.parametrize("group", ["", *GROUPS])
+def test_every_summary_is_a_whole_sentence_within_80_columns(
+    group: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lines = [line for lines in command_lists(capsys, *group.split()).values() for line in lines]
+    assert lines
+    for line in lines:
+        assert re.fullmatch(r"  [\w-]+ {2,}[A-Z].*[^.]\.", line), line
+        assert len(line) <= 80, line
+
+
+def test_a_narrow_terminal_wraps_summaries_without_losing_words(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wide = command_lists(capsys)["Cluster commands"]
+    monkeypatch.setenv("COLUMNS", "52")
+    narrow = command_lists(capsys)["Cluster commands"]
+    assert len(narrow) > len(wide)
+    assert " ".join(narrow).split() == " ".join(wide).split()
+
+
+def test_a_command_does_not_import_the_other_commands() -> None:
+    process = subprocess.run(
+        [sys.executable, "-c", LOADED_COMMAND_MODULES], capture_output=True, text=True, check=True
+    )
+    assert process.stdout.split() == ["raftcoord.cli.variable_commands"]
